@@ -36,6 +36,7 @@ from runlane.db.sweeps import (
     silent_workers,
     staged,
 )
+from runlane.db.work import ageing, archiving
 from runlane.errors import RunlaneError, Unavailable
 from runlane.storage import Storage, older, workspace_of_key
 from runlane.sweeps import Bounds, Part, Report
@@ -128,6 +129,16 @@ class SweepActivities:
             Part.AUDIT_EVENTS: self._archive_audit,
             Part.OUTBOX_DAYS: self._drop_days,
             Part.OLD_ROWS: self._prune_rows,
+            Part.WAITING_WORK: partial(
+                self._pages,
+                partial(ageing.find_overdue, rule=bounds.ageing),
+                partial(ageing.age, rule=bounds.ageing),
+            ),
+            Part.ENDED_WORK: partial(
+                self._pages,
+                partial(archiving.find_ended, days=keep.work_days),
+                partial(archiving.archive, days=keep.work_days),
+            ),
         }
 
     @activity.defn

@@ -155,6 +155,7 @@ class WorkItem(Answer):
     lane: str
     status: WorkStatus
     priority: int
+    aged: int = Field(description="how much of its priority it has gained by waiting")
     key: str | None
     source: str | None
     open_deps: int = Field(description="dependencies that are not done")

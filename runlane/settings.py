@@ -19,8 +19,16 @@ from pydantic_settings import (
 
 from runlane import names
 from runlane.events.scrub import Redaction
-from runlane.sweeps import Bounds, Retention
-from runlane.work.kinds import ATTEMPTS, EXTRACTION_SLOTS, ITEM_TIMEOUT, MAX_ATTEMPTS, TIMEOUTS, Limits
+from runlane.sweeps import Ageing, Bounds, Retention
+from runlane.work.kinds import (
+    ATTEMPTS,
+    EXTRACTION_SLOTS,
+    ITEM_TIMEOUT,
+    MAX_ATTEMPTS,
+    PRIORITIES,
+    TIMEOUTS,
+    Limits,
+)
 
 _PREFIX = "RUNLANE_"
 
@@ -197,6 +205,22 @@ class Settings(BaseSettings):
         description="how long handlers may finish once a work worker is told to stop; what is left is given "
         "back (seconds)",
     )
+    work_ageing_s: int = Field(
+        0,
+        ge=0,
+        le=2_592_000,
+        description="a work item that is due gains one priority each time that it has waited this long, 0: "
+        "priority is strict (seconds)",
+    )
+    work_ageing_ceiling: int = Field(
+        Ageing().ceiling,
+        ge=PRIORITIES[0],
+        le=PRIORITIES[-1],
+        description="no work item rises above this by waiting (priority)",
+    )
+    retention_work_days: int = Field(
+        7, ge=1, description="work items that have ended, until payload and history are archived (days)"
+    )
     retention_jobs_days: int = Field(
         180, ge=1, description="jobs in a final state, with attempts and error logs (days)"
     )
@@ -267,7 +291,9 @@ class Settings(BaseSettings):
     @property
     def sweep_bounds(self) -> Bounds:
         """What the sweeps keep for how long, and how patient they are."""
-        return Bounds(self.retention, self.worker_poll_s)
+        return Bounds(
+            self.retention, self.worker_poll_s, Ageing(self.work_ageing_s, self.work_ageing_ceiling)
+        )
 
     @property
     def retention(self) -> Retention:
@@ -280,6 +306,7 @@ class Settings(BaseSettings):
             deliveries_days=self.retention_deliveries_days,
             notifications_days=self.retention_notifications_days,
             statistics_days=self.retention_statistics_days,
+            work_days=self.retention_work_days,
         )
 
     @property

@@ -34,6 +34,8 @@ class Part(StrEnum):
     AUDIT_EVENTS = "audit_events"
     OUTBOX_DAYS = "outbox_days"
     OLD_ROWS = "old_rows"
+    WAITING_WORK = "waiting_work"
+    ENDED_WORK = "ended_work"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,8 @@ _ALL: Final = (
         (Part.MISSED_FIRES,),
         "writes down fires of schedules that were missed, and has Temporal told of these schedules again",
     ),
+    Sweep("ageing", MINUTE, (Part.WAITING_WORK,), "raises the priority of work items that have waited long"),
+    Sweep("work", HOUR, (Part.ENDED_WORK,), "archives work items that ended long ago", at=30 * MINUTE),
     Sweep("outbox", HOUR, (Part.OUTBOX_DAYS,), "drops days of the outbox that everybody has handled"),
     Sweep(
         "uploads",
@@ -143,6 +147,16 @@ class Retention:
     notifications_days: int = 30
     statistics_days: int = 800
     idempotency_days: int = 1
+    work_days: int = 7
+
+
+@dataclass(frozen=True, slots=True)
+class Ageing:
+    """A work item that is due gains one priority for each `step_s` that it waits; 0: priority is strict."""
+
+    step_s: int = 0
+    ceiling: int = 10
+    """No item rises above it. The highest priority of the document. Source: Work queue, Priority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,3 +166,4 @@ class Bounds:
     keep: Retention = Retention()
     poll_s: float = 60.0
     """How long a scan worker may let work wait that it could take."""
+    ageing: Ageing = Ageing()

@@ -34,7 +34,7 @@ COLUMNS = (
 MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
     Column("RETRIES BY HAND", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
-    Column("ARCHIVED", "archived_at"),
+    Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
 )  # fmt: skip
 NEIGHBOURS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {

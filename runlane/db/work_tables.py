@@ -29,6 +29,7 @@ work_items = Table(
     time("created_at"),
     time("ended_at", null=True),
     time("archived_at", null=True),
+    integer("aged"),
 )
 
 work_item_edges = Table(

@@ -16,11 +16,13 @@ from runlane.db.pool import Pool
 from runlane.db.work import lists
 from runlane.db.work.cancelling import cancel
 from runlane.db.work.enqueueing import enqueue
-from runlane.db.work.lists import ItemFilter, Runnable
+from runlane.db.work.figures import work_figures
+from runlane.db.work.lists import ItemFilter
 from runlane.db.work.retrying import retry, retry_many
 from runlane.db.work.rows import Refusal, Settled, Which
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import Actor
+from runlane.exposition import render
 from runlane.settings import Settings
 from runlane.work.states import WorkStatus
 from tests.integration.work_scene import OTHER, Queue, another_workspace, ids_of, item
@@ -191,7 +193,7 @@ async def test_archived_item_keeps_its_place_and_comes_back_whole(
     (waiting,) = await queue.add(item(after=(failed,)))
     before = await shown(engine, queue, failed)
 
-    assert await queue.archive(timedelta(hours=1)) == 0
+    assert await queue.archive(days=1) == 0
     assert await queue.archive() == 1
     assert await queue.archive() == 0
 
@@ -278,13 +280,19 @@ async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Po
     await queue.claim(10)
 
     async with pool.acquire() as conn:
-        ours = await lists.runnable_counts(conn, queue.workspace_id)
-        everywhere = await lists.runnable_counts(conn, None)
+        ours = await lists.count_items(conn, queue.workspace_id)
+        everywhere = render(await work_figures(conn)).splitlines()
 
-    assert ours["extraction"] == Runnable(1, 0)
-    assert ours["general"].later == 1
-    assert sum(each.due for each in ours.values()) + 10 >= 31
-    assert everywhere["general"].due + everywhere["extraction"].due == 32 - 10
+    assert [(row["lane"], row["items"], row["due"]) for row in ours if row["status"] == "runnable"] == [
+        ("extraction", 1, 1), ("general", 22, 21),
+    ]  # fmt: skip
+    assert set(everywhere) >= {
+        'runlane_work_due{lane="general"} 21',
+        'runlane_work_due{lane="extraction"} 1',
+        'runlane_work_delayed{lane="general"} 1',
+        'runlane_work_running{lane="general"} 10',
+        'runlane_work_aged{lane="general"} 0',
+    }
 
 
 async def test_api_enqueues_retries_and_cancels_in_its_own_workspace_only(

@@ -16,6 +16,7 @@ from runlane.db.work import (
     claiming,
     completing,
     enqueueing,
+    figures,
     leases,
     letters,
     lists,
@@ -115,7 +116,9 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
 
 async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
     recovery = await plan(pool, recovering._RECOVER, timedelta(0), 10, 3, "x")
-    archival = await plan(pool, archiving._ARCHIVE, timedelta(0), 10)
+    archival = await plan(pool, archiving._FIND, 0, uuid4(), 10) + await plan(
+        pool, archiving._ARCHIVE, 0, [uuid4()]
+    )
 
     assert "work_items_leases" in recovery
     assert "work_items_archival" in archival
@@ -171,7 +174,7 @@ async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, s
         await engine.dispose()
 
     assert max(by_status, by_source, everything, recent) < 600
-    counts = await plan(pool, lists._COUNTS, None)
+    counts = await plan(pool, figures._COUNTS)
     assert "work_items_runnable" in counts
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from runlane.db.acts import Act
 from runlane.db.pool import Pool, encode_json
-from runlane.db.work.archiving import archive
+from runlane.db.work.archiving import archive, find_ended
 from runlane.db.work.cancelling import cancel
 from runlane.db.work.claiming import claim
 from runlane.db.work.completing import complete
@@ -94,9 +94,9 @@ class Queue:
         async with self.pool.acquire() as conn, conn.transaction():
             await retry(conn, self.workspace_id, item_id, Act())
 
-    async def archive(self, older_than: timedelta = timedelta(0), limit: int = 1_000) -> int:
+    async def archive(self, days: int = 0, limit: int = 1_000) -> int:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await archive(conn, older_than, limit)
+            return len(await archive(conn, await find_ended(conn, UUID(int=0), limit, days), days))
 
     async def let_leases_run_out(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
         """As if all leases, and what was claimed under them, had begun long enough ago."""

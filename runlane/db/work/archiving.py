@@ -4,17 +4,22 @@ The item itself stays, with its id, its key and its place among the dependencies
 a barrier. A retry by hand brings everything back.
 """
 
-from datetime import timedelta
+from collections.abc import Sequence
 from typing import Final
+from uuid import UUID
 
 from runlane.db.pool import Connection
 
 # Index: work_items_archival.
-_ARCHIVE: Final = """
+_IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $1) AND archived_at IS NULL"
+
+_FIND: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
+
+# The attempts that are deleted are still there for the statement that deletes them, and have an index.
+_ARCHIVE: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT workspace_id, id FROM work_items
-  WHERE ended_at < statement_timestamp() - $1::interval AND archived_at IS NULL
-  ORDER BY ended_at LIMIT $2 FOR NO KEY UPDATE SKIP LOCKED
+  SELECT workspace_id, id FROM work_items WHERE {_IS_OLD} AND id = ANY($2::uuid[])
+  FOR NO KEY UPDATE SKIP LOCKED
 ), details AS (
   DELETE FROM work_item_details d USING chosen c
   WHERE d.workspace_id = c.workspace_id AND d.item_id = c.id
@@ -22,23 +27,27 @@ WITH chosen AS MATERIALIZED (
 ), attempts AS (
   DELETE FROM work_attempts a USING chosen c
   WHERE a.workspace_id = c.workspace_id AND a.item_id = c.id
-  RETURNING a.workspace_id, a.item_id, a.attempt, to_jsonb(a) AS body
 ), kept AS (
   INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
   SELECT d.workspace_id, d.item_id, d.body,
-    coalesce((SELECT jsonb_agg(a.body ORDER BY a.attempt) FROM attempts a
+    coalesce((SELECT jsonb_agg(a ORDER BY a.attempt) FROM work_attempts a
               WHERE a.workspace_id = d.workspace_id AND a.item_id = d.item_id), '[]')
   FROM details d
 )
 UPDATE work_items w SET archived_at = clock_timestamp()
 FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
+RETURNING w.id
 """
 
 
-async def archive(conn: Connection, older_than: timedelta, limit: int) -> int:
-    """Archives up to `limit` items that ended so long ago, the oldest first; returns how many.
+async def find_ended(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+    """Items behind an id, in order, that ended more than so many days ago and are not archived."""
+    return [row["id"] for row in await conn.fetch(_FIND, days, after, limit)]
 
-    Never waits for whoever is changing one of them. Repeat it until there are none.
+
+async def archive(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Archives those of these items that ended more than so many days ago; returns them.
+
+    Never waits for whoever is changing one of them. Harmless to repeat.
     """
-    done = await conn.execute(_ARCHIVE, older_than, limit)
-    return int(done.rpartition(" ")[2])
+    return [row["id"] for row in await conn.fetch(_ARCHIVE, days, ids)]

@@ -51,14 +51,6 @@ _LAST_ERROR: Final = func.coalesce(
     _of_item(work_item_archive, work_item_archive.c.details["last_error"].astext),
 ).label("last_error")
 
-# Index: work_items_runnable.
-_COUNTS: Final = f"""
-SELECT lane, count(*) FILTER (WHERE run_after <= statement_timestamp()) AS due, count(*) AS runnable
-FROM work_items
-WHERE status = '{WorkStatus.RUNNABLE}' AND ($1::uuid IS NULL OR workspace_id = $1)
-GROUP BY lane
-"""
-
 _WIDE: Final = """
 SELECT coalesce(to_jsonb(d), a.details) AS details, coalesce(a.attempts, (
     SELECT jsonb_agg(to_jsonb(t) ORDER BY t.attempt) FROM (
@@ -90,23 +82,6 @@ class ItemFilter:
     key: str | None = None
     since: datetime | None = None
     until: datetime | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Runnable:
-    """Items of a lane that wait for a worker; `later`: those whose time has not come."""
-
-    due: int
-    later: int
-
-
-async def runnable_counts(conn: Connection, workspace_id: UUID | None) -> dict[str, Runnable]:
-    """How many items wait for a worker, by lane: all of them, not only those that a claim would look at.
-
-    None: of all workspaces.
-    """
-    rows = await conn.fetch(_COUNTS, workspace_id)
-    return {row["lane"]: Runnable(row["due"], row["runnable"] - row["due"]) for row in rows}
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[dict[str, object]]:

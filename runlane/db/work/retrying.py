@@ -27,6 +27,7 @@ WITH chosen AS MATERIALIZED (
 )
 UPDATE work_items w
 SET status = '{WorkStatus.RUNNABLE}', run_after = clock_timestamp(), failures = 0, losses = 0,
+    priority = w.priority - w.aged, aged = 0,
     epoch = w.epoch + 1, lease_token = NULL, worker = NULL, reason = NULL, ended_at = NULL, archived_at = NULL
 FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
 RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, old.archived_at IS NOT NULL AS was_archived
