@@ -3,6 +3,7 @@
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,17 +21,7 @@ def installing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Inst
     site = tmp_path / "site"
     site.mkdir()
     monkeypatch.syspath_prepend(str(site))
-
-    def put(name: str, points: dict[str, str], **modules: str) -> None:
-        info = site / f"{name.replace('-', '_')}-0.1.0.dist-info"
-        info.mkdir()
-        (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 0.1.0\n")
-        lines = [f"[{ENTRY_POINTS}]", *(f"{point} = {value}" for point, value in points.items())]
-        (info / "entry_points.txt").write_text("\n".join(lines) + "\n")
-        for module, source in modules.items():
-            (site / f"{module}.py").write_text(source)
-
-    yield put
+    yield partial(_put, site)
     for name, module in list(sys.modules.items()):
         if str(getattr(module, "__file__", None)).startswith(str(site)):
             del sys.modules[name]
@@ -43,3 +34,20 @@ def install_example(install: Install) -> None:
     files = document["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
     modules = {name.removesuffix(".py"): (EXAMPLE / name).read_text() for name in files}
     install(document["project"]["name"], points, **modules)
+
+
+def install_module(folder: Path, module: Path) -> Path:
+    """Makes a package of a file with a function `register`, below a folder; answers its `PYTHONPATH`."""
+    site, name = folder / "site", module.stem
+    _put(site, name, {name: f"{name}:register"}, **{name: module.read_text()})
+    return site
+
+
+def _put(site: Path, name: str, points: dict[str, str], **modules: str) -> None:
+    info = site / f"{name.replace('-', '_')}-0.1.0.dist-info"
+    info.mkdir(parents=True)
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 0.1.0\n")
+    lines = [f"[{ENTRY_POINTS}]", *(f"{point} = {value}" for point, value in points.items())]
+    (info / "entry_points.txt").write_text("\n".join(lines) + "\n")
+    for module, source in modules.items():
+        (site / f"{module}.py").write_text(source)

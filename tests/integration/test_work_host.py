@@ -4,23 +4,14 @@ import asyncio
 import os
 import signal
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
 from runlane.work_host.host import Host
 from tests.integration.work_world import WorkWorld
-from tests.waiting import until
+from tests.waiting import lives, until
 
 pytestmark = pytest.mark.integration
-
-
-def lives(pid: int) -> bool:
-    """Whether a process is there and has not ended."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 async def test_handler_does_its_work_and_the_item_is_done(works: WorkWorld) -> None:

@@ -1,11 +1,13 @@
 """Any sequence of words about work items, on PostgreSQL and on a plain model: no difference.
 
-`WORK_MODEL_STEPS=10000` makes it long; `./dev chaos --work` does that.
+`WORK_MODEL_STEPS=10000` makes it long; `./dev chaos --model` does that.
 """
 
 import asyncio
 import os
-from collections.abc import Coroutine
+from collections import Counter
+from collections.abc import Coroutine, Iterator
+from itertools import product
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -20,13 +22,14 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from runlane.db import invariants
 from runlane.db.pool import Pool, encode_json, open_pool
+from runlane.db.promises import INVARIANTS, When
 from runlane.db.work.rows import NewItem
 from runlane.errors import Conflict, Invalid
 from runlane.work.states import GRACE
 from tests.conftest import Database
 from tests.integration.work_model import Issued, Model
+from tests.integration.work_overlaps import Word, explanations, overlap, words_about, words_under
 from tests.integration.work_scene import KIND, OTHER, Queue
 
 pytestmark = pytest.mark.integration
@@ -54,7 +57,7 @@ _ROWS: Final = """
 SELECT id, status, open_deps, attempt, failures, losses, epoch, lease_token, archived_at IS NOT NULL
 FROM work_items
 """
-_EMPTY: Final = "DELETE FROM work_items"
+_EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox"
 
 
 SHORT: Final = GRACE / 2
@@ -68,11 +71,11 @@ class WorkQueue(RuleBasedStateMachine):
     runner: asyncio.Runner
     pool: Pool
     homes: tuple[Queue, Queue]
+    counts: Counter[str]
 
     def __init__(self) -> None:
         super().__init__()
         self.model = Model()
-        self.issued: list[Issued] = []
         self.keys: dict[tuple[UUID, str], UUID] = {}
         self.run(self.pool.execute(_EMPTY))
 
@@ -84,7 +87,7 @@ class WorkQueue(RuleBasedStateMachine):
         return home
 
     def picked(self, pick: int) -> Issued:
-        return self.issued[-1 - pick % min(len(self.issued), 12)]
+        return self.model.issued[-1 - pick % min(len(self.model.issued), 12)]
 
     @rule(home=st.sampled_from([0, 0, 1]), drafts=DRAFTS)
     def enqueue(self, home: int, drafts: list[tuple[Any, ...]]) -> None:
@@ -139,7 +142,7 @@ class WorkQueue(RuleBasedStateMachine):
         self.fall_silent(is_long=True)
         self.claim(worker, 0, 0)
 
-    @precondition(lambda self: self.issued)
+    @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def fail_and_retry(self, pick: int) -> None:
         """Whoever had the item may not know of it, and goes on."""
@@ -151,17 +154,17 @@ class WorkQueue(RuleBasedStateMachine):
 
     @rule(worker=WORKERS, room=st.integers(0, 4), reserved=st.integers(0, 2))
     def claim(self, worker: str, room: int, reserved: int) -> None:
-        self.model.recover()
+        self.model.recover(self.model.items)
         claimed = self.run(self.homes[0].claim(room, worker, extraction=reserved))
         rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items"))
         now = self.run(self.pool.fetchval("SELECT clock_timestamp()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
         of_lane = self.model.expected(reserved, "extraction", run_after, now)
         for each in claimed[: len(of_lane)]:
-            self.issued.append(self.model.claim(each.held, worker))
+            self.model.claim(each.held, worker)
         of_all = self.model.expected(room, None, run_after, now)
         for each in claimed[len(of_lane) :]:
-            self.issued.append(self.model.claim(each.held, worker))
+            self.model.claim(each.held, worker)
         assert [each.held.id for each in claimed] == of_lane + of_all
         for each in claimed:
             item = self.model.items[each.held.id]
@@ -173,14 +176,14 @@ class WorkQueue(RuleBasedStateMachine):
         self.run(self.homes[0].let_leases_run_out(by))
         self.model.fall_silent(is_long=is_long)
 
-    @precondition(lambda self: self.issued)
+    @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def renew(self, pick: int) -> None:
         issued = self.picked(pick)
         still = self.run(self.homes[0].renew(issued.held))
         assert still == ({issued.held.id} if self.model.renew(issued) else set())
 
-    @precondition(lambda self: self.issued)
+    @precondition(lambda self: self.model.issued)
     @rule(picks=st.lists(PICK, min_size=1, max_size=3))
     def complete(self, picks: list[int]) -> None:
         chosen = list({self.picked(pick).held: self.picked(pick) for pick in picks}.values())
@@ -189,7 +192,7 @@ class WorkQueue(RuleBasedStateMachine):
         verdicts = self.run(self.homes[0].complete(*(each.held for each in chosen)))
         assert [(each.settled, each.refusal) for each in verdicts] == [said[each.held] for each in chosen]
 
-    @precondition(lambda self: self.issued)
+    @precondition(lambda self: self.model.issued)
     @rule(pick=PICK, is_transient=st.booleans(), max_attempts=st.integers(1, 3))
     def fail(self, pick: int, is_transient: bool, max_attempts: int) -> None:
         issued = self.picked(pick)
@@ -199,7 +202,7 @@ class WorkQueue(RuleBasedStateMachine):
         )
         assert (verdict.settled, verdict.refusal) == expected
 
-    @precondition(lambda self: self.issued)
+    @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def release(self, pick: int) -> None:
         issued = self.picked(pick)
@@ -233,46 +236,104 @@ class WorkQueue(RuleBasedStateMachine):
 
     @rule()
     def archive(self) -> None:
-        assert self.run(self.homes[0].archive()) == self.model.archive()
+        assert self.run(self.homes[0].archive()) == self.model.archive(self.model.items)
 
     def any_item(self, pick: int) -> UUID:
         ids = list(self.model.items)
         return ids[-1 - pick % min(len(ids), 12)]
 
+    @precondition(lambda self: self.model.items)
+    @rule(pick=PICK, worker=WORKERS, first=PICK, second=PICK, is_undone=st.booleans())
+    def race_for_one(self, pick: int, worker: str, first: int, second: int, is_undone: bool) -> None:
+        words = list(self.words(self.any_item(pick), worker).values())
+        self.race(words[first % len(words)], words[second % len(words)], is_undone=is_undone)
+
+    @precondition(lambda self: self.model.issued)
+    @rule(picks=st.tuples(PICK, PICK), verbs=st.tuples(PICK, PICK), worker=WORKERS)
+    def race_for_two(self, picks: tuple[int, int], verbs: tuple[int, int], worker: str) -> None:
+        """Of items that were claimed, which may have the same dependents."""
+        words = [list(self.words(self.picked(pick).held.id, worker).values()) for pick in picks]
+        self.race(*(each[verb % len(each)] for each, verb in zip(words, verbs, strict=True)))
+
+    def words(self, item_id: UUID, worker: str) -> dict[str, Word[Any]]:
+        claims = [each for each in self.model.issued if each.held.id == item_id]
+        return words_about(self.model.items[item_id], worker) | (words_under(claims[-1]) if claims else {})
+
+    def race(self, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> None:
+        """Answers and rows are those of one word after the other, in either order."""
+        said = self.run(overlap(self.pool, first, second, is_undone=is_undone))
+        rows = self.rows()
+        fitting = [model for model in explanations(self.model, said) if model.seen == rows]
+        assert fitting
+        self.model = fitting[0]
+        self.counts["overlaps"] += 1
+
+    def rows(self) -> dict[UUID, tuple[object, ...]]:
+        return {row["id"]: tuple(row.values())[1:] for row in self.run(self.pool.fetch(_ROWS))}
+
+    def broken(self, when: When) -> list[str]:
+        ours = [each for each in INVARIANTS if each.name.startswith("I10.") and each.when is when]
+        assert ours
+        return [each.name for each in ours if self.run(self.pool.fetch(each.sql))]
+
     @invariant()
     def rows_are_as_the_model_says(self) -> None:
-        rows = self.run(self.pool.fetch(_ROWS))
-        found = {row["id"]: tuple(row.values())[1:] for row in rows}
-        assert found == {item.id: item.seen for item in self.model.items.values()}
+        assert self.rows() == self.model.seen
+        assert self.broken(When.ALWAYS) == []
+        self.counts["steps"] += bool(self.model.items)
 
     def teardown(self) -> None:
-        async def check() -> None:
-            async with self.pool.acquire() as conn:
-                assert await invariants.check(conn, None, at_rest=False) == []
+        """Whatever has happened, one worker brings the queue to rest."""
+        queue = self.homes[0]
+        self.run(queue.let_leases_run_out())
+        while claimed := self.run(queue.claim(100, "last")):
+            self.run(queue.complete(*(each.held for each in claimed)))
+        assert self.broken(When.ALWAYS) + self.broken(When.REST) == []
 
-        self.run(check())
 
-
-def test_queue_does_what_a_plain_model_says(database: Database) -> None:
-    with asyncio.Runner() as runner:
+@pytest.fixture
+def machine(database: Database) -> Iterator[type[WorkQueue]]:
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         pool = runner.run(open_pool(database.system, size=2, name="model"))
-        homes = [
-            Queue(
-                pool,
-                runner.run(pool.fetchval("INSERT INTO workspaces (name) VALUES ($1) RETURNING id", name)),
-            )
-            for name in ("one", "two")
-        ]
-        machine = type(
-            "WorkQueueOnServer", (WorkQueue,), {"runner": runner, "pool": pool, "homes": tuple(homes)}
-        )
-        run_state_machine_as_test(
-            machine,
-            settings=settings(
-                max_examples=-(-STEPS * 5 // (EACH * 4)),
-                stateful_step_count=EACH,
-                deadline=None,
-                suppress_health_check=list(HealthCheck),
-            ),
+        made = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
+        homes = tuple(Queue(pool, row["id"]) for row in made)
+        yield type(
+            "OnServer", (WorkQueue,), {"runner": runner, "pool": pool, "homes": homes, "counts": Counter()}
         )
         runner.run(pool.close())
+
+
+def test_queue_does_what_a_plain_model_says(machine: type[WorkQueue]) -> None:
+    enough = settings(
+        max_examples=2 * STEPS // EACH, stateful_step_count=EACH, suppress_health_check=list(HealthCheck)
+    )
+
+    while machine.counts["steps"] < STEPS:
+        run_state_machine_as_test(machine, settings=enough)
+
+    print(dict(machine.counts))  # noqa: T201  # for the long run
+
+
+@pytest.mark.parametrize("state", ["running", "expired", "taken back", "failed", "archived"])
+def test_any_two_words_about_an_item_at_once_are_one_after_the_other(
+    machine: type[WorkQueue], state: str
+) -> None:
+    def arrange() -> tuple[WorkQueue, dict[str, Word[Any]]]:
+        queue = machine()
+        queue.enqueue(0, [((KIND, "general"), 0, None, []), ((KIND, "general"), 0, None, [0])])
+        queue.claim("a", 1, 0)
+        if state in {"expired", "taken back"}:
+            queue.fall_silent(is_long=True)
+        if state == "taken back":
+            queue.claim("a", 0, 0)
+        if state in {"failed", "archived"}:
+            queue.fail(0, is_transient=False, max_attempts=1)
+        if state == "archived":
+            queue.archive()
+        return queue, queue.words(queue.picked(0).held.id, "b")
+
+    for first, second in product(arrange()[1], repeat=2):
+        print(first, "|", second)  # noqa: T201  # the last line of a failure names the pair
+        queue, words = arrange()
+        queue.race(words[first], words[second])
+        queue.rows_are_as_the_model_says()

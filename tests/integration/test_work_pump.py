@@ -16,9 +16,8 @@ from runlane import names
 from runlane.settings import Settings
 from runlane.work_worker import run_work
 from runlane.worker import connect_temporal, run_core
-from tests.integration.test_work_host import lives
 from tests.integration.work_world import WorkWorld
-from tests.waiting import WAIT_S, until
+from tests.waiting import WAIT_S, lives, until
 
 pytestmark = pytest.mark.integration
 

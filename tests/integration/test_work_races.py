@@ -15,6 +15,8 @@ from runlane.db.pool import Pool
 from runlane.db.work.claiming import claim
 from runlane.db.work.rows import Held, Offer, Settled
 from runlane.work.states import LEASE
+from tests.integration.work_model import ModelItem
+from tests.integration.work_overlaps import overlap, words_about
 from tests.integration.work_scene import KIND, Queue, item
 
 pytestmark = pytest.mark.integration
@@ -108,6 +110,16 @@ async def test_storm_of_words_loses_nothing_and_does_nothing_twice(
     assert {row["status"] for row in rows} <= {"done", "failed", "cancelled", "pending"}
     assert set(storm.done) == done
     assert await _stuck(pool) == 0
+
+
+async def test_cancel_that_waited_for_a_claim_leaves_no_attempt_open(pool: Pool, workspace_id: UUID) -> None:
+    queue = Queue(pool, workspace_id)
+    (added,) = await queue.add(item())
+    words = words_about(ModelItem(added, workspace_id, item(), set()), "w1")
+
+    await overlap(pool, words["claim"], words["cancel"])
+
+    assert await queue.outcomes(added) == ["cancelled"]
 
 
 async def _stuck(pool: Pool) -> int:

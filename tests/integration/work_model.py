@@ -1,7 +1,7 @@
 """The work queue as a plain model in memory: what each word does, without a database, a lock or an index."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from uuid import UUID
@@ -58,6 +58,12 @@ class Model:
     """All items, and how they change."""
 
     items: dict[UUID, ModelItem] = field(default_factory=dict)
+    issued: list[Issued] = field(default_factory=list)
+
+    @property
+    def seen(self) -> dict[UUID, tuple[object, ...]]:
+        """What is compared with the rows."""
+        return {item.id: item.seen for item in self.items.values()}
 
     def live(self, status: str) -> list[ModelItem]:
         """Items of a state."""
@@ -68,10 +74,10 @@ class Model:
         open_deps = {dep for dep in after if self.items[dep].status != "done"}
         self.items[item_id] = ModelItem(item_id, workspace_id, item, open_deps)
 
-    def recover(self) -> None:
-        """Leases that ran out are taken back."""
+    def recover(self, among: Container[UUID]) -> None:
+        """Leases of these items that ran out are taken back."""
         for item in self.live("running"):
-            if item.has_run_out:
+            if item.has_run_out and item.id in among:
                 item.losers.append(item.worker)
                 is_poison = len(set(item.losers)) >= MAX_LOSSES
                 item.status = "failed" if is_poison else "runnable"
@@ -109,13 +115,13 @@ class Model:
             item.is_stale = item.has_run_out = False
         return is_held
 
-    def claim(self, held: Held, worker: str) -> Issued:
+    def claim(self, held: Held, worker: str) -> None:
         """An item was given to a worker."""
         item = self.items[held.id]
         item.status, item.worker, item.token = "running", worker, held.token
         item.is_stale = item.has_run_out = False
         item.attempt += 1
-        return Issued(held, item.attempt, item.epoch)
+        self.issued.append(Issued(held, item.attempt, item.epoch))
 
     def holds(self, issued: Issued) -> bool:
         """Whether a claim is in force."""
@@ -183,12 +189,12 @@ class Model:
         item.is_archived = False
         return True
 
-    def archive(self) -> int:
-        """What has ended is put away."""
+    def archive(self, among: Container[UUID]) -> int:
+        """What of these has ended is put away."""
         ended = [
             i
             for i in self.items.values()
-            if i.status in {"done", "failed", "cancelled"} and not i.is_archived
+            if i.status in {"done", "failed", "cancelled"} and not i.is_archived and i.id in among
         ]
         for item in ended:
             item.is_archived = True

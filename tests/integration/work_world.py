@@ -1,6 +1,5 @@
 """Workers with real children on the test's database, and handlers that do as they are told."""
 
-import shutil
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -15,11 +14,12 @@ import pytest
 from runlane.db.pool import Pool, encode_json
 from runlane.db.work.rows import NewItem
 from runlane.work.kinds import Limits
-from runlane.work.packages import ENTRY_POINTS, load_registry
+from runlane.work.packages import load_registry
 from runlane.work.registry import Registry
 from runlane.work_host.host import Host, Plan
 from runlane.work_host.slots import Slots
 from tests.integration.work_scene import Queue
+from tests.kind_packages import install_module
 from tests.waiting import until
 
 MODULE = Path(__file__).with_name("kinds_at_work.py")
@@ -28,12 +28,7 @@ MODULE = Path(__file__).with_name("kinds_at_work.py")
 @contextmanager
 def installed_kinds(folder: Path) -> Iterator[Registry]:
     """The kinds of the tests as an installed package, here and in processes that are started."""
-    site = folder / "site"
-    info = site / "kinds_at_work-0.1.0.dist-info"
-    info.mkdir(parents=True)
-    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: kinds-at-work\nVersion: 0.1.0\n")
-    (info / "entry_points.txt").write_text(f"[{ENTRY_POINTS}]\ntests = kinds_at_work:register\n")
-    shutil.copy(MODULE, site)
+    site = install_module(folder, MODULE)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(site))
         patch.setenv("PYTHONPATH", str(site))

@@ -28,13 +28,15 @@ WITH chosen AS MATERIALIZED (
   SET status = '{WorkStatus.CANCELLED}', ended_at = clock_timestamp(), lease_expires_at = NULL, reason = $8
   FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, old.status AS before
-), noted AS (
-  UPDATE work_attempts a
-  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), outcome = '{AttemptOutcome.CANCELLED}'
-  FROM moved m WHERE m.before = '{WorkStatus.RUNNING}' AND a.workspace_id = m.workspace_id
-    AND a.item_id = m.id AND a.attempt = m.attempt
 )
 SELECT * FROM moved ORDER BY id
+"""
+
+# A statement of its own: one that has waited for a claim does not see the attempt that the claim began.
+_END_ATTEMPTS: Final = f"""
+UPDATE work_attempts
+SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), outcome = '{AttemptOutcome.CANCELLED}'
+WHERE workspace_id = $1 AND item_id = ANY($2::uuid[]) AND ended_at IS NULL
 """
 
 _NOTIFY: Final = f"SELECT pg_notify('{names.WORK_STOPS_CHANNEL}', '')"
@@ -66,7 +68,8 @@ async def cancel(conn: Connection, workspace_id: UUID, which: Which, act: Act) -
     rows = await conn.fetch(_CANCEL, *choice(workspace_id, which), act.clean_reason)
     if not rows:
         return []
-    if any(row["before"] == WorkStatus.RUNNING for row in rows):
+    if running := [row["id"] for row in rows if row["before"] == WorkStatus.RUNNING]:
+        await conn.execute(_END_ATTEMPTS, workspace_id, running)
         await conn.execute(_NOTIFY)
     cause = CAUSE_BULK if len(rows) > 1 else None
     told = [events.cancelled(row, act, cause) for row in rows]
