@@ -165,6 +165,19 @@ async def test_item_that_ends_three_lives_of_workers_in_a_row_is_quarantined(
     )
 
 
+async def test_what_ran_beside_an_item_that_ends_workers_is_not_quarantined_with_it(queue: Queue) -> None:
+    added = await queue.add(item(), item("poison"), item())
+
+    for life in range(6):
+        claimed = await queue.claim(2, f"life {life}") + await queue.claim(2, f"life {life}")
+        if added[1] in ids_of(claimed):
+            await queue.let_leases_run_out()
+        else:
+            await queue.complete(*(each.held for each in claimed))
+
+    assert await queue.status(*added) == ["done", "failed", "done"]
+
+
 async def test_item_that_one_life_of_a_worker_loses_again_and_again_is_no_poison(queue: Queue) -> None:
     (added,) = await queue.add(item())
     for worker in ("a", "a", "b", "b"):
@@ -199,7 +212,7 @@ async def test_word_of_a_worker_ends_the_row_of_losses(queue: Queue) -> None:
 async def test_recovery_of_many_leases_takes_a_portion_at_a_time(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.db.work.recovering.MOST", 4)
+    monkeypatch.setattr("runlane.db.work.claiming.MOST_RECOVERED", 4)
     await queue.add(*(item(n) for n in range(10)))
     await queue.claim(10, "dead")
     await queue.let_leases_run_out()

@@ -156,13 +156,12 @@ class WorkQueue(RuleBasedStateMachine):
     def claim(self, worker: str, room: int, reserved: int) -> None:
         self.model.recover(self.model.items)
         claimed = self.run(self.homes[0].claim(room, worker, extraction=reserved))
-        rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items"))
-        now = self.run(self.pool.fetchval("SELECT clock_timestamp()"))
+        rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
-        of_lane = self.model.expected(reserved, "extraction", run_after, now)
+        of_lane = self.model.expected(worker, reserved, "extraction", run_after)
         for each in claimed[: len(of_lane)]:
             self.model.claim(each.held, worker)
-        of_all = self.model.expected(room, None, run_after, now)
+        of_all = self.model.expected(worker, room, None, run_after)
         for each in claimed[len(of_lane) :]:
             self.model.claim(each.held, worker)
         assert [each.held.id for each in claimed] == of_lane + of_all

@@ -20,7 +20,6 @@ from runlane.db.work import (
     leases,
     letters,
     lists,
-    recovering,
     waiting,
 )
 from runlane.db.work.rows import Which
@@ -84,7 +83,7 @@ async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
     yield workspace_id
 
 
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40)
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10)
 
 
 async def test_claim_reads_the_first_of_each_queue_and_no_backlog(pool: Pool, crowded: UUID) -> None:
@@ -115,12 +114,13 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
 
 
 async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
-    recovery = await plan(pool, recovering._RECOVER, timedelta(0), 10, 3, "x")
+    recovery = await plan(pool, claiming._TAKE_ANY, *CLAIM)
     archival = await plan(pool, archiving._FIND, 0, uuid4(), 10) + await plan(
         pool, archiving._ARCHIVE, 0, [uuid4()]
     )
 
     assert "work_items_leases" in recovery
+    assert "work_items_lost" in recovery
     assert "work_items_archival" in archival
     assert "Seq Scan on work_items" not in recovery + archival
 

@@ -96,7 +96,7 @@ class Storm:
 async def test_storm_of_words_loses_nothing_and_does_nothing_twice(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.db.work.recovering.GRACE", timedelta(0))
+    monkeypatch.setattr("runlane.db.work.claiming.GRACE", timedelta(0))
     storm = Storm(Queue(pool, workspace_id))
 
     await asyncio.gather(

@@ -36,6 +36,11 @@ class ModelItem:
         self.status = "pending" if self.open_deps else "runnable"
 
     @property
+    def is_suspect(self) -> bool:
+        """Whether the next loss may be its last."""
+        return len(self.losers) + 1 >= MAX_LOSSES
+
+    @property
     def seen(self) -> tuple[object, ...]:
         """What of it is compared with its row."""
         return (
@@ -83,16 +88,17 @@ class Model:
                 item.status = "failed" if is_poison else "runnable"
 
     def expected(
-        self, room: int, lane: str | None, run_after: dict[UUID, datetime], now: datetime
+        self, worker: str, room: int, lane: str | None, run_after: dict[UUID, datetime]
     ) -> list[UUID]:
-        """Which items a claim gives, in order."""
+        """Which items a claim gives, in order. `run_after`: of those whose time has come."""
         running = Counter(item.workspace_id for item in self.live("running"))
         due = [
-            item
-            for item in self.live("runnable")
-            if run_after[item.id] <= now and lane in (None, item.item.lane)
+            item for item in self.live("runnable") if item.id in run_after and lane in (None, item.item.lane)
         ]
         due.sort(key=lambda item: (-item.item.priority, run_after[item.id], item.id))
+        has_suspect = any(item.is_suspect and item.worker == worker for item in self.live("running"))
+        allowed = [] if has_suspect else [item for item in due if item.is_suspect][:1]
+        due = [item for item in due if not item.is_suspect or item in allowed]
         turns: Counter[tuple[int, UUID]] = Counter()
         ranked = []
         for item in due:

@@ -14,25 +14,30 @@ from typing import Final
 
 from runlane.db.guards import work_may
 from runlane.db.pool import Connection, Record
-from runlane.db.work.recovering import recover
+from runlane.db.work.recovering import RECOVERY, tell_recovered
 from runlane.db.work.rows import Claimed, Held, Offer
 from runlane.work.kinds import Lane
-from runlane.work.states import WorkStatus, WorkVerb
+from runlane.work.states import GRACE, MAX_LOSSES, WorkStatus, WorkVerb
 
 MOST: Final = 1_000
 """Items of one claim, whatever room a worker has."""
+
+MOST_RECOVERED: Final = 1_000
+"""Items that one claim takes back; the next one goes on."""
 
 _SPARE: Final = 8
 """How many more than needed are looked at, in case that others are taking them."""
 
 _WAITS: Final = work_may(WorkVerb.CLAIM, "w")
-_IS_DUE: Final = f"{_WAITS} AND w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
+_FITS: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
+_IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
+_IS_DUE: Final = f"{_WAITS} AND {_FITS} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 
 # The same of a row that is found by its id: a constraint makes it so. Spelt as above, the planner would read
 # all of the backlog in the index of what is runnable instead.
 _STILL_WAITS: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
 
-_ONE_LANE: Final = "SELECT $6::text AS lane"
+_ONE_LANE: Final = "SELECT $8::text AS lane"
 
 _EACH_LANE: Final = f"""
   (SELECT w.lane FROM work_items w WHERE {_WAITS} ORDER BY w.lane LIMIT 1)
@@ -53,8 +58,22 @@ CROSS JOIN LATERAL (
 ) AS q
 """
 
+# A worker has one item at most that the next loss would quarantine. What is lost together returns together:
+# else all that ran beside an item that ends its workers would be quarantined with it.
+# Index: work_items_lost.
+_SUSPECT: Final = f"""
+suspects AS MATERIALIZED (
+  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
+), suspect AS (
+  SELECT w.id FROM suspects w WHERE {_WAITS} AND {_FITS} AND w.lane IN (SELECT lane FROM lanes)
+    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)
+  ORDER BY w.priority DESC, w.run_after, w.id LIMIT 1
+)
+"""
+
+# A statement does not see what it has taken back itself, which may be first in line: then it takes nothing.
 _TAKE: Final = f"""
-WITH RECURSIVE lanes AS ({{lanes}}), queues AS (
+WITH RECURSIVE {RECOVERY}, lanes AS ({{lanes}}), {_SUSPECT}, queues AS (
   SELECT n.lane, n.priority, n.workspace_id, q.first_at, q.items AS here, 0::bigint AS above
   FROM lanes l CROSS JOIN LATERAL (
     SELECT w.lane, w.priority, w.workspace_id FROM work_items w WHERE w.lane = l.lane AND {_WAITS}
@@ -90,7 +109,7 @@ WITH RECURSIVE lanes AS ({{lanes}}), queues AS (
 ), taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place FROM ranked r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE {_STILL_WAITS} AND w.run_after <= statement_timestamp()
+  WHERE {_STILL_WAITS} AND w.run_after <= statement_timestamp() AND NOT EXISTS (SELECT FROM lost)
   ORDER BY r.priority DESC, r.place, r.run_after, r.id
   LIMIT $2::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
@@ -104,7 +123,8 @@ WITH RECURSIVE lanes AS ({{lanes}}), queues AS (
   INSERT INTO work_attempts (workspace_id, item_id, attempt, epoch, token, worker, lease_until)
   SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at FROM claimed
 )
-SELECT c.*, d.payload, d.provenance, d.progress FROM claimed c
+SELECT c.*, d.payload, d.provenance, d.progress
+FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.priority DESC, c.place, c.run_after, c.id
 """
@@ -116,28 +136,28 @@ _TAKE_OF_LANE: Final = _TAKE.format(lanes=_ONE_LANE)
 async def claim(conn: Connection, offer: Offer) -> list[Claimed]:
     """Gives a worker up to as many items as it has room for, in the order in which they are to be begun.
 
-    Before that, leases that ran out are taken back. Room of a lane is for that lane alone; what finds no room
-    there is taken into the room of `general`, with all others. A repeated call gives further items; the first
-    ones come back when their leases run out.
+    The same statement takes back leases that ran out. Room of a lane is for that lane alone; what finds no
+    room there is taken into the room of `general`, with all others. A repeated call gives further items; the
+    first ones come back when their leases run out.
     """
-    await recover(conn)
-    taken = []
-    for lane, room in offer.room.items():
-        if lane != Lane.GENERAL:
-            taken += await _take(conn, offer, room, lane)
-    return taken + await _take(conn, offer, offer.room.get(Lane.GENERAL, 0), None)
+    taken: list[Claimed] = []
+    for lane in sorted(offer.room, key=lambda each: each == Lane.GENERAL):
+        rows = await _take(conn, offer, lane, MOST_RECOVERED)
+        if rows and rows[0]["status"] != WorkStatus.RUNNING:
+            await tell_recovered(conn, rows)
+            rows = await _take(conn, offer, lane, 0)
+        taken += map(_claimed, rows)
+    return taken
 
 
-async def _take(conn: Connection, offer: Offer, room: int, lane: str | None) -> list[Claimed]:
-    limit = min(room, MOST)
-    if limit <= 0 or not offer.leases:
-        return []
-    values = (offer.worker, limit, list(offer.leases), list(offer.leases.values()), 2 * limit + _SPARE)
-    if lane is None:
-        rows = await conn.fetch(_TAKE_ANY, *values)
-    else:
-        rows = await conn.fetch(_TAKE_OF_LANE, *values, lane)
-    return [_claimed(row) for row in rows]
+async def _take(conn: Connection, offer: Offer, lane: str, most_recovered: int) -> list[Record]:
+    """The items that were taken back if there are any, else those that were claimed."""
+    limit = max(0, min(offer.room[lane], MOST))
+    kinds, leases = list(offer.leases), list(offer.leases.values())
+    values = (offer.worker, limit, kinds, leases, 2 * limit + _SPARE, GRACE, most_recovered)
+    if lane == Lane.GENERAL:
+        return await conn.fetch(_TAKE_ANY, *values)
+    return await conn.fetch(_TAKE_OF_LANE, *values, lane)
 
 
 def _claimed(row: Record) -> Claimed:

@@ -4,68 +4,65 @@ The token stays that of the last claim, so that a worker that was only slow may 
 ends one life of a worker after the other is taken out of their way.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from runlane.db import outbox
 from runlane.db.guards import work_may
-from runlane.db.pool import Connection
+from runlane.db.pool import Connection, Record
 from runlane.db.work import events
 from runlane.db.work.enqueueing import NOTIFY
 from runlane.db.work.rows import AttemptOutcome
-from runlane.work.states import GRACE, MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
-
-MOST: Final = 1_000
-"""Items of one turn; the next claim goes on."""
+from runlane.events import Envelope
+from runlane.work.states import MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
 
 _ERROR: Final = f"{MAX_LOSSES} lives of workers in a row ended while they had this item"
 
 # Attempts are numbered without a hole, so the lost ones in a row are the last ones.
 # Index: work_items_leases.
-_RECOVER: Final = f"""
-WITH lost AS MATERIALIZED (
+RECOVERY: Final = f"""
+lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items
-  WHERE status = '{WorkStatus.RUNNING}' AND lease_expires_at < statement_timestamp() - $1::interval
-  ORDER BY lease_expires_at LIMIT $2 FOR NO KEY UPDATE SKIP LOCKED
+  WHERE status = '{WorkStatus.RUNNING}' AND lease_expires_at < statement_timestamp() - $6::interval
+  ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
 ), judged AS MATERIALIZED (
-  SELECT l.*, l.losses + 1 >= $3 AND (
+  SELECT l.*, l.losses + 1 >= {MAX_LOSSES} AND (
     SELECT count(DISTINCT a.worker) FROM work_attempts a
     WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt >= l.attempt - l.losses
-  ) >= $3 AS is_poison
+  ) >= {MAX_LOSSES} AS is_poison
   FROM lost l
-), moved AS (
+), recovered AS (
   UPDATE work_items w
   SET status = CASE WHEN j.is_poison THEN '{WorkStatus.FAILED}' ELSE '{WorkStatus.RUNNABLE}' END,
       reason = CASE WHEN j.is_poison THEN '{QUARANTINED}' END,
       ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
       losses = w.losses + 1, lease_expires_at = NULL
   FROM judged j WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {work_may(WorkVerb.RELEASE, "w")}
-  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.worker, j.is_poison,
-    j.lease_expires_at
-), noted AS (
+  RETURNING w.*
+), expired AS (
   UPDATE work_attempts a
-  SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}', lease_until = m.lease_expires_at
-  FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
+  SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}', lease_until = l.lease_expires_at
+  FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
     AND a.ended_at IS NULL
 ), said AS (
-  UPDATE work_item_details d SET last_error = $4
-  FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id AND m.is_poison
+  UPDATE work_item_details d SET last_error = '{_ERROR}'
+  FROM judged j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
-  SELECT workspace_id, id, epoch, attempt, kind, '{QUARANTINED}', $4 FROM moved WHERE is_poison
+  SELECT workspace_id, id, epoch, attempt, kind, reason, '{_ERROR}' FROM recovered
+  WHERE status = '{WorkStatus.FAILED}'
 )
-SELECT * FROM moved ORDER BY id
 """
+"""The part of a claim that takes back up to $7 items whose leases ran out $6 ago: these are `recovered`."""
 
 
-async def recover(conn: Connection) -> int:
-    """Takes back items of leases that ran out, so that others can have them; returns how many.
+async def tell_recovered(conn: Connection, rows: Sequence[Record]) -> None:
+    """Writes the events of items that were taken back or quarantined, and wakes other workers."""
+    await outbox.insert(conn, [_event(row) for row in rows])
+    await conn.execute(NOTIFY)
 
-    Never waits for whoever else is at it. Harmless to repeat.
-    """
-    rows = await conn.fetch(_RECOVER, GRACE, MOST, MAX_LOSSES, _ERROR)
-    told = [events.released(row, AttemptOutcome.EXPIRED) for row in rows if not row["is_poison"]]
-    told += [events.failed(row, QUARANTINED, _ERROR) for row in rows if row["is_poison"]]
-    await outbox.insert(conn, told)
-    if rows:
-        await conn.execute(NOTIFY)
-    return len(rows)
+
+def _event(row: Record) -> Envelope:
+    if row["status"] == WorkStatus.FAILED:
+        return events.failed(row, QUARANTINED, _ERROR)
+    return events.released(row, AttemptOutcome.EXPIRED)
