@@ -2,8 +2,8 @@
 
 Exits non-zero when anything did not hold. A ledger line is written for every storm that ran to its end.
 `--bus` strikes what carries events, while these are published. `--times` measures instead how soon the jobs
-of lost workers are released and cancels take effect. `--work` compares the work queue with a plain model
-instead, step by step at random.
+of lost workers are released and cancels take effect. `--work` kills workers during a graph of work items,
+`--model` compares the work queue with a plain model, step by step at random.
 """
 
 import argparse
@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.chaos import bus_report, ledger
+from tests.chaos import bus_report, ledger, work_storm
 from tests.chaos.bus_storm import BusOutcome, BusPlan, open_storm
 from tests.chaos.containers import engine_at_hand
 from tests.chaos.storm import Outcome, Plan, Storm
@@ -94,11 +94,22 @@ def _print_times(samples: int) -> int:
 
 def _compare_work(seed: int, steps: int) -> int:
     model = Path(__file__).parents[1] / "integration" / "test_work_model.py"
-    command = [sys.executable, "-m", "pytest", "-p", "no:randomly", f"--hypothesis-seed={seed}", str(model)]
+    command = [sys.executable, "-m", "pytest", "-qs", f"--hypothesis-seed={seed}", str(model)]
     done = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
     outcome = "ok  " if done.returncode == 0 else "MISS"
-    print(f"{outcome} seed {seed}: about {steps} steps without a difference")
+    print(f"{outcome} seed {seed}: at least {steps} steps without a difference")
     return done.returncode
+
+
+def _storm_work(planned: work_storm.WorkPlan) -> int:
+    with tempfile.TemporaryDirectory(prefix="runlane-work-", ignore_cleanup_errors=True) as folder:
+        outcome = asyncio.run(work_storm.run_work_storm(Path(folder), planned))
+    print(f"seed {planned.seed}: {planned.items} items, two of {work_storm.LONG.total_seconds():g} s")
+    print(f"  kills: {dict(outcome.kills)}\n  attempts: {dict(outcome.attempts)}")
+    for fault in outcome.faults:
+        print(f"  FAULT {fault}")
+    print(f"{'MISS' if outcome.faults else 'ok  '} faults {len(outcome.faults)} = 0")
+    return 1 if outcome.faults else 0
 
 
 def main() -> int:
@@ -111,14 +122,15 @@ def main() -> int:
     parser.add_argument("--events", type=int, default=bus_report.EVENTS, help="events of such a storm")
     parser.add_argument("--times", action="store_true", help="measure times of release and cancel instead")
     parser.add_argument("--samples", type=int, default=SAMPLES, help="samples of each of these times")
-    parser.add_argument(
-        "--work", action="store_true", help="compare the work queue with a plain model instead"
-    )
+    parser.add_argument("--work", action="store_true", help="kill workers during a graph of work items")
+    parser.add_argument("--model", action="store_true", help="compare the work queue with a plain model")
     parser.add_argument("--steps", type=int, default=MODEL_STEPS, help="steps of such a comparison")
     arguments = parser.parse_args()
     if arguments.times:
         return _print_times(arguments.samples)
     if arguments.work:
+        return _storm_work(work_storm.WorkPlan(arguments.seed, kills=arguments.kills or work_storm.KILLS))
+    if arguments.model:
         return _compare_work(arguments.seed, arguments.steps)
     seeds = range(arguments.seed, arguments.seed + arguments.storms)
     kept = ledger.BUS if arguments.bus else ledger.JOBS

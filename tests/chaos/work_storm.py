@@ -1,0 +1,151 @@
+"""A graph of work items, done by workers that are killed meanwhile, as is the core worker."""
+
+import asyncio
+import os
+import random
+import sys
+from collections import Counter
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
+from runlane.db import invariants
+from runlane.db.pool import Pool, open_pool
+from runlane.db.work.rows import NewItem
+from runlane.stack.processes import ProcessSpec
+from runlane.work.states import GRACE
+from tests.chaos import storm_kinds
+from tests.chaos.storm_kinds import DIARY, STINT, Stint
+from tests.chaos.work_accounts import Note, read_diary, work_faults
+from tests.e2e.installation import REST_LIMIT_S, lasting
+from tests.integration.work_scene import Queue
+from tests.kind_packages import install_module
+from tests.waiting import lives, until
+
+ITEMS: Final = 5_000
+KILLS: Final = 21
+WORKERS: Final = ("work-1", "work-2")
+SETTINGS: Final = {"RUNLANE_WORK_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
+
+LONG: Final = max(3 * STINT.lease, STINT.lease + GRACE) + timedelta(seconds=10)
+"""Of the first two items, one of which blocks its loop: without renewals they would be taken back."""
+
+_GROUP: Final = 10
+_LOOK_S: Final = 0.25
+_LIMIT_S: Final = 900.0
+
+_WORKER_OF: Final = "SELECT worker FROM work_attempts WHERE item_id = $1 AND attempt = $2"
+_IS_OVER: Final = "SELECT count(*) = 0 FROM work_items WHERE status IN ('runnable', 'running')"
+
+_SKIP_LEASES: Final = """
+UPDATE work_items SET lease_expires_at = clock_timestamp() - $2::interval
+WHERE status = 'running' AND worker = ANY($1::text[])
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkPlan:
+    """A storm. One that is not patient has no long items, and does not wait for the leases of the dead."""
+
+    seed: int
+    items: int = ITEMS
+    kills: int = KILLS
+    is_patient: bool = True
+
+    def graph(self, folder: Path) -> list[NewItem]:
+        """Groups whose items wait for up to two others of the group, and a few for one of any other."""
+        choose = random.Random(self.seed)
+        items = []
+        for place in range(self.items):
+            near = range(place - place % _GROUP, place)
+            after = set(choose.sample(near, min(len(near), choose.randrange(3))))
+            if place and choose.random() < 0.05:
+                after.add(choose.randrange(place))
+            seconds = choose.uniform(0, 0.5)
+            if self.is_patient and place < 2:
+                after, seconds = set(), LONG.total_seconds()
+            payload = Stint(folder=str(folder), seconds=seconds, is_blocking=place % 2 == 0)
+            items.append(
+                NewItem(
+                    STINT.name, STINT.lane, -place // _GROUP, payload.model_dump_json(), after=tuple(after)
+                )
+            )
+        return items
+
+
+@dataclass(slots=True)
+class WorkOutcome:
+    """Kills by process, attempts by outcome, and what did not hold."""
+
+    kills: Counter[str] = field(default_factory=Counter)
+    attempts: Counter[str] = field(default_factory=Counter)
+    faults: list[str] = field(default_factory=list)
+
+
+async def run_work_storm(folder: Path, plan: WorkPlan) -> WorkOutcome:
+    """Runs a storm on a platform of its own below a folder."""
+    site = install_module(folder, Path(storm_kinds.__file__))
+    options = PlatformOptions(folder / "state", processes=("core", "lanes"), guarded=True)
+    async with (
+        open_platform(options, {**os.environ, **SETTINGS, "PYTHONPATH": str(site)}) as platform,
+        await open_pool(platform.settings.database_system_url, size=2, name="storm") as pool,
+    ):
+        argv = (sys.executable, "-m", "runlane.cli", *PROCESSES["work"])
+        await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
+        return await _Storm(platform, pool, folder / "notes").run(plan)
+
+
+class _Storm:
+    def __init__(self, platform: Platform, pool: Pool, folder: Path) -> None:
+        self._stack = platform.stack
+        self._pool = pool
+        self._queue = Queue(pool, platform.workspace_id)
+        self._folder = folder
+        self._killed: list[str] = []
+        self._outcome = WorkOutcome()
+        folder.mkdir()
+        (folder / DIARY).touch()
+
+    async def run(self, plan: WorkPlan) -> WorkOutcome:
+        outcome, pool = self._outcome, self._pool
+        await self._queue.add(*plan.graph(self._folder))
+        victims = random.Random(plan.seed).sample([*WORKERS, "core"], len(WORKERS) + 1)
+        for place in range(plan.kills):
+            await self._until_done(plan.items * (place + 1) // (2 * plan.kills))
+            await self._kill(victims[place % len(victims)])
+            outcome.faults += await self._violations(at_rest=False)
+        if not plan.is_patient:
+            await pool.execute(_SKIP_LEASES, self._killed, GRACE)
+        await until(lambda: pool.fetchval(_IS_OVER), _LIMIT_S, _LOOK_S)
+        outcome.faults += await lasting(lambda: self._violations(at_rest=True), REST_LIMIT_S)
+        outcome.faults += await work_faults(pool, read_diary(self._folder), self._killed)
+        outcome.attempts.update(row[0] for row in await pool.fetch("SELECT outcome FROM work_attempts"))
+        return outcome
+
+    async def _until_done(self, items: int) -> None:
+        question = "SELECT count(*) >= $1 FROM work_items WHERE status = 'done'"
+        await until(lambda: self._pool.fetchval(question, items), _LIMIT_S, _LOOK_S)
+
+    async def _kill(self, name: str) -> None:
+        """Kills a process, a worker once it is at work, and sees that its handlers die with it."""
+        pid = self._stack.pid(name)
+        if name in WORKERS:
+            await until(lambda: self._notes_of(pid), _LIMIT_S, _LOOK_S)
+            note = self._notes_of(pid)[0]
+            self._killed.append(await self._pool.fetchval(_WORKER_OF, note.item_id, note.attempt))
+        children = [child.pid for child in psutil.Process(pid).children()]
+        self._stack.kill(name)
+        self._outcome.kills[name] += 1
+        await until(lambda: not any(map(lives, children)))
+        await self._stack.recovered(name, pid)
+
+    def _notes_of(self, pid: int) -> list[Note]:
+        return [note for note in read_diary(self._folder) if note.worker_pid == pid]
+
+    async def _violations(self, *, at_rest: bool) -> list[str]:
+        async with self._pool.acquire() as conn:
+            return [str(each) for each in await invariants.check(conn, None, at_rest=at_rest)]

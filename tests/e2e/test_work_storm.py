@@ -1,0 +1,18 @@
+"""A short storm over the work queue; `make chaos ARGS=--work` makes a long one, and waits for leases."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.work_storm import WorkPlan, run_work_storm
+
+pytestmark = pytest.mark.e2e
+
+
+async def test_graph_is_done_once_and_in_order_though_every_worker_is_killed(tmp_path: Path) -> None:
+    outcome = await run_work_storm(tmp_path, WorkPlan(seed=1, items=500, kills=3, is_patient=False))
+
+    assert outcome.faults == []
+    assert outcome.kills == {"work-1": 1, "work-2": 1, "core": 1}
+    assert outcome.attempts["done"] == 500
+    assert outcome.attempts["expired"] > 0
