@@ -15,7 +15,6 @@ import structlog
 from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
-from redis.exceptions import RedisError
 
 from runlane.db import invariants
 from runlane.db.migrate import seed_tools, upgrade
@@ -23,8 +22,7 @@ from runlane.db.pool import Pool, open_pool
 from runlane.observability import QUIET_LOGGERS
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
-from tests.redis_servers import EMBEDDED, INSTALLED, installed_server, run_installed
-from tests.waiting import until
+from tests.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 
 # How fast an example is says nothing: the machine may have other things to do.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -158,18 +156,8 @@ async def redis_server(
         return
     if installed_server() is None:
         pytest.skip("no redis-server on this machine")
-    with run_installed(tmp_path_factory.mktemp("redis")) as url:
-        client: Redis = Redis.from_url(url)
-
-        async def answers() -> bool:
-            try:
-                return bool(await client.ping())
-            except (OSError, RedisError):
-                return False
-
-        await until(answers)
-        await client.aclose()
-        yield url
+    async with run_server(INSTALLED, tmp_path_factory.mktemp("redis")) as server:
+        yield server.url
 
 
 @pytest_asyncio.fixture

@@ -1,6 +1,9 @@
 """The relay in good and bad times: every committed event is on the stream once, in steps of exactly one."""
 
+import asyncio
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from pathlib import Path
 from uuid import UUID, uuid4
 
 import asyncpg
@@ -15,6 +18,7 @@ from runlane.db.pool import Pool, open_pool
 from runlane.errors import UnknownEvent
 from runlane.events import Envelope
 from runlane.settings import Settings
+from runlane.stack import binaries
 from runlane.stack.supervisor import Stack
 from tests.conftest import Database
 from tests.integration.event_bus import (
@@ -27,6 +31,7 @@ from tests.integration.event_bus import (
     running,
     sequences,
 )
+from tests.redis_servers import INSTALLED, Server, run_server
 from tests.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
@@ -154,18 +159,37 @@ async def test_a_relay_whose_connection_is_cut_goes_on(
     assert await sequences(redis) == list(range(1, 361))
 
 
-async def test_events_of_an_outage_of_the_stream_arrive_after_it(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, stack: Stack
-) -> None:
-    async with running(relay(settings)):
-        await produce(pool, [created(workspace_id) for _ in range(100)])
-        await published(pool, redis, 100)
-        killed = stack.kill("valkey")
-        await produce(pool, [created(workspace_id) for _ in range(100)])
-        await stack.recovered("valkey", killed)
-        await published(pool, redis, 200)
+@pytest.fixture
+async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterator[Server]:
+    """One of the kind under test that keeps its data, the test's own: the stack's would not stay away."""
+    program = str(binaries.valkey_server()) if redis_server == stack.urls.redis else INSTALLED
+    async with run_server(program, tmp_path, "--appendonly", "yes", "--appendfsync", "always") as own:
+        yield own
 
-    assert await sequences(redis) == list(range(1, 201))
+
+async def test_events_of_an_outage_of_the_stream_arrive_after_it(
+    pool: Pool, settings: Settings, workspace_id: UUID, server: Server
+) -> None:
+    starts = 0
+
+    async def counted(stop: asyncio.Event) -> None:
+        nonlocal starts
+        starts += 1
+        await relay(settings.model_copy(update={"redis_url": server.url}))(stop)
+
+    async with running(counted):
+        await produce(pool, [created(workspace_id) for _ in range(100)])
+        await until(lambda: are_published(pool))
+        before = starts
+        await server.kill()
+        await produce(pool, [created(workspace_id) for _ in range(100)])
+        await until(lambda: starts >= before + 2)  # it has lost its connection, and was refused another
+        assert not await are_published(pool)
+        await server.start()
+        await until(lambda: are_published(pool))
+
+    async with Redis.from_url(server.url, protocol=2) as redis:
+        assert await sequences(redis) == list(range(1, 201))
 
 
 async def test_the_relay_makes_the_partitions_of_the_next_days(
