@@ -30,6 +30,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.each_redis
 async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is_killed(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

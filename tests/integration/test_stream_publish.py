@@ -107,6 +107,7 @@ async def test_a_client_of_the_bus_repeats_nothing_by_itself(settings: Settings)
     try:
         assert options["retry"].get_retries() == 0
         assert options["protocol"] == 2
+        assert (await client.client_info())["resp"] == "2"
         assert options["socket_timeout"] == 2 + stream.COMMAND_TIMEOUT_S
     finally:
         await client.aclose()
