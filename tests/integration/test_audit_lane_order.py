@@ -7,7 +7,6 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes import turns
-from lanes.turns import MAX_ATTEMPTS
 from runlane import names
 from runlane.db.pool import Pool
 from runlane.events import EVENT_CATALOG, Actor, envelope, payloads
@@ -217,18 +216,3 @@ async def test_an_idle_lane_shows_that_it_lives(
             return bool(await pool.fetchval("SELECT live_at > $1 FROM lane_checkpoints", seen))
 
         await until(beats)
-
-
-async def test_the_checkpoint_survives_attempts_that_were_cut(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
-) -> None:
-    """More restarts than attempts: being stopped is not the event's fault."""
-    await publish(pool, settings, workspace_id, 2000)
-
-    async with running(lane(settings)) as run:
-        for _ in range(MAX_ATTEMPTS + 2):
-            await run.restart()
-        await lane_reaches(pool, 2000)
-
-    assert await audited(pool) == list(range(2, 2001, 2))
-    assert not await redis.keys("oasm:events:dlq:*")

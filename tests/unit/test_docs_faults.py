@@ -7,7 +7,6 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "faults.md"
 CELLS = 5
-NONE_YET = "none yet"
 
 
 def _rows() -> list[list[str]]:
@@ -40,9 +39,6 @@ def test_every_test_that_keeps_a_fault_out_exists() -> None:
     assert {name for row in _rows() for name in re.findall(r"`([^`]+)`", row[3])} - known == set()
 
 
-def test_a_fault_without_a_test_says_what_it_waits_for() -> None:
-    states = {(row[4].split(":")[0], row[3] == NONE_YET) for row in _rows()}
-
-    tested = {("kept out", False), ("deliberate", False), ("partly", False)}
-    assert states <= {*tested, ("bridge", True), ("queue", True)}
-    assert [row[0] for row in _rows() if row[4] == "partly"] == []
+def test_every_fault_has_a_test_and_is_kept_out_or_deliberate() -> None:
+    assert [row[0] for row in _rows() if "::test_" not in row[3]] == []
+    assert {row[4].split(":")[0] for row in _rows()} <= {"kept out", "deliberate"}
