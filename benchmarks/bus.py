@@ -2,14 +2,16 @@
 
 Each pair is measured in turns, seven times; what counts is the median of the ratios. The first is client CPU,
 the others are events a second. On databases of their own, beside those of the platform.
+Last, how long an event takes to the audit trail after a loss of the group, the stream or all that Redis held.
 """
 
+import asyncio
 import gc
 import statistics
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, cast
 from urllib.parse import urlsplit, urlunsplit
@@ -20,12 +22,16 @@ from redis.asyncio import Redis
 from benchmarks.growth import own_database
 from benchmarks.report import Bound
 from lanes import ordered
+from lanes.audit import AuditSink
+from lanes.loop import LaneConfig, run_lane
 from lanes.ordered import OrderedLoop
+from lanes.relay import RelayConfig, run_relay
+from lanes.runner import supervise
 from lanes.tally import Tally
 from lanes.turns import open_bus
 from runlane import names, stream
-from runlane.db import lanes
-from runlane.db.pool import Connection
+from runlane.db import lanes, outbox
+from runlane.db.pool import Connection, Pool
 from runlane.events import SUBSCRIPTIONS, BusEvent, Envelope, Lane
 from runlane.events.wire import to_fields
 from runlane.stack.supervisor import Stack
@@ -44,6 +50,9 @@ LANE: Final = cast("Lane", "bench")  # a lane that exists while it is measured
 MOST_CPU: Final = 1.5
 LEAST_BATCHED: Final = 3.0
 LEAST_LANE: Final = 0.3
+MOST_RECOVERY_S: Final = 5.0
+GIVE_UP_S: Final = 30.0
+LOOK_S: Final = 0.01
 
 Numbered = list[tuple[int, dict[str, str]]]
 
@@ -68,11 +77,12 @@ class NoSink:
 
 @dataclass(frozen=True, slots=True)
 class BusCost:
-    """Median ratios."""
+    """Median ratios, and the slowest recovery."""
 
     publish_cpu: float
     batched: float
     lane: float
+    recovery_s: float
 
     def bounds(self) -> list[Bound]:
         """Each with its limit."""
@@ -80,11 +90,12 @@ class BusCost:
             Bound("publish ÷ bare XADD, client CPU", self.publish_cpu, MOST_CPU, False, "×"),
             Bound("events/s in batches ÷ one by one", self.batched, LEAST_BATCHED, True, "×"),
             Bound("lane without sink ÷ bare read and ack", self.lane, LEAST_LANE, True, "×"),
+            Bound("lane goes on after a loss in Redis", self.recovery_s, MOST_RECOVERY_S, False, "s"),
         ]
 
 
 async def measure(stack: Stack) -> BusCost:
-    """Measures all three on these servers."""
+    """Measures all four on these servers."""
     url = urlunsplit(urlsplit(stack.urls.redis)._replace(path=f"/{REDIS_DB}"))
     redis = stream.connect(url, block_s=1)
     try:
@@ -92,6 +103,8 @@ async def measure(stack: Stack) -> BusCost:
         publishing = [await bench.publishing() for _ in range(ROUNDS)]
         async with own_database(stack, "bus") as (_, pool), pool.acquire() as conn:
             reading = [await bench.reading(conn) for _ in range(ROUNDS)]
+        await redis.flushdb()
+        recovery_s = await _recovery_s(stack, redis, url)
     finally:
         await redis.flushdb()
         await redis.aclose()
@@ -99,7 +112,40 @@ async def measure(stack: Stack) -> BusCost:
         statistics.median(cpu for cpu, _ in publishing),
         statistics.median(batched for _, batched in publishing),
         statistics.median(reading),
+        recovery_s,
     )
+
+
+async def _recovery_s(stack: Stack, redis: Redis, redis_url: str) -> float:
+    """The longest that the first event after a loss takes, with the real pauses of relay and lane."""
+    database_url = urlunsplit(urlsplit(stack.urls.database_system)._replace(path="/bus_losses"))
+    relay, lane = RelayConfig(database_url, redis_url, CAP), LaneConfig(database_url, redis_url)
+    stop = asyncio.Event()
+    async with own_database(stack, "bus_losses") as (_, pool), asyncio.TaskGroup() as group:
+        group.create_task(supervise("relay", lambda event: run_relay(relay, event), stop))
+        group.create_task(supervise("lane", lambda event: run_lane(AuditSink(), lane, event), stop))
+        workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('bench') RETURNING id")
+        await _audited_s(pool, workspace_id)
+        await redis.xgroup_destroy(names.EVENT_STREAM, Lane.AUDIT)
+        destroyed_s = await _audited_s(pool, workspace_id)
+        await redis.delete(names.EVENT_STREAM)
+        deleted_s = await _audited_s(pool, workspace_id)
+        await redis.flushdb()
+        flushed_s = await _audited_s(pool, workspace_id)
+        stop.set()
+    return max(destroyed_s, deleted_s, flushed_s)
+
+
+async def _audited_s(pool: Pool, workspace_id: UUID) -> float:
+    """Seconds from writing an event until the audit trail has it."""
+    event = replace(_event(workspace_id, 1).envelope, type="job.cancelled")
+    query = "SELECT 1 FROM audit_events WHERE event_id = $1"
+    began = time.perf_counter()
+    async with pool.acquire() as conn, asyncio.timeout(GIVE_UP_S):
+        await outbox.insert(conn, [event])
+        while not await conn.fetchval(query, event.id):  # noqa: ASYNC110  # nothing announces it
+            await asyncio.sleep(LOOK_S)
+    return time.perf_counter() - began
 
 
 class Bench:
