@@ -40,4 +40,4 @@ def test_what_is_not_there_says_so(table: Path) -> None:
     heads = {"sentence", "rule of the design"}
     states = {row[3].split()[0].rstrip(";:,") for row in _rows(table) if row[0] not in heads}
 
-    assert states <= {"built", "deviates", "bridge", "open"}
+    assert states <= {"built", "deviates", "open"}
