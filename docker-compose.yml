@@ -280,6 +280,8 @@ services:
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
     secrets: [runlane_database_system_url]
+    # Handlers call services outside.
+    networks: [servers, outside]
     # Longer than handlers are given to end.
     stop_grace_period: 60s
     depends_on:

@@ -108,6 +108,22 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
             print_rows(rows, columns)
 
 
+@app.command("wait")
+def wait(
+    item: ItemId,
+    timeout: Annotated[float | None, typer.Option("--timeout", min=0, help="Give up (seconds).")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Wait for an item. Exit code 0: done, 7: it or a dependency failed, 9: cancelled, 124: not ended."""
+    from runlane.cli.work_waits import wait_for_item
+
+    with open_client() as client:
+        path = f"{PATH}/{_resolve(client, item)}"
+        waited = wait_for_item(lambda: client.get(path), timeout)
+    print_done(waited.item, waited.sentence, as_json=as_json)
+    raise typer.Exit(waited.exit_code)
+
+
 @app.command("enqueue")
 def enqueue(
     what: Annotated[

@@ -165,3 +165,15 @@ async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: Queue) -> 
     assert (done_here["seal_folder"], done_here["render_doc"]) == ("True", "False")
     payloads = {each["name"]: each["payload"] for each in json.loads(as_json.out)["items"]}
     assert set(payloads["seal_folder"]["properties"]) == {"folder"}
+
+
+async def test_wait_ends_at_a_barrier_and_at_its_limit(terminal: Terminal, queue: Queue) -> None:
+    first, second = await queue.add(item(), item(after=(0,)))
+
+    early = await terminal.run("work", "wait", str(second), "--timeout", "0", "--json")
+    await queue.cancel(first)
+    barred = await terminal.run("work", "wait", str(second))
+
+    assert (early.code, json.loads(early.out)["status"]) == (ExitCode.TIMED_OUT, "pending")
+    assert barred.code == ExitCode.RUN_CANCELLED
+    assert str(first) in barred.err

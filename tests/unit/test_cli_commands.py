@@ -69,7 +69,7 @@ def _run(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
         "schedule delete", "schedule fires", "schedule edit", "schedule run",
         "sweep list", "sweep run",
         "work list", "work show", "work enqueue", "work retry", "work cancel", "work counts", "work kinds",
-        "work dead-letters",
+        "work dead-letters", "work wait",
     ],
 )  # fmt: skip
 def test_command_is_there_and_explains_itself(command: str, tmp_path: Path) -> None:

@@ -163,6 +163,10 @@ def test_what_sends_to_integrations_gets_out_and_has_their_secrets(compose: Comp
     assert "runlane_secret_keys" in sender.secrets
 
 
+def test_handlers_of_work_items_get_out(compose: Compose) -> None:
+    assert compose.services["worker-work"].networks == ["servers", "outside"]
+
+
 def test_mounted_files_exist(compose: Compose) -> None:
     mounted = [volume.split(":")[0] for service in compose.services.values() for volume in service.volumes]
     files = [source for source in mounted if source.startswith("./")]

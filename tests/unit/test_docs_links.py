@@ -22,6 +22,7 @@ WRITTEN = [
     *sorted((ROOT / "docs/adr").glob("*.md")),
     *sorted((ROOT / "docs/howto").glob("*.md")),
     *sorted((ROOT / "docs/integrations").glob("*.md")),
+    *sorted((ROOT / "examples").glob("*/README.md")),
 ]
 """Documents that people write; those that the program writes have tests of their own."""
 

@@ -1,0 +1,36 @@
+"""The README of the example package, carried out by a shell."""
+
+import hashlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.kind_packages import EXAMPLE, Install, install_example, installing
+
+pytestmark = pytest.mark.e2e
+
+install = pytest.fixture(installing)
+
+
+def test_readme_of_the_example_seals_a_folder_after_a_retry(install: Install, tmp_path: Path) -> None:
+    page = (EXAMPLE / "README.md").read_text()
+    _, *steps, stop = re.findall(r"^```sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    install_example(install)  # in place of the first step, which needs a package index
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+
+    done = subprocess.run(
+        ["sh", "-ec", f"trap '{stop}' EXIT\n{''.join(steps)}"],
+        env={**os.environ, "PATH": path, "TRIAL": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+
+    assert done.returncode == 0, done.stderr
+    assert "is held up by digest_file" in done.stderr
+    assert "FileNotFoundError" in done.stdout
+    digest = hashlib.sha256(b"hello\n").hexdigest()
+    assert hashlib.sha256(f"{digest}  a.txt\n".encode()).hexdigest() in done.stdout
