@@ -39,8 +39,10 @@ PACE: Final = timedelta(milliseconds=50)
 POLL: Final = timedelta(milliseconds=500)
 """How often the outbox and the stream are looked at when nobody calls."""
 
-LINGER: Final = timedelta(milliseconds=20)
-"""Pause after a small turn, so that a busy system is served by few large ones."""
+LINGER: Final = timedelta(milliseconds=15)
+MOST_LINGER: Final = timedelta(milliseconds=150)
+"""Pause after a small turn, for each of its events and at most: a turn costs every lane a transaction, so a
+busy system is served by few large ones, and a quiet one at once."""
 
 HOUSEKEEPING: Final = timedelta(hours=1)
 """How often partitions are made, and old inbox rows and dead letters dropped."""
@@ -255,7 +257,7 @@ class Relay:
     def _linger(self, moved: int) -> timedelta:
         if self._pacer.hold:
             return PACE  # each event that is written calls, and none of them may go on
-        return LINGER if moved else timedelta(0)
+        return min(moved * LINGER, MOST_LINGER)
 
     async def _rest(self, stop: asyncio.Event, linger: timedelta) -> None:
         await pause(linger, stop)
