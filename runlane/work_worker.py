@@ -13,6 +13,7 @@ from temporalio.worker import Worker
 
 from activities.work import WorkActivities
 from runlane import names
+from runlane.db.work.claiming import PLANNER
 from runlane.errors import Unavailable
 from runlane.settings import Settings
 from runlane.work.kinds import Lane
@@ -46,7 +47,7 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
         await stop.wait()
         return
     client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-work")
+    pool = await connect_database(settings, "runlane-work", PLANNER)
     life = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
     plan = Plan(life, registry, slots, registry.leases, settings.work_limits)
     queue = names.work_queue(life)

@@ -1,7 +1,7 @@
 """The core worker (workflows and light activities) and the result worker (the merge)."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from typing import TypeVar
 
@@ -59,10 +59,11 @@ async def connect_temporal(settings: Settings) -> Client:
     )
 
 
-async def connect_database(settings: Settings, name: str) -> Pool:
+async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
     """Opens the system pool, waiting for PostgreSQL with back-off as long as it takes."""
     return await _until_there(
-        "postgresql", lambda: open_pool(settings.database_system_url, size=POOL_SIZE, name=name)
+        "postgresql",
+        lambda: open_pool(settings.database_system_url, size=POOL_SIZE, name=name, planner=planner),
     )
 
 

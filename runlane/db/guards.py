@@ -35,6 +35,14 @@ def work_may(verb: WorkVerb, alias: str = "work_items") -> str:
     return f"{alias}.status IN ({_sources(WORK_ITEMS, verb)})"
 
 
+def found_work_may(verb: WorkVerb) -> str:
+    """The same of an item `w` that is found by its id, spelt so that no index of states can serve it.
+
+    By the statistics of an idle queue, such an index is the shortest way to an item, through all its backlog.
+    """
+    return f"coalesce({work_may(verb, 'w')}, false)"
+
+
 def is_rerun(alias: str) -> str:
     """Whether a later generation of the job stands for it in its step: then its own end does not count."""
     return f"""EXISTS (
@@ -56,3 +64,7 @@ LIVE_JOB: Final = "completed_at IS NULL"
 Statements that look for live rows say it, so that the planner finds those indexes. Statements that go by id
 say only their guard: see the migration of `jobs`.
 """
+
+RUNNABLE_WORK: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
+RUNNING_WORK: Final = "w.lease_expires_at IS NOT NULL"
+"""Likewise of work items `w`, as in the indexes work_items_runnable and work_items_leases."""

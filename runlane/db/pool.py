@@ -1,5 +1,6 @@
 """The asyncpg pool of the hot paths, with jsonb as Python objects."""
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import asyncpg
@@ -51,8 +52,12 @@ async def _keep_session(connection: "Connection") -> None:
     """Nothing of a session outlives its transaction here, so there is no round trip to reset it."""
 
 
-async def open_pool(url: str, *, size: int, name: str = "runlane", at_once: int = 2) -> "Pool":
+async def open_pool(
+    url: str, *, size: int, name: str = "runlane", at_once: int = 2, planner: Mapping[str, str] | None = None
+) -> "Pool":
     """Opens a pool of up to `size` connections, `at_once` of them now. `name` shows in pg_stat_activity.
+
+    `planner`: settings of the planner for all of its sessions.
 
     Raises:
         OSError, asyncpg.PostgresError: the server does not answer or refuses; not with none at once.
@@ -64,6 +69,6 @@ async def open_pool(url: str, *, size: int, name: str = "runlane", at_once: int 
         init=prepare,
         reset=_keep_session,
         command_timeout=COMMAND_TIMEOUT_S,
-        server_settings=session_settings(name),
+        server_settings={**session_settings(name), **(planner or {})},
     )
     return pool

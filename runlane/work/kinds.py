@@ -44,6 +44,11 @@ class Lane(StrEnum):
     GENERAL = "general"
 
 
+def lanes_into(room: str) -> list[str]:
+    """The lanes whose items may take the room of a lane: that of `general` is for all."""
+    return list(Lane) if room == Lane.GENERAL else [room]
+
+
 EXTRACTION_SLOTS: Final = 3
 """Items of that lane for which a worker keeps room, unless somebody says otherwise or it has no more."""
 

@@ -24,6 +24,8 @@ log = structlog.get_logger(__name__)
 MOST: Final = 500
 """Ends of one write."""
 
+LINGER_S: Final = 0.02
+"""Pause when a few ends came during a write: more are about to, and all cost one transaction."""
 
 PUT_OFF_S: Final = 60.0
 """How long an end waits that takes longer than one statement may: others come first."""
@@ -65,6 +67,8 @@ class Desk:
                 await asyncio.sleep(backoff.next().total_seconds())
             if not self._waiting:
                 self._has_some.clear()
+            elif len(self._waiting) < most:
+                await asyncio.sleep(LINGER_S)
 
     async def _write(self, hands: Sequence[Hand]) -> None:
         """Writes ends together, else each half by itself.

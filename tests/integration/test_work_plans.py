@@ -83,22 +83,21 @@ async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
     yield workspace_id
 
 
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10)
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"])
 
 
 async def test_claim_reads_the_first_of_each_queue_and_no_backlog(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, claiming._TAKE_ANY, *CLAIM)
-    of_lane = await plan(pool, claiming._TAKE_OF_LANE, *CLAIM, "general")
+    found = await plan(pool, claiming._TAKE, *CLAIM)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
-    assert "Seq Scan on work_items" not in found + of_lane
+    assert "Seq Scan on work_items" not in found
     # sixteen items of fifty queues; the backlog alone has ten times as many entries as there are pages read
-    assert await blocks_read(pool, claiming._TAKE_ANY, *CLAIM) < 3_000
+    assert await blocks_read(pool, claiming._TAKE, *CLAIM) < 3_000
 
 
 async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, crowded: UUID) -> None:
-    before = await blocks_read(pool, claiming._TAKE_ANY, *CLAIM)
+    before = await blocks_read(pool, claiming._TAKE, *CLAIM)
     await pool.execute(
         """WITH more AS (
              INSERT INTO work_items (workspace_id, kind, lane, status, priority)
@@ -110,11 +109,11 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
     )  # fmt: skip
     await pool.execute("VACUUM ANALYZE work_items")
 
-    assert await blocks_read(pool, claiming._TAKE_ANY, *CLAIM) < 1.3 * before
+    assert await blocks_read(pool, claiming._TAKE, *CLAIM) < 1.3 * before
 
 
 async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
-    recovery = await plan(pool, claiming._TAKE_ANY, *CLAIM)
+    recovery = await plan(pool, claiming._TAKE, *CLAIM)
     archival = await plan(pool, archiving._FIND, 0, uuid4(), 10) + await plan(
         pool, archiving._ARCHIVE, 0, [uuid4()]
     )
@@ -126,7 +125,7 @@ async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, c
 
 
 async def test_worker_that_sleeps_looks_at_what_is_runnable_only(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, waiting._NEXT, None, [KIND], timedelta(0))
+    found = await plan(pool, waiting._NEXT, ["general"], [KIND], timedelta(0))
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found

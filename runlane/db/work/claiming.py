@@ -12,11 +12,11 @@ Source: Work queue, Lease-Based Claiming.
 
 from typing import Final
 
-from runlane.db.guards import work_may
+from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK, found_work_may
 from runlane.db.pool import Connection, Record
 from runlane.db.work.recovering import RECOVERY, tell_recovered
 from runlane.db.work.rows import Claimed, Held, Offer
-from runlane.work.kinds import Lane
+from runlane.work.kinds import Lane, lanes_into
 from runlane.work.states import GRACE, MAX_LOSSES, WorkStatus, WorkVerb
 
 MOST: Final = 1_000
@@ -25,26 +25,22 @@ MOST: Final = 1_000
 MOST_RECOVERED: Final = 1_000
 """Items that one claim takes back; the next one goes on."""
 
+PLANNER: Final = {
+    "plan_cache_mode": "force_generic_plan",
+    "enable_seqscan": "off",
+    "enable_bitmapscan": "off",
+    "enable_hashjoin": "off",
+    "enable_mergejoin": "off",
+}
+"""Settings of a worker's sessions. To plan a claim costs twice as much as to run it, so plans are kept; and
+one that was made while the queue was empty has to serve the burst that follows, so they go by indexes."""
+
 _SPARE: Final = 8
 """How many more than needed are looked at, in case that others are taking them."""
 
-_WAITS: Final = work_may(WorkVerb.CLAIM, "w")
 _FITS: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
 _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
-_IS_DUE: Final = f"{_WAITS} AND {_FITS} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
-
-# The same of a row that is found by its id: a constraint makes it so. Spelt as above, the planner would read
-# all of the backlog in the index of what is runnable instead.
-_STILL_WAITS: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
-
-_ONE_LANE: Final = "SELECT $8::text AS lane"
-
-_EACH_LANE: Final = f"""
-  (SELECT w.lane FROM work_items w WHERE {_WAITS} ORDER BY w.lane LIMIT 1)
-  UNION ALL
-  SELECT (SELECT w.lane FROM work_items w WHERE {_WAITS} AND w.lane > l.lane ORDER BY w.lane LIMIT 1)
-  FROM lanes l WHERE l.lane IS NOT NULL
-"""
+_IS_DUE: Final = f"{RUNNABLE_WORK} AND {_FITS} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 
 # Items of a queue are counted until its priority has enough; from then on only the age of its first counts.
 # Index: work_items_runnable.
@@ -65,7 +61,7 @@ _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
-  SELECT w.id FROM suspects w WHERE {_WAITS} AND {_FITS} AND w.lane IN (SELECT lane FROM lanes)
+  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_FITS} AND w.lane = ANY($8::text[])
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)
   ORDER BY w.priority DESC, w.run_after, w.id LIMIT 1
 )
@@ -73,10 +69,10 @@ suspects AS MATERIALIZED (
 
 # A statement does not see what it has taken back itself, which may be first in line: then it takes nothing.
 _TAKE: Final = f"""
-WITH RECURSIVE {RECOVERY}, lanes AS ({{lanes}}), {_SUSPECT}, queues AS (
+WITH RECURSIVE {RECOVERY}, {_SUSPECT}, queues AS (
   SELECT n.lane, n.priority, n.workspace_id, q.first_at, q.items AS here, 0::bigint AS above
-  FROM lanes l CROSS JOIN LATERAL (
-    SELECT w.lane, w.priority, w.workspace_id FROM work_items w WHERE w.lane = l.lane AND {_WAITS}
+  FROM unnest($8::text[]) AS l (lane) CROSS JOIN LATERAL (
+    SELECT w.lane, w.priority, w.workspace_id FROM work_items w WHERE w.lane = l.lane AND {RUNNABLE_WORK}
     ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
   ) AS n {_OF_QUEUE.format(enough="$5::bigint")}
   UNION ALL
@@ -85,13 +81,12 @@ WITH RECURSIVE {RECOVERY}, lanes AS ({{lanes}}), {_SUSPECT}, queues AS (
     b.above + CASE WHEN n.is_lower THEN b.here ELSE 0 END
   FROM queues b CROSS JOIN LATERAL (
     SELECT w.lane, w.priority, w.workspace_id, w.priority < b.priority AS is_lower FROM work_items w
-    WHERE w.lane = b.lane AND (w.priority, w.workspace_id) < (b.priority, b.workspace_id) AND {_WAITS}
+    WHERE w.lane = b.lane AND (w.priority, w.workspace_id) < (b.priority, b.workspace_id) AND {RUNNABLE_WORK}
     ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
   ) AS n {_OF_QUEUE.format(enough="CASE WHEN n.is_lower OR b.here < $5::bigint THEN $5::bigint ELSE 1 END")}
   WHERE NOT n.is_lower OR b.above + b.here < $5::bigint
 ), busy AS (
-  SELECT workspace_id, count(*) AS items FROM work_items WHERE status = '{WorkStatus.RUNNING}'
-  GROUP BY workspace_id
+  SELECT workspace_id, count(*) AS items FROM work_items w WHERE {RUNNING_WORK} GROUP BY workspace_id
 ), chosen AS (
   SELECT q.lane, q.priority, q.workspace_id, coalesce(b.items, 0) AS running
   FROM queues q LEFT JOIN busy b USING (workspace_id)
@@ -109,7 +104,8 @@ WITH RECURSIVE {RECOVERY}, lanes AS ({{lanes}}), {_SUSPECT}, queues AS (
 ), taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place FROM ranked r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE {_STILL_WAITS} AND w.run_after <= statement_timestamp() AND NOT EXISTS (SELECT FROM lost)
+  WHERE {found_work_may(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
+    AND NOT EXISTS (SELECT FROM lost)
   ORDER BY r.priority DESC, r.place, r.run_after, r.id
   LIMIT $2::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
@@ -128,9 +124,6 @@ FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.priority DESC, c.place, c.run_after, c.id
 """
-
-_TAKE_ANY: Final = _TAKE.format(lanes=_EACH_LANE)
-_TAKE_OF_LANE: Final = _TAKE.format(lanes=_ONE_LANE)
 
 
 async def claim(conn: Connection, offer: Offer) -> list[Claimed]:
@@ -155,9 +148,7 @@ async def _take(conn: Connection, offer: Offer, lane: str, most_recovered: int) 
     limit = max(0, min(offer.room[lane], MOST))
     kinds, leases = list(offer.leases), list(offer.leases.values())
     values = (offer.worker, limit, kinds, leases, 2 * limit + _SPARE, GRACE, most_recovered)
-    if lane == Lane.GENERAL:
-        return await conn.fetch(_TAKE_ANY, *values)
-    return await conn.fetch(_TAKE_OF_LANE, *values, lane)
+    return await conn.fetch(_TAKE, *values, lanes_into(lane))
 
 
 def _claimed(row: Record) -> Claimed:

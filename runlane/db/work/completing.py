@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from runlane.db import outbox
-from runlane.db.guards import work_may
+from runlane.db.guards import found_work_may
 from runlane.db.pool import Connection, Record
 from runlane.db.work import events
 from runlane.db.work.bodies import clean_usage
@@ -33,14 +33,19 @@ from runlane.db.work.rows import (
 from runlane.db.work.usage import add_usage
 from runlane.work.states import WorkStatus, WorkVerb
 
-_LOCK: Final = """
+# No join: one that was planned for a table without rows reads all of it. Ids are unique among workspaces.
+# Index: work_item_edges_dependents.
+_OPEN_EDGES: Final = (
+    "e.workspace_id = ANY($1::uuid[]) AND e.dep_id = ANY($2::uuid[]) AND e.satisfied_at IS NULL"
+)
+
+_LOCK: Final = f"""
 WITH named AS MATERIALIZED (
   SELECT * FROM unnest($1::uuid[], $2::uuid[]) AS n (workspace_id, id)
 ), wanted AS MATERIALIZED (
   SELECT workspace_id, id FROM named
   UNION
-  SELECT e.workspace_id, e.item_id FROM named n
-  JOIN work_item_edges e ON e.workspace_id = n.workspace_id AND e.dep_id = n.id AND e.satisfied_at IS NULL
+  SELECT e.workspace_id, e.item_id FROM work_item_edges e WHERE {_OPEN_EDGES}
 )
 SELECT 1 FROM wanted n JOIN work_items w ON w.workspace_id = n.workspace_id AND w.id = n.id
 ORDER BY w.id FOR NO KEY UPDATE OF w
@@ -53,7 +58,7 @@ WITH moved AS (
   SET status = '{WorkStatus.DONE}', ended_at = clock_timestamp(), lease_expires_at = NULL, losses = 0
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::jsonb[]) AS f (workspace_id, id, token, usage)
   WHERE w.workspace_id = f.workspace_id AND w.id = f.id AND w.lease_token = f.token
-    AND {work_may(WorkVerb.COMPLETE, "w")}
+    AND {found_work_may(WorkVerb.COMPLETE)}
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.lease_token, f.usage,
     old.status <> '{WorkStatus.RUNNING}' AS is_late
 ), noted AS (
@@ -66,11 +71,9 @@ WITH moved AS (
 SELECT * FROM moved ORDER BY id
 """
 
-# Index: work_item_edges_dependents.
-_SATISFY: Final = """
+_SATISFY: Final = f"""
 UPDATE work_item_edges e SET satisfied_at = clock_timestamp()
-FROM unnest($1::uuid[], $2::uuid[]) AS d (workspace_id, id)
-WHERE e.workspace_id = d.workspace_id AND e.dep_id = d.id AND e.satisfied_at IS NULL
+WHERE {_OPEN_EDGES}
 RETURNING e.workspace_id, e.item_id
 """
 
@@ -83,7 +86,7 @@ WITH fewer AS MATERIALIZED (
 )
 UPDATE work_items w
 SET open_deps = w.open_deps - f.edges,
-    status = CASE WHEN w.open_deps = f.edges AND {work_may(WorkVerb.READY, "w")}
+    status = CASE WHEN w.open_deps = f.edges AND {found_work_may(WorkVerb.READY)}
                   THEN '{WorkStatus.RUNNABLE}' ELSE w.status END
 FROM fewer f WHERE w.workspace_id = f.workspace_id AND w.id = f.id
 RETURNING w.status

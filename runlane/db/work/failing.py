@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from runlane.db import outbox
-from runlane.db.guards import work_may
+from runlane.db.guards import found_work_may
 from runlane.db.pool import Connection, Record
 from runlane.db.work import events
 from runlane.db.work.bodies import clean_error, clean_usage
@@ -32,7 +32,7 @@ WITH held AS MATERIALIZED (
               $8::text[], $9::jsonb[])
     AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage)
   JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
-  WHERE w.lease_token = f.token AND {work_may(WorkVerb.FAIL, "w")}
+  WHERE w.lease_token = f.token AND {found_work_may(WorkVerb.FAIL)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w

@@ -2,10 +2,10 @@
 
 from typing import Final
 
+from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
 from runlane.db.pool import Connection
 from runlane.exposition import Family, Kind, Sample
 from runlane.work.kinds import Lane
-from runlane.work.states import WorkStatus
 
 _HELP: Final = {
     "due": "work items that a worker may claim now",
@@ -19,9 +19,9 @@ _HELP: Final = {
 _COUNTS: Final = f"""
 WITH live AS (
   SELECT lane, aged, statement_timestamp() - greatest(run_after, created_at) AS waited
-  FROM work_items WHERE status = '{WorkStatus.RUNNABLE}'
+  FROM work_items w WHERE {RUNNABLE_WORK}
   UNION ALL
-  SELECT lane, aged, NULL FROM work_items WHERE status = '{WorkStatus.RUNNING}'
+  SELECT lane, aged, NULL FROM work_items w WHERE {RUNNING_WORK}
 )
 SELECT lane, count(*) FILTER (WHERE waited >= '0') AS due, count(*) FILTER (WHERE waited < '0') AS delayed,
   count(*) FILTER (WHERE waited IS NULL) AS running, count(*) FILTER (WHERE aged > 0) AS aged,

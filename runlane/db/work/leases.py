@@ -5,7 +5,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db import outbox
-from runlane.db.guards import work_may
+from runlane.db.guards import found_work_may
 from runlane.db.pool import Connection
 from runlane.db.work import events
 from runlane.db.work.bodies import encode_progress
@@ -20,7 +20,7 @@ WITH held AS MATERIALIZED (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::interval[], $5::text[])
     AS r (workspace_id, id, token, lease, progress)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE w.lease_token = r.token AND w.status = '{WorkStatus.RUNNING}'
+  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), renewed AS (
   UPDATE work_items w SET lease_expires_at = greatest(w.lease_expires_at, clock_timestamp() + h.lease)
@@ -38,7 +38,7 @@ WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE w.lease_token = r.token AND {work_may(WorkVerb.RELEASE, "w")}
+  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
@@ -57,7 +57,7 @@ _STILL_OPEN: Final = f"""
 SELECT w.workspace_id, w.id, w.lease_token
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
 JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-WHERE w.lease_token = r.token AND {work_may(WorkVerb.COMPLETE, "w")}
+WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.COMPLETE)}
 """
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from runlane.db import outbox
-from runlane.db.guards import work_may
+from runlane.db.guards import RUNNING_WORK, found_work_may
 from runlane.db.pool import Connection, Record
 from runlane.db.work import events
 from runlane.db.work.enqueueing import NOTIFY
@@ -19,11 +19,12 @@ from runlane.work.states import MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
 _ERROR: Final = f"{MAX_LOSSES} lives of workers in a row ended while they had this item"
 
 # Attempts are numbered without a hole, so the lost ones in a row are the last ones.
+# That a lease is there is said apart: else an idle queue is planned as if a third of all items had run out.
 # Index: work_items_leases.
 RECOVERY: Final = f"""
 lost AS MATERIALIZED (
-  SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items
-  WHERE status = '{WorkStatus.RUNNING}' AND lease_expires_at < statement_timestamp() - $6::interval
+  SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items w
+  WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
   ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
 ), judged AS MATERIALIZED (
   SELECT l.*, l.losses + 1 >= {MAX_LOSSES} AND (
@@ -37,7 +38,7 @@ lost AS MATERIALIZED (
       reason = CASE WHEN j.is_poison THEN '{QUARANTINED}' END,
       ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
       losses = w.losses + 1, lease_expires_at = NULL
-  FROM judged j WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {work_may(WorkVerb.RELEASE, "w")}
+  FROM judged j WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {found_work_may(WorkVerb.RELEASE)}
   RETURNING w.*
 ), expired AS (
   UPDATE work_attempts a

@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
-from runlane.db.guards import work_may
+from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
 from runlane.db.pool import Connection
-from runlane.work.kinds import Lane
-from runlane.work.states import GRACE, WorkStatus, WorkVerb
+from runlane.work.kinds import lanes_into
+from runlane.work.states import GRACE
 
 _FITS: Final = f"""
-{work_may(WorkVerb.CLAIM, "w")} AND ($1::text IS NULL OR w.lane = $1) AND w.kind = ANY($2::text[])
+{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[])
 """
 
 # Whoever claims takes back leases that ran out, of whatever lane.
@@ -20,7 +20,7 @@ SELECT CASE
   THEN interval '0'
   ELSE least(
     (SELECT min(w.run_after) FROM work_items w WHERE {_FITS}),
-    (SELECT min(w.lease_expires_at) FROM work_items w WHERE w.status = '{WorkStatus.RUNNING}') + $3::interval
+    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $3::interval
   ) - statement_timestamp()
 END
 """
@@ -31,6 +31,5 @@ async def next_due(conn: Connection, lane: str, kinds: Sequence[str]) -> timedel
 
     Not positive when there is something. Items that others take meanwhile are counted too.
     """
-    only = None if lane == Lane.GENERAL else lane
-    due: timedelta | None = await conn.fetchval(_NEXT, only, list(kinds), GRACE)
+    due: timedelta | None = await conn.fetchval(_NEXT, lanes_into(lane), list(kinds), GRACE)
     return due
