@@ -34,6 +34,7 @@ from benchmarks import (
     redaction,
     registry,
     report,
+    work,
 )
 from benchmarks.registry import Load
 from benchmarks.report import Bare, Bound, Result
@@ -100,6 +101,7 @@ async def _measure(platform: Platform) -> int:
         *delivered.bounds(),
         scrubbing.bound(),
         *bridge.bounds(),
+        *await _work(platform),
     ]
     print(report.table(results, idle, gateway))
     print(growth.table(grown))
@@ -133,10 +135,15 @@ async def _growth(platform: Platform) -> list[Bound]:
     return growth.bounds(grown)
 
 
+async def _work(platform: Platform) -> list[Bound]:
+    return (await work.measure(platform.stack.folder.parent, os.environ)).bounds()
+
+
 PARTS: Mapping[str, Callable[[Platform], Awaitable[list[Bound]]]] = {
     "bus": _bus,
     "delivering": _delivering,
     "growth": _growth,
+    "work": _work,
 }
 
 

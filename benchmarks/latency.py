@@ -37,7 +37,7 @@ async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) ->
     """Starts `runs` one-job runs, each after the one before; then half as many, to cancel their job."""
     posts: list[float] = []
     rows: list[float] = []
-    async with _client(platform) as http:
+    async with open_client(platform) as http:
         for _ in range(runs):
             sent = datetime.now(UTC)
             answer = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
@@ -46,10 +46,11 @@ async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) ->
             posts.append(1000 * (job[1] - sent).total_seconds())
             rows.append(1000 * (job[1] - job[0]).total_seconds())
         cancels = [await _cancel(http, pool, target_id) for _ in range(runs // 2)]
-    return Latency(runs, *_percentiles(posts), *_percentiles(rows), *_percentiles(cancels))
+    return Latency(runs, *percentiles(posts), *percentiles(rows), *percentiles(cancels))
 
 
-def _client(platform: Platform) -> httpx2.AsyncClient:
+def open_client(platform: Platform) -> httpx2.AsyncClient:
+    """A client of the platform's API with the key of its workspace."""
     headers = {"Authorization": f"Bearer {platform.profile.api_key}"}
     return httpx2.AsyncClient(base_url=platform.profile.api_url, headers=headers, trust_env=False)
 
@@ -96,6 +97,7 @@ async def _claimed(pool: Pool, run_id: UUID) -> tuple[datetime, datetime]:
         await asyncio.sleep(POLL_S)
 
 
-def _percentiles(values: list[float]) -> tuple[float, float]:
+def percentiles(values: list[float]) -> tuple[float, float]:
+    """The 50th and the 99th."""
     cuts = statistics.quantiles(values, n=100, method="inclusive")
     return statistics.median(values), cuts[98]

@@ -1,0 +1,89 @@
+"""The work queue: how fast items are enqueued and done, how soon they begin, and what an archive costs.
+
+Two platforms take turns, one of them with a million archived items, so that a busy machine slows both.
+"""
+
+import statistics
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from typing import Final
+
+from benchmarks import work_kinds
+from benchmarks.latency import open_client, percentiles
+from benchmarks.report import Bound
+from benchmarks.work_loads import PACE_PER_S, Loads, Round
+from runlane.cli.platform import PlatformOptions, open_platform
+from runlane.db.pool import open_pool
+from tests.kind_packages import install_module
+
+ARCHIVED: Final = 1_000_000
+ROUNDS: Final = 5
+PROCESSES: Final = ("api", "core", "lanes", "work")
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """Medians of the rounds without and with the archive, and percentiles of the wait in milliseconds."""
+
+    fresh: Round
+    grown: Round
+    wait_p50: float
+    wait_p99: float
+
+    def bounds(self) -> list[Bound]:
+        """Every bound with its figure."""
+        fresh, grown = self.fresh, self.grown
+        return [
+            Bound("work: enqueued in bulk over HTTP", fresh.enqueued, 5_000, True, "/s"),
+            Bound("work: no-op items through pumps", fresh.pumped, 500, True, "/s"),
+            Bound(
+                f"work: pumps ÷ bare SQL loop of {fresh.bare:.0f}/s",
+                fresh.pumped / fresh.bare,
+                0.4,
+                True,
+                "×",
+            ),
+            Bound(
+                f"work: enqueued beside {ARCHIVED:,} archived",
+                grown.enqueued / fresh.enqueued,
+                0.8,
+                True,
+                "×",
+            ),
+            Bound(f"work: pumped beside {ARCHIVED:,} archived", grown.pumped / fresh.pumped, 0.8, True, "×"),
+            Bound(f"work: enqueue → start p50 at {PACE_PER_S}/s", self.wait_p50, 100, False, "ms"),
+            Bound(f"work: enqueue → start p99 at {PACE_PER_S}/s", self.wait_p99, 300, False, "ms"),
+        ]
+
+
+async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
+    """Measures on platforms of its own below a folder."""
+    site = install_module(folder, Path(work_kinds.__file__))
+    env = {**environment, "PYTHONPATH": str(site)}
+    async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
+        pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
+        waits = await grown.waits_ms()
+    without, beside = map(_medians, zip(*pairs, strict=True))
+    return Work(without, beside, *percentiles(waits))
+
+
+@asynccontextmanager
+async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIterator[Loads]:
+    """A platform that has warmed up, and whose database has tidied up as it would have long ago."""
+    async with (
+        open_platform(PlatformOptions(folder, processes=PROCESSES, guarded=True), env) as platform,
+        await open_pool(platform.settings.database_system_url, size=1, name="bench") as pool,
+        await open_pool(platform.settings.database_url, size=1, name="bench") as owner,
+        open_client(platform) as http,
+    ):
+        loads = Loads(http, pool, platform.workspace_id)
+        await loads.round()
+        await loads.fill_archive(archived)
+        await owner.execute("VACUUM ANALYZE work_items, work_item_archive")
+        yield loads
+
+
+def _medians(rounds: Sequence[Round]) -> Round:
+    return Round(*map(statistics.median, zip(*map(astuple, rounds), strict=True)))

@@ -1,0 +1,28 @@
+"""The kind of work of the bench, which does nothing. Imported by the processes that run handlers."""
+
+import time
+from typing import Final
+
+from runlane.work import Context, Kind, Payload, Registry, handler
+
+
+class Nothing(Payload):
+    """`asked_at`: seconds since 1970 before the request was sent, where the wait is measured."""
+
+    asked_at: float | None = None
+
+
+NOOP: Final = Kind(name="noop", payload=Nothing)
+
+
+@handler(NOOP)
+async def noop(context: Context[Nothing]) -> None:
+    """Says how long after the request it began, if that is asked."""
+    if asked_at := context.item.payload.asked_at:
+        context.use(waited_ms=1000 * (time.time() - asked_at))
+
+
+def register(registry: Registry) -> None:
+    """Tells Runlane of the kind and its handler."""
+    registry.declare(NOOP)
+    registry.add(noop)

@@ -1,0 +1,143 @@
+"""Loads of the work queue on one platform: asked for over HTTP, done by a worker with default settings."""
+
+import asyncio
+import time
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+import httpx2
+
+from benchmarks.work_kinds import NOOP
+from runlane.db.event_counts import count_unpublished
+from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
+from runlane.db.pool import Pool
+from runlane.db.work.asking import MAX_ASKED
+from tests.waiting import until
+
+ITEMS: Final = 5_000
+BARE_ITEMS: Final = 2_000
+PACE_PER_S: Final = 50
+PACED_ITEMS: Final = 1_000
+
+_HEAD_START_S: Final = 1.5
+"""Delay of items that are enqueued in bulk: enqueueing and working are measured one after the other."""
+
+_LOOK_S: Final = 0.25
+_LONGEST_S: Final = 900.0
+
+_IS_BUSY: Final = f"""
+SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
+  OR EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK})
+"""  # noqa: S608  # constants of ours
+
+_DONE_PER_S: Final = """
+SELECT count(*) / extract(epoch FROM max(ended_at) - min(claimed_at))::float8 FROM work_attempts
+WHERE item_id = ANY($1::uuid[]) AND outcome = 'done'
+"""
+
+_WAITS: Final = """
+SELECT array_agg((usage ->> 'waited_ms')::float8) FROM work_item_details WHERE item_id = ANY($1::uuid[])
+"""
+
+# Of a kind that no worker takes.
+_BARE_FILL: Final = """
+INSERT INTO work_items (workspace_id, kind, lane, status, priority)
+SELECT $1, 'bare', 'bare', 'runnable', 0 FROM generate_series(1, $2::int)
+"""
+
+_BARE_CLAIM: Final = f"""
+UPDATE work_items SET status = 'running', attempt = 1, lease_token = gen_random_uuid(), worker = 'bare',
+  lease_expires_at = clock_timestamp() + interval '300 s'
+WHERE workspace_id = $1 AND id = (
+  SELECT id FROM work_items w WHERE {RUNNABLE_WORK} AND lane = 'bare' AND priority = 0 AND workspace_id = $1
+  ORDER BY run_after, id LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED)
+RETURNING id
+"""  # noqa: S608  # likewise
+
+_BARE_COMPLETE: Final = """
+UPDATE work_items SET status = 'done', ended_at = clock_timestamp(), lease_expires_at = NULL
+WHERE workspace_id = $1 AND id = $2
+"""
+
+_FILL_ARCHIVE: Final = """
+WITH made AS (
+  INSERT INTO work_items (workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
+                          ended_at, archived_at)
+  SELECT $1, $2, 'general', 'done', 5, 'old/' || n, sha256(''), 'doc/' || n / 10, 1, now(), now()
+  FROM generate_series(1, $3::int) AS n
+  RETURNING workspace_id, id
+)
+INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
+SELECT workspace_id, id, (SELECT to_jsonb(d) FROM work_item_details d LIMIT 1),
+  (SELECT jsonb_build_array(a) FROM work_attempts a LIMIT 1)
+FROM made
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """Items a second: enqueued in bulk, done by the worker, done by a bare loop of SQL."""
+
+    enqueued: float
+    pumped: float
+    bare: float
+
+
+@dataclass(frozen=True, slots=True)
+class Loads:
+    """The API and the database of a platform."""
+
+    http: httpx2.AsyncClient
+    pool: Pool
+    workspace_id: UUID
+
+    async def round(self) -> Round:
+        """Enqueues `ITEMS`, has them done, and then runs the bare loop."""
+        items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ASKED
+        began = time.perf_counter()
+        ids = [each for _ in range(ITEMS // MAX_ASKED) for each in await self._enqueue(items)]
+        enqueued = ITEMS / (time.perf_counter() - began)
+        await self._rest()
+        return Round(enqueued, await self.pool.fetchval(_DONE_PER_S, ids), await self._bare())
+
+    async def waits_ms(self) -> list[float]:
+        """From before each request to the first line of its handler, at a pace that waits for no answer."""
+
+        async def ask(place: int) -> UUID:
+            await asyncio.sleep(place / PACE_PER_S)
+            (made,) = await self._enqueue([{"kind": NOOP.name, "payload": {"asked_at": time.time()}}])
+            return made
+
+        ids = await asyncio.gather(*map(ask, range(PACED_ITEMS)))
+        await self._rest()
+        waits: list[float] = await self.pool.fetchval(_WAITS, ids)
+        return waits
+
+    async def fill_archive(self, items: int) -> None:
+        """Adds archived items with keys and sources, each as wide as one that was really done."""
+        await self.pool.execute(_FILL_ARCHIVE, self.workspace_id, NOOP.name, items, timeout=_LONGEST_S)
+
+    async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
+        answer = await self.http.post("/v1/work-items", json={"items": items})
+        return [UUID(each["id"]) for each in answer.raise_for_status().json()["items"]]
+
+    async def _rest(self) -> None:
+        """Until all is done, and every event of it is on the bus."""
+
+        async def is_idle() -> bool:
+            async with self.pool.acquire() as conn:
+                return not await conn.fetchval(_IS_BUSY) and not await count_unpublished(conn)
+
+        await until(is_idle, _LONGEST_S, _LOOK_S)
+
+    async def _bare(self) -> float:
+        """One item after the other, by two commits on the same table: no history, event or handler."""
+        async with self.pool.acquire() as conn:
+            await conn.execute(_BARE_FILL, self.workspace_id, BARE_ITEMS)
+            # Stale statistics must not make the yardstick slow.
+            await conn.execute("SET enable_seqscan = off; SET enable_sort = off")
+            began = time.perf_counter()
+            while item_id := await conn.fetchval(_BARE_CLAIM, self.workspace_id):
+                await conn.execute(_BARE_COMPLETE, self.workspace_id, item_id)
+            return BARE_ITEMS / (time.perf_counter() - began)
