@@ -54,3 +54,18 @@ def kill_marked(variable: str, mark: str) -> None:
         for pid in found:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGKILL)
+
+
+def kill_descendants() -> None:
+    """Kills what this process has started or adopted, and what these have started, with a mark or without."""
+    children: dict[int, list[int]] = {}
+    for directory in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):  # it has ended meanwhile
+            parent = int((directory / "stat").read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(directory.name))
+    found = children.pop(os.getpid(), [])
+    while found:
+        pid = found.pop()
+        found += children.pop(pid, [])
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signal.SIGKILL)

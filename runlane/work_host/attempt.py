@@ -74,13 +74,13 @@ class Attempt:
                 self._task.cancel()
         try:
             await self._task
+            return Done(usage=dict(effects.usage), follow_ups=tuple(map(tell_follow_up, effects.follow_ups)))
         except BaseException as error:  # noqa: BLE001  # code of others; whatever it raises is how the attempt ended
             return tell_of_error(error, effects.usage)
         finally:
             with self._lock:
                 self._has_ended = True
                 self._loop = None
-        return Done(usage=dict(effects.usage), follow_ups=tuple(map(tell_follow_up, effects.follow_ups)))
 
     async def _handle(self, registry: Registry, effects: Effects) -> None:
         order = self.order

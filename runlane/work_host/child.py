@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any, BinaryIO, Final
 
 from runlane import names
-from runlane.strays import adopt_orphans, kill_marked
+from runlane.strays import adopt_orphans, kill_descendants, kill_marked
 from runlane.work.packages import load_registry
 from runlane.work.registry import Registry
 from runlane.work_host.attempt import Attempt
@@ -26,6 +26,7 @@ from runlane.work_host.words import Ready, Word
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
 _EXIT_CLOSED: Final = 0
+_STOPS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Channel:
@@ -84,6 +85,7 @@ def end_what_was_started() -> None:
             pass
     except ChildProcessError:
         return
+    kill_descendants()  # one with an environment of its own has no mark
     kill_marked(names.WORK_MARK, os.environ.get(names.WORK_MARK, ""))
 
 
@@ -114,7 +116,7 @@ def go_on_when_told_to_stop() -> None:
 
     Signals that are ignored would be so by programs that handlers start, too; those with a handler are not.
     """
-    for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for each in _STOPS:
         signal.signal(each, _go_on)
 
 
@@ -122,9 +124,32 @@ def _go_on(_signal: int, _frame: FrameType | None) -> None:
     pass
 
 
+def let_forks_be_stopped() -> None:
+    """Has forks of handlers end when they are told to: `multiprocessing` would wait for them for ever.
+
+    Signals are held back during a fork, or one that comes before it has begun would be lost.
+    """
+    forking = threading.local()
+
+    def hold_back() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)
+
+    def let_through() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def obey() -> None:
+        for each in _STOPS:
+            if signal.getsignal(each) is _go_on:
+                signal.signal(each, signal.SIG_DFL)
+        let_through()
+
+    os.register_at_fork(before=hold_back, after_in_parent=let_through, after_in_child=obey)
+
+
 def main() -> int:
     """Serves the worker at the other ends of standard input and output."""
     go_on_when_told_to_stop()
+    let_forks_be_stopped()
     adopt_orphans()
     channel = take_channel()
     serve(channel, load_registry())

@@ -59,7 +59,8 @@ class Child(asyncio.SubprocessProtocol):
         try:
             await asyncio.get_running_loop().subprocess_exec(
                 lambda: child,
-                *(sys.executable, "-m", "runlane.work_host.child"),
+                # unbuffered: a child is ended by a kill, and what handlers printed would go with it
+                *(sys.executable, "-u", "-m", "runlane.work_host.child"),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=None,

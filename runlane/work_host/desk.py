@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 
 from runlane.db.outages import DRIVER_ERRORS, is_of_values, is_overlong, is_transient
-from runlane.db.pool import Pool
+from runlane.db.pool import Connection, Pool
 from runlane.db.work.completing import complete
 from runlane.db.work.failing import fail
 from runlane.db.work.rows import Failed, Finished, Settlement
@@ -57,8 +57,9 @@ class Desk:
             await self._has_some.wait()
             batch = list(islice(self._waiting, most))
             try:
-                await self._write([hand for hand in batch if isinstance(hand.end, Finished)])
-                await self._write([hand for hand in batch if isinstance(hand.end, Failed)])
+                async with self._pool.acquire() as conn:  # no end is to blame if there is none to be had
+                    await self._write(conn, [hand for hand in batch if isinstance(hand.end, Finished)])
+                    await self._write(conn, [hand for hand in batch if isinstance(hand.end, Failed)])
                 backoff.reset()
                 most = min(2 * most, MOST)
             except DRIVER_ERRORS as error:
@@ -70,7 +71,7 @@ class Desk:
             elif len(self._waiting) < most:
                 await asyncio.sleep(LINGER_S)
 
-    async def _write(self, hands: Sequence[Hand]) -> None:
+    async def _write(self, conn: Connection, hands: Sequence[Hand]) -> None:
         """Writes ends together, else each half by itself.
 
         Raises:
@@ -80,7 +81,7 @@ class Desk:
             return
         ends = [hand.end for hand in hands if hand.end is not None]
         try:
-            settlements = await self._settle(ends)
+            settlements = await self._settle(conn, ends)
         except (RunlaneError, *DRIVER_ERRORS) as error:
             if is_transient(error) and (len(hands) > 1 or not is_overlong(error)):
                 raise
@@ -88,17 +89,17 @@ class Desk:
                 self._blame(hands[0], error)
                 return
             half = len(hands) // 2
-            await self._write(hands[:half])
-            await self._write(hands[half:])
+            await self._write(conn, hands[:half])
+            await self._write(conn, hands[half:])
         else:
             for hand, end, settlement in zip(hands, ends, settlements, strict=True):
                 if hand.end is end:  # else its item was claimed anew meanwhile, and it is said again
                     self._note(hand, settlement)
 
-    async def _settle(self, ends: Sequence[Finished | Failed]) -> list[Settlement]:
+    async def _settle(self, conn: Connection, ends: Sequence[Finished | Failed]) -> list[Settlement]:
         finished = [end for end in ends if isinstance(end, Finished)]
         failed = [end for end in ends if isinstance(end, Failed)]
-        async with self._pool.acquire() as conn, conn.transaction():
+        async with conn.transaction():
             return [*await complete(conn, finished), *await fail(conn, failed)]
 
     def _blame(self, hand: Hand, error: Exception) -> None:

@@ -67,6 +67,8 @@ class Hand:
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
+        if (claimed.failures, claimed.epoch) != (self.claimed.failures, self.claimed.epoch):
+            return False  # its failure is written, though we have not heard so: this is the next try
         self.claimed = claimed
         if self.end is not None:
             self.end = replace(self.end, held=claimed.held)

@@ -57,7 +57,7 @@ class Keeper:
             return True
         try:
             async with self._one_at_a_time:
-                _, lost = await self._renew(hands)
+                lost = await self._renew(hands)
         except DRIVER_ERRORS as error:
             log.warning("leases_not_renewed", items=len(hands), error=type(error).__name__)
             return False
@@ -67,18 +67,19 @@ class Keeper:
         return True
 
     async def extend(self, hand: Hand, duration: timedelta) -> bool:
-        """Holds one item for at least so long; answers whether it is still ours, as far as can be told."""
+        """Holds one item for at least so long; answers whether it is still ours, as far as can be told.
+
+        No only if its end would be refused: a handler that gives up by returning would have it done by half.
+        """
         try:
             async with self._one_at_a_time:
-                kept, _ = await self._renew([hand], duration)
+                lost = await self._renew([hand], duration)
         except DRIVER_ERRORS:
-            return False
-        return hand.claimed.held in kept
+            return not hand.is_stopped
+        return not hand.is_stopped and hand.claimed.held not in lost
 
-    async def _renew(
-        self, hands: Sequence[Hand], at_least: timedelta = timedelta(0)
-    ) -> tuple[set[Held], set[Held]]:
-        """Which are still held, and which are lost for good.
+    async def _renew(self, hands: Sequence[Hand], at_least: timedelta = timedelta(0)) -> set[Held]:
+        """Renews leases; answers which are lost for good.
 
         What is told of progress is written in order: no two of these go on at once.
         """
@@ -88,7 +89,7 @@ class Keeper:
             async with self._pool.acquire() as conn, conn.transaction():
                 ids = await renew(conn, renewals)
                 kept = {each.held for each in renewals if each.held.id in ids}
-                return kept, await find_lost(conn, [each.held for each in renewals if each.held not in kept])
+                return await find_lost(conn, [each.held for each in renewals if each.held not in kept])
         except DRIVER_ERRORS as error:
             if is_transient(error):
                 for hand, progress in told.items():

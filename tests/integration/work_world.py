@@ -26,14 +26,14 @@ MODULE = Path(__file__).with_name("kinds_at_work.py")
 
 
 @contextmanager
-def installed_kinds(folder: Path) -> Iterator[Registry]:
+def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[Registry]:
     """The kinds of the tests as an installed package, here and in processes that are started."""
-    site = install_module(folder, MODULE)
+    site = install_module(folder, module)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(site))
         patch.setenv("PYTHONPATH", str(site))
         yield load_registry()
-    sys.modules.pop("kinds_at_work", None)
+    sys.modules.pop(module.stem, None)
 
 
 @dataclass(frozen=True, slots=True)

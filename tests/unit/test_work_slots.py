@@ -34,3 +34,18 @@ def test_slots_of_which_none_is_left_for_other_work_are_refused(total: int, extr
     with pytest.raises(Invalid, match="nothing is left") as refused:
         Slots(total, extraction)
     assert refused.value.code == "work.slots"
+
+
+@given(total=TOTALS, data=st.data())
+def test_slots_without_a_process_are_no_room(total: int, data: st.DataObject) -> None:
+    slots = Slots(total, data.draw(st.integers(0, total - 1)))
+    alive, extracting = data.draw(st.integers(0, total)), data.draw(st.integers(0, total))
+    others = data.draw(st.integers(0, total - extracting))
+    rooms = [slots.room(lane, extracting, others, alive) for lane in ("extraction", "general")]
+    assert sum(rooms) == max(0, alive - extracting - others)
+    assert min(rooms) >= 0
+
+
+@pytest.mark.parametrize("alive", [1, 2, 3, 4])
+def test_last_processes_are_not_all_kept_for_extraction(alive: int) -> None:
+    assert Slots(8, 3).room("general", 0, 0, alive) == 1
