@@ -4,8 +4,8 @@ from typing import Final
 
 import asyncpg
 
-DRIVER_ERRORS: Final = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError)
-"""Everything that a statement may raise."""
+DRIVER_ERRORS: Final = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
+"""Everything that a statement may raise; the last on a connection that the server is just ending."""
 
 _TRANSIENT: Final = (
     OSError,

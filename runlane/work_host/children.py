@@ -70,15 +70,17 @@ class Child(asyncio.SubprocessProtocol):
             )
         except (OSError, RuntimeError) as error:  # no memory, no process, no thread that waits for it
             raise Unavailable("a process for handlers cannot be made", code="work.child") from error
+        is_ready = False
         try:
             async with asyncio.timeout(START_S):
                 await child._ready
+            is_ready = True
         except (ChildLost, TimeoutError) as error:
             how = await child.end()
             raise Unavailable(f"a process for handlers does not start ({how})", code="work.child") from error
-        except BaseException:
-            await child.end()
-            raise
+        finally:
+            if not is_ready:  # it may be cancelled while it is being ended, when another does not start
+                await child.end()
         return child
 
     @property

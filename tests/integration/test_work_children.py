@@ -1,5 +1,6 @@
 """Whatever a handler does to its process, or others do to that, costs its own item at most."""
 
+import gc
 import os
 import signal
 import sys
@@ -45,16 +46,17 @@ async def test_garbage_on_the_pipe_of_a_child_costs_its_item_and_no_other(works:
     assert await works.queue.outcomes(beside) == ["done"]
 
 
-async def test_host_whose_children_end_at_their_start_does_not_open(
+async def test_host_whose_children_end_at_their_start_does_not_open_and_leaks_nothing(
     works: WorkWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", "false")
 
-    with pytest.raises(Unavailable, match="does not start") as refused:
-        async with works.host(total=2):
-            pass
+    for _ in range(10):  # which of them is cancelled where is a race
+        with pytest.raises(Unavailable, match="does not start"):
+            async with works.host(total=4):
+                pass
 
-    assert refused.value.code == "work.child"
+    gc.collect()  # what was left open warns
 
 
 async def test_child_that_cannot_be_started_costs_room_and_no_item(works: WorkWorld) -> None:

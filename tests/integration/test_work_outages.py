@@ -139,6 +139,18 @@ async def test_handler_is_not_told_to_give_up_an_item_whose_end_would_count(
     assert not await keeper.extend(hand, LEASE)
 
 
+async def test_handler_is_answered_though_a_cut_confuses_the_driver(
+    works: WorkWorld, database: Database
+) -> None:
+    async def confused(_conn: object) -> None:  # as between the server's last word and its closing
+        raise asyncpg.InternalClientError("cannot switch to state 11; another operation (2) is in progress")
+
+    (hand,) = await finished(works.queue)
+
+    async with asyncpg.create_pool(database.system, min_size=0, setup=confused) as pool:
+        assert await Keeper(pool, [hand], lambda _hand: None, LEASE).extend(hand, LEASE)
+
+
 async def test_item_that_its_own_worker_claims_anew_is_not_begun_again(works: WorkWorld) -> None:
     asked = await works.ask("block")
     async with replace(works, lease=LEASE).host(total=2) as host:
