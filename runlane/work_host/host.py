@@ -263,6 +263,7 @@ class Host:
         def hear(word: Told | Extend) -> None:
             if isinstance(word, Told):
                 hand.progress = word.model_dump(exclude={"say"}, exclude_none=True)
+                self._keeper.look_soon()
             else:
                 self._spawn(self._extend(hand, child, timedelta(seconds=word.duration_s)))
 

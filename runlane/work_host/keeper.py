@@ -22,6 +22,9 @@ RENEWALS: Final = 3
 AGAIN: Final = timedelta(seconds=1)
 """Until a renewal that failed is made again."""
 
+NEWS_S: Final = 1.0
+"""Until progress is written: all that handlers tell meanwhile is one renewal."""
+
 
 class Keeper:
     """Renews leases of hands; `lost` is called with each whose end would be refused for sure.
@@ -38,10 +41,18 @@ class Keeper:
         self._every = lease / RENEWALS
         self._look = asyncio.Event()
         self._one_at_a_time = asyncio.Lock()
+        self._news_at = 0.0
 
     def look(self) -> None:
-        """Has the next renewal made now: something may have been cancelled, or has news."""
+        """Has the next renewal made now: something may have been cancelled."""
         self._look.set()
+
+    def look_soon(self) -> None:
+        """Has a renewal made within `NEWS_S`: a handler has told how far it is."""
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self._news_at:
+            self._news_at = loop.time() + NEWS_S
+            loop.call_at(self._news_at, self.look)
 
     async def run(self) -> None:
         """Renews for ever."""

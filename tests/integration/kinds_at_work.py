@@ -15,7 +15,9 @@ from runlane.work import Context, Kind, Lane, Options, Payload, Permanent, Regis
 class Deed(Payload):
     """What the handler is to do; it notes in `log` that it begins, and ends, with its attempt."""
 
-    do: Literal["note", "block", "hang", "die", "break", "fall", "follow", "follow_wrongly", "start", "tell"]
+    do: Literal[
+        "note", "block", "hang", "linger", "die", "break", "fall", "follow", "follow_wrongly", "start", "tell"
+    ]
     log: str
     gate: str = ""
     """File that it waits for, blocking its loop."""
@@ -32,6 +34,9 @@ async def do(context: Context[Deed]) -> None:
     match deed.do:
         case "block":
             wait_for(Path(deed.gate))
+        case "linger":
+            await context.progress("under way")
+            await asyncio.sleep(3600)
         case "hang":
             await asyncio.sleep(3600)
         case "die":

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -159,6 +160,14 @@ async def test_progress_is_written_and_a_lease_is_extended_when_asked(works: Wor
             "SELECT extract(epoch FROM lease_expires_at - now()) FROM work_items WHERE id = $1", item
         )
         assert float(left) > 10 * works.lease.total_seconds()
+
+
+async def test_progress_does_not_wait_for_the_next_renewal(works: WorkWorld) -> None:
+    item = await works.ask("linger")
+    async with replace(works, lease=timedelta(hours=1)).host() as host:
+        await host.claim("general")
+        await until(lambda: works.pool.fetchval("SELECT progress FROM work_item_details"))
+    assert (await works.details(item))["progress"] == {"note": "under way"}
 
 
 async def test_room_for_extraction_stays_free_and_extraction_uses_the_rest_too(works: WorkWorld) -> None:

@@ -12,11 +12,12 @@ from structlog.testing import capture_logs
 from runlane.db.pool import Pool, open_pool
 from runlane.db.work.rows import Failed, Finished
 from runlane.work.kinds import Limits
+from runlane.work.states import LEASE
 from runlane.work_host.desk import Desk
 from runlane.work_host.hands import Hand
 from runlane.work_host.keeper import Keeper
 from tests.conftest import Database
-from tests.integration.work_scene import LEASE, Queue, item
+from tests.integration.work_scene import Queue, item
 from tests.integration.work_world import WorkWorld
 from tests.waiting import until
 
