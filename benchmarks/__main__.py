@@ -136,7 +136,9 @@ async def _growth(platform: Platform) -> list[Bound]:
 
 
 async def _work(platform: Platform) -> list[Bound]:
-    return (await work.measure(platform.stack.folder.parent, os.environ)).bounds()
+    measured = await work.measure(platform.stack.folder.parent, os.environ)
+    print(measured.line())
+    return measured.bounds()
 
 
 PARTS: Mapping[str, Callable[[Platform], Awaitable[list[Bound]]]] = {

@@ -31,6 +31,15 @@ class Work:
     grown: Round
     wait_p50: float
     wait_p99: float
+    search_ms: float
+    counts_ms: float
+
+    def line(self) -> str:
+        """What has no bound."""
+        return (
+            f"work: under load beside {ARCHIVED:,} items, a list by source takes {self.search_ms:.0f} ms, "
+            f"exact counts of all {self.counts_ms:.0f} ms"
+        )
 
     def bounds(self) -> list[Bound]:
         """Every bound with its figure."""
@@ -65,8 +74,9 @@ async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
     async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         waits = await grown.waits_ms()
+        reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, beside = map(_medians, zip(*pairs, strict=True))
-    return Work(without, beside, *percentiles(waits))
+    return Work(without, beside, *percentiles(waits), *reads)
 
 
 @asynccontextmanager

@@ -1,6 +1,7 @@
 """Loads of the work queue on one platform: asked for over HTTP, done by a worker with default settings."""
 
 import asyncio
+import statistics
 import time
 from dataclasses import dataclass
 from typing import Final
@@ -23,6 +24,7 @@ PACED_ITEMS: Final = 1_000
 _HEAD_START_S: Final = 1.5
 """Delay of items that are enqueued in bulk: enqueueing and working are measured one after the other."""
 
+_READS: Final = 5
 _LOOK_S: Final = 0.25
 _LONGEST_S: Final = 900.0
 
@@ -114,6 +116,12 @@ class Loads:
         waits: list[float] = await self.pool.fetchval(_WAITS, ids)
         return waits
 
+    async def reads_ms(self, *paths: str) -> list[float]:
+        """Median time of a read of each path, while the worker has all that it can do."""
+        for _ in range(ITEMS // MAX_ASKED):
+            await self._enqueue([{"kind": NOOP.name}] * MAX_ASKED)
+        return [statistics.median([await self._read_ms(path) for _ in range(_READS)]) for path in paths]
+
     async def fill_archive(self, items: int) -> None:
         """Adds archived items with keys and sources, each as wide as one that was really done."""
         await self.pool.execute(_FILL_ARCHIVE, self.workspace_id, NOOP.name, items, timeout=_LONGEST_S)
@@ -121,6 +129,9 @@ class Loads:
     async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
         answer = await self.http.post("/v1/work-items", json={"items": items})
         return [UUID(each["id"]) for each in answer.raise_for_status().json()["items"]]
+
+    async def _read_ms(self, path: str) -> float:
+        return 1000 * (await self.http.get(path)).raise_for_status().elapsed.total_seconds()
 
     async def _rest(self) -> None:
         """Until all is done, and every event of it is on the bus."""

@@ -1,4 +1,4 @@
-"""The coverage tables name tests that are there, and leave nothing open without a word."""
+"""The coverage tables name tests that are there, and leave nothing open."""
 
 import re
 from pathlib import Path
@@ -36,8 +36,8 @@ def test_every_test_that_is_named_exists(table: Path) -> None:
 
 
 @each_table
-def test_what_is_not_there_says_so(table: Path) -> None:
+def test_nothing_is_left_open(table: Path) -> None:
     heads = {"sentence", "rule of the design"}
     states = {row[3].split()[0].rstrip(";:,") for row in _rows(table) if row[0] not in heads}
 
-    assert states <= {"built", "deviates", "open"}
+    assert states <= {"built", "deviates", "contract"}
