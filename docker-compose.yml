@@ -261,6 +261,8 @@ services:
     environment:
       <<: *addresses
       RUNLANE_OUTBOUND_NETWORKS: ${RUNLANE_OUTBOUND_NETWORKS:-}
+      RUNLANE_WORK_AGEING_S: ${RUNLANE_WORK_AGEING_S:-0}
+      RUNLANE_WORK_AGEING_CEILING: ${RUNLANE_WORK_AGEING_CEILING:-10}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
     # It sends to integrations as well, which are outside.
     networks: [servers, outside]

@@ -35,7 +35,7 @@ SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
 
 _DONE_PER_S: Final = """
 SELECT count(*) / extract(epoch FROM max(ended_at) - min(claimed_at))::float8 FROM work_attempts
-WHERE item_id = ANY($1::uuid[]) AND outcome = 'done'
+WHERE item_id = ANY($1::uuid[]) AND outcome = 'done' HAVING count(*) = cardinality($1)
 """
 
 _WAITS: Final = """
@@ -101,7 +101,9 @@ class Loads:
         ids = [each for _ in range(ITEMS // MAX_ASKED) for each in await self._enqueue(items)]
         enqueued = ITEMS / (time.perf_counter() - began)
         await self._rest()
-        return Round(enqueued, await self.pool.fetchval(_DONE_PER_S, ids), await self._bare())
+        pumped = await self.pool.fetchval(_DONE_PER_S, ids)
+        assert pumped, "not every item was done"
+        return Round(enqueued, pumped, await self._bare())
 
     async def waits_ms(self) -> list[float]:
         """From before each request to the first line of its handler, at a pace that waits for no answer."""

@@ -259,7 +259,7 @@ def _confirm(given: Mapping[str, str], yes: bool) -> None:
 
 def _print_changed(done: Json, said: str, as_json: bool) -> None:
     changed = integer_in(done, "items")
-    print_done(done, f"{changed} items are {said}", as_json=as_json)
+    print_done(done, f"1 item is {said}" if changed == 1 else f"{changed} items are {said}", as_json=as_json)
     if changed == PORTION:
         note("there may be more: say it again")
 

@@ -57,7 +57,7 @@ class Watch:
             return LOOK
         try:
             async with self._pool.acquire() as conn:
-                due = await next_due(conn, lane, self._host.kinds)
+                due = await next_due(conn, self._host.worker, lane, self._host.kinds)
             if due is None or due > timedelta(0):
                 return min(due or LOOK, LOOK)
             await self._ask(lane)

@@ -13,6 +13,9 @@ from runlane.work import Context, Kind, Payload, Registry, handler
 DIARY: Final = "diary"
 """File with a line for each `begin`, `end` and `twice`: the word, item, attempt, and pid of the worker."""
 
+HOLD: Final = "hold"
+"""While this file is there no handler ends: however slow a machine is, there is work left for each kill."""
+
 
 class Stint(Payload):
     """How long the handler takes, whether it blocks its loop meanwhile, and where it writes."""
@@ -39,6 +42,8 @@ async def stint(context: Context[Stint]) -> None:
             time.sleep(payload.seconds)  # noqa: ASYNC251  # the very thing that must cost no lease
         else:
             await asyncio.sleep(payload.seconds)
+        while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # nothing announces it
+            await asyncio.sleep(0.05)
         _note("end", context)
 
 

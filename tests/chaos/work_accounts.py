@@ -46,9 +46,11 @@ async def work_faults(pool: Pool, diary: Sequence[Note], killed: Collection[str]
     first = {note.item_id: place for place, note in reversed(list(enumerate(diary)))}
     last = {note.item_id: place for place, note in enumerate(diary)}
     never = len(diary)
+    losers = await pool.fetch("SELECT worker FROM work_attempts WHERE outcome = 'expired'")
     offenders: dict[str, Sequence[object]] = {
         "not done once and uncharged": await pool.fetch(_NOT_DONE_ONCE),
         "taken from a worker that lived": await pool.fetch(_TAKEN_FROM_THE_LIVING, list(killed)),
+        "killed with nothing in hand": sorted(set(killed) - {row["worker"] for row in losers}),
         "worked on by two at once": [note for note in diary if note.word == "twice"],
         "begun twice under one lease": [each for each, times in begun.items() if times > 1],
         "done without the end of a handler": [row for row in done if tuple(row) not in ended],

@@ -17,9 +17,9 @@ from runlane.db import invariants
 from runlane.db.pool import Pool, open_pool
 from runlane.db.work.rows import NewItem
 from runlane.stack.processes import ProcessSpec
-from runlane.work.states import GRACE
+from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import storm_kinds
-from tests.chaos.storm_kinds import DIARY, STINT, Stint
+from tests.chaos.storm_kinds import DIARY, HOLD, STINT, Stint
 from tests.chaos.work_accounts import Note, read_diary, work_faults
 from tests.e2e.installation import REST_LIMIT_S, lasting
 from tests.integration.work_scene import Queue
@@ -40,6 +40,7 @@ _LIMIT_S: Final = 900.0
 
 _WORKER_OF: Final = "SELECT worker FROM work_attempts WHERE item_id = $1 AND attempt = $2"
 _IS_OVER: Final = "SELECT count(*) = 0 FROM work_items WHERE status IN ('runnable', 'running')"
+_HAS_SUSPECT: Final = "SELECT count(*) > 0 FROM work_items WHERE ended_at IS NULL AND losses + 1 >= $1"
 
 _SKIP_LEASES: Final = """
 UPDATE work_items SET lease_expires_at = clock_timestamp() - $2::interval
@@ -116,6 +117,8 @@ class _Storm:
         victims = random.Random(plan.seed).sample([*WORKERS, "core"], len(WORKERS) + 1)
         for place in range(plan.kills):
             await self._until_done(plan.items * (place + 1) // (2 * plan.kills))
+            if await pool.fetchval(_HAS_SUSPECT, MAX_LOSSES):
+                break  # on a slow machine: one more loss would quarantine an item, and rightly so
             await self._kill(victims[place % len(victims)])
             outcome.faults += await self._violations(at_rest=False)
         if not plan.is_patient:
@@ -133,8 +136,9 @@ class _Storm:
     async def _kill(self, name: str) -> None:
         """Kills a process, a worker once it is at work, and sees that its handlers die with it."""
         pid = self._stack.pid(name)
+        (self._folder / HOLD).touch()
         if name in WORKERS:
-            await until(lambda: self._notes_of(pid), _LIMIT_S, _LOOK_S)
+            await until(lambda: self._is_at_work(pid), _LIMIT_S, _LOOK_S)
             note = self._notes_of(pid)[0]
             self._killed.append(await self._pool.fetchval(_WORKER_OF, note.item_id, note.attempt))
         children = [child.pid for child in psutil.Process(pid).children()]
@@ -142,6 +146,11 @@ class _Storm:
         self._outcome.kills[name] += 1
         await until(lambda: not any(map(lives, children)))
         await self._stack.recovered(name, pid)
+        (self._folder / HOLD).unlink()
+
+    def _is_at_work(self, pid: int) -> bool:
+        words = Counter(note.word for note in self._notes_of(pid))
+        return words["begin"] > words["end"]
 
     def _notes_of(self, pid: int) -> list[Note]:
         return [note for note in read_diary(self._folder) if note.worker_pid == pid]

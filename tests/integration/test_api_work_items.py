@@ -279,6 +279,13 @@ async def test_what_holds_an_item_up_is_found_through_all_that_waits(caller: Cal
     assert (await read(caller, f"/{last}"))["blocked_by"] == []
 
 
+async def test_barrier_is_not_hidden_behind_what_merely_waits(caller: Caller, queue: Queue) -> None:
+    _, barrier, last = await queue.add(item(), item(), item(after=(0, 1)))
+    await queue.cancel(barrier)
+
+    assert (await read(caller, f"/{last}"))["blocked_by"][0]["id"] == str(barrier)
+
+
 async def test_chains_that_meet_again_and_again_are_walked_once(caller: Caller, queue: Queue) -> None:
     layers, width = 24, 3  # 3²⁴ ways from the last to the first
     waits = [

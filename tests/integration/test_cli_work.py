@@ -129,7 +129,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     assert [(each["id"], each["last_error"]) for each in found] == [(other, "it broke"), (one, "it broke")]
     assert of_one.json == {"id": one, "status": "runnable", "changed": True}
     assert (again.code, "code: work.not_failed" in again.err) == (ExitCode.REFUSED, True)
-    assert "1 items are tried again" in by_filter.err
+    assert "1 item is tried again" in by_filter.err
     assert await queue.status(UUID(one), UUID(other)) == ["runnable", "runnable"]
     assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
 

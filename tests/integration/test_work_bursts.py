@@ -37,7 +37,7 @@ async def entries_read(conn: Connection) -> int:
     async with conn.transaction():
         before = await conn.fetchval(_READ)
         for lane in ("general", "extraction"):
-            await next_due(conn, lane, list(LEASES))
+            await next_due(conn, "w", lane, list(LEASES))
         held = [each.held for each in await claim(conn, Offer("w", {"extraction": 1, "general": 3}, LEASES))]
         await renew(conn, [Renewal(each, LEASE, {"note": "half"}) for each in held])
         await find_lost(conn, held)

@@ -24,6 +24,7 @@ from hypothesis.stateful import (
 
 from runlane.db.pool import Pool, encode_json, open_pool
 from runlane.db.promises import INVARIANTS, When
+from runlane.db.work.claiming import PLANNER
 from runlane.db.work.rows import NewItem
 from runlane.errors import Conflict, Invalid
 from runlane.work.states import GRACE
@@ -293,7 +294,7 @@ class WorkQueue(RuleBasedStateMachine):
 @pytest.fixture
 def machine(database: Database) -> Iterator[type[WorkQueue]]:
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        pool = runner.run(open_pool(database.system, size=2, name="model"))
+        pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER))
         made = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
         homes = tuple(Queue(pool, row["id"]) for row in made)
         yield type(

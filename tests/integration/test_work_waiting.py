@@ -17,7 +17,7 @@ HOUR = timedelta(hours=1)
 
 async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta | None:
     async with pool.acquire() as conn:
-        return await next_due(conn, lane, [kind])
+        return await next_due(conn, "w1", lane, [kind])
 
 
 async def test_nothing_is_due_for_a_worker_that_can_do_nothing_of_what_waits(
@@ -52,3 +52,18 @@ async def test_lease_of_a_lost_worker_is_due_after_its_grace(pool: Pool, workspa
     overdue = await due(pool, kind=OTHER)
     assert overdue is not None
     assert overdue < timedelta(0)
+
+
+async def test_worker_asks_for_no_pump_for_a_suspect_that_it_may_not_take(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    queue = Queue(pool, workspace_id)
+    await queue.add(item(), item())
+    for life in ("a", "b"):
+        await queue.claim(2, life)
+        await queue.let_leases_run_out()
+    held = await queue.claim_one("w1")
+
+    assert await due(pool) != timedelta(0)
+    await queue.complete(held)
+    assert await due(pool) == timedelta(0)

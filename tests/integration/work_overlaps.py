@@ -16,7 +16,7 @@ from runlane.db.acts import Act
 from runlane.db.pool import Connection, Pool
 from runlane.db.work.archiving import archive
 from runlane.db.work.cancelling import cancel
-from runlane.db.work.claiming import claim
+from runlane.db.work.claiming import MOST, claim
 from runlane.db.work.completing import complete
 from runlane.db.work.enqueueing import enqueue
 from runlane.db.work.failing import fail
@@ -25,7 +25,7 @@ from runlane.db.work.retrying import retry_many
 from runlane.db.work.rows import Claimed, Enqueued, Failed, Finished, Offer, Renewal, Which
 from runlane.work.states import LEASE
 from tests.integration.work_model import Issued, Model, ModelItem
-from tests.integration.work_scene import LEASES, item
+from tests.integration.work_scene import LEASES, ids_of, item
 from tests.waiting import until
 
 AnswerT = TypeVar("AnswerT")
@@ -57,17 +57,22 @@ def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
         model.add(made[0].id, home, dependent, [about.id])
         return made[0].status == model.items[made[0].id].status
 
+    def is_recovered(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
+        model.recover(free)
+        return not claimed
+
     def is_claimed(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
         model.recover(free)
-        were_runnable = {each.held.id for each in claimed} <= {each.id for each in model.live("runnable")}
+        runnable = model.live("runnable")
+        at_hand = {each.id for each in runnable if each.id in free and not each.is_suspect}
         for each in claimed:
             model.claim(each.held, worker)
-        return were_runnable
+        return at_hand <= set(ids_of(claimed)) <= {each.id for each in runnable}
 
     return {
         "enqueue": Word(lambda conn: enqueue(conn, home, [dependent]), is_added),
-        "claim": Word(lambda conn: claim(conn, Offer(worker, {"general": 10}, LEASES)), is_claimed),
-        "recover": Word(lambda conn: claim(conn, Offer(worker, {"general": 0}, LEASES)), is_claimed),
+        "claim": Word(lambda conn: claim(conn, Offer(worker, {"general": MOST}, LEASES)), is_claimed),
+        "recover": Word(lambda conn: claim(conn, Offer(worker, {"general": 0}, LEASES)), is_recovered),
         "cancel": Word(
             lambda conn: cancel(conn, home, which, Act()),
             lambda model, ids, _: bool(ids) == model.cancel(about.id),

@@ -14,10 +14,10 @@ from typing import Final
 
 from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK, found_work_may
 from runlane.db.pool import Connection, Record
-from runlane.db.work.recovering import RECOVERY, tell_recovered
+from runlane.db.work.recovering import IS_SUSPECT, RECOVERY, tell_recovered
 from runlane.db.work.rows import Claimed, Held, Offer
 from runlane.work.kinds import Lane, lanes_into
-from runlane.work.states import GRACE, MAX_LOSSES, WorkStatus, WorkVerb
+from runlane.work.states import GRACE, WorkStatus, WorkVerb
 
 MOST: Final = 1_000
 """Items of one claim, whatever room a worker has."""
@@ -39,8 +39,7 @@ _SPARE: Final = 8
 """How many more than needed are looked at, in case that others are taking them."""
 
 _FITS: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
-_IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
-_IS_DUE: Final = f"{RUNNABLE_WORK} AND {_FITS} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
+_IS_DUE: Final = f"{RUNNABLE_WORK} AND {_FITS} AND (NOT {IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 
 # Items of a queue are counted until its priority has enough; from then on only the age of its first counts.
 # Index: work_items_runnable.
@@ -59,7 +58,7 @@ CROSS JOIN LATERAL (
 # Index: work_items_lost.
 _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
-  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
+  SELECT * FROM work_items w WHERE {IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
   SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_FITS} AND w.lane = ANY($8::text[])
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)

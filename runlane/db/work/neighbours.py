@@ -28,6 +28,7 @@ WHERE e.workspace_id = $1 AND e.dep_id = $2
 ORDER BY e.item_id LIMIT $3
 """
 
+# Barriers first: of very many, they are what a person has to see.
 _BLOCKERS: Final = f"""
 WITH RECURSIVE chain AS (
   SELECT $2::uuid AS id
@@ -40,7 +41,7 @@ SELECT w.id, w.kind, w.status, w.reason
 FROM (SELECT id FROM chain LIMIT {_MAX_CHAIN}) AS c
 JOIN work_items w ON w.workspace_id = $1 AND w.id = c.id
 WHERE w.id <> $2 AND w.status NOT IN ('{WorkStatus.PENDING}', '{WorkStatus.DONE}')
-ORDER BY w.id LIMIT $3
+ORDER BY w.ended_at IS NULL, w.id LIMIT $3
 """
 
 

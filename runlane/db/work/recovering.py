@@ -16,6 +16,9 @@ from runlane.db.work.rows import AttemptOutcome
 from runlane.events import Envelope
 from runlane.work.states import MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
 
+IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
+"""Whether the next loss may quarantine the item `w`."""
+
 _ERROR: Final = f"{MAX_LOSSES} lives of workers in a row ended while they had this item"
 
 # Attempts are numbered without a hole, so the lost ones in a row are the last ones.

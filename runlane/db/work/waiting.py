@@ -6,11 +6,13 @@ from typing import Final
 
 from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
 from runlane.db.pool import Connection
+from runlane.db.work.recovering import IS_SUSPECT
 from runlane.work.kinds import lanes_into
 from runlane.work.states import GRACE
 
 _FITS: Final = f"""
-{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[])
+{RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[]) AND NOT (
+  {IS_SUSPECT} AND EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK} AND {IS_SUSPECT} AND w.worker = $4))
 """
 
 # Whoever claims takes back leases that ran out, of whatever lane.
@@ -26,10 +28,10 @@ END
 """
 
 
-async def next_due(conn: Connection, lane: str, kinds: Sequence[str]) -> timedelta | None:
-    """How long until something can be claimed into the room of a lane; None: nothing that is known of.
+async def next_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
+    """How long until a worker can claim something into the room of a lane; None: nothing that is known of.
 
     Not positive when there is something. Items that others take meanwhile are counted too.
     """
-    due: timedelta | None = await conn.fetchval(_NEXT, lanes_into(lane), list(kinds), GRACE)
+    due: timedelta | None = await conn.fetchval(_NEXT, lanes_into(lane), list(kinds), GRACE, worker)
     return due
