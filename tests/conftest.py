@@ -97,6 +97,8 @@ async def template(stack: Stack) -> str:
     assert stack.database_admin is not None
     admin = await asyncpg.connect(stack.database_admin)
     await admin.execute(f"CREATE DATABASE {TEMPLATE} OWNER runlane")
+    # Tests of plans analyse their tables; without the right to, that is passed over with a mere warning.
+    await admin.execute("GRANT pg_maintain TO runlane_system")
     await admin.close()
     await upgrade(_named(stack.urls.database_owner, TEMPLATE))
     pool = await open_pool(_named(stack.urls.database_system, TEMPLATE), size=1)

@@ -112,20 +112,21 @@ _COVERED: Final = covers("jobs", first=2)
 def _hold(which: str) -> str:
     return f"""
 UPDATE jobs SET due_at = $1, dispatch_id = NULL
-WHERE (id, workspace_id) IN (
-  SELECT id, workspace_id FROM jobs WHERE {which} AND {_OPEN} AND due_at < $1 AND {_COVERED}
+WHERE id = ANY(ARRAY(
+  SELECT id FROM jobs WHERE {which} AND {_OPEN} AND due_at < $1 AND {_COVERED}
   FOR UPDATE SKIP LOCKED
-)
+))
 """
 
 
 _HOLD_STEP: Final = _hold("run_id = $6 AND step_id = $7 AND dispatch_id IS NULL")
 _HOLD_DISPATCHED: Final = _hold("dispatch_id = $6")
 
+# In the order of jobs_dispatchable, or the planner looks for one among all that have ended.
 _IS_HELD: Final = f"""
-SELECT EXISTS (SELECT FROM jobs
-               WHERE run_id = $6 AND step_id = $7 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1
-                 AND {_COVERED})
+SELECT (SELECT id FROM jobs
+        WHERE run_id = $6 AND step_id = $7 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
+        ORDER BY priority, created_at, id LIMIT 1) IS NOT NULL
 """
 
 # Also what the window covers no more, since its target has left the group or lost the tag. What another one

@@ -94,9 +94,11 @@ expected_at < clock_timestamp() - make_interval(
 
 # The time of the statement, because no index is used for one that changes meanwhile.
 _OVERDUE: Final = f"""
-SELECT id FROM schedules
-WHERE expected_at < statement_timestamp() - interval '{LATE_S} seconds' AND id > $1 AND {_IS_LATE}
-ORDER BY id LIMIT $2
+WITH overdue AS MATERIALIZED (
+  SELECT id FROM schedules
+  WHERE expected_at < statement_timestamp() - interval '{LATE_S} seconds' AND {_IS_LATE}
+)
+SELECT id FROM overdue WHERE id > $1 ORDER BY id LIMIT $2
 """
 
 _HOLD_OVERDUE: Final = f"""

@@ -105,7 +105,7 @@ GROUP BY a.id
 
 NEXT_DUE: Final = """
 SELECT id, workspace_id, name, changed_at, looked_up_to FROM projects
-WHERE deleted_at IS NULL AND due_at <= clock_timestamp()
+WHERE deleted_at IS NULL AND due_at <= statement_timestamp()
 ORDER BY due_at
 LIMIT 1
 FOR NO KEY UPDATE SKIP LOCKED

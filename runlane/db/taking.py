@@ -84,8 +84,11 @@ LIMIT 1
 FOR UPDATE SKIP LOCKED
 """
 
+# In the order of jobs_live. For EXISTS the planner reads the table from its start when a step is large: it
+# expects a live job soon, and they are behind all that have ended.
 _LIVE = f"""
-SELECT EXISTS (SELECT 1 FROM jobs WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB})
+SELECT $2::text IS NOT DISTINCT FROM (
+  SELECT step_id FROM jobs WHERE run_id = $1 AND step_id >= $2 AND {LIVE_JOB} ORDER BY step_id LIMIT 1)
 """
 
 _NEXT_DUE = f"""

@@ -37,13 +37,13 @@ INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
        jsonb_build_object('definition', d.id, 'hops', n.hops),
        '{names.TRIGGER_PREFIX}' || d.id || '/' || n.hops,
-       (SELECT min(g.gathered_at) FROM gathered_targets g WHERE g.definition_id = d.id AND g.hops = n.hops
-          AND g.project_id IS NULL)
-         + interval '{GATHER_S} seconds'
+       first.gathered_at + interval '{GATHER_S} seconds'
 FROM workflow_definitions d CROSS JOIN generate_series(1, {TOO_FAR}) AS n (hops)
+CROSS JOIN LATERAL (
+  SELECT g.gathered_at FROM gathered_targets g
+  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL ORDER BY g.gathered_at LIMIT 1
+) AS first
 WHERE d.body ? 'on'
-  AND EXISTS (SELECT FROM gathered_targets g
-              WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL)
   AND NOT EXISTS (SELECT FROM commands c
                   WHERE c.request_id = '{names.TRIGGER_PREFIX}' || d.id || '/' || n.hops)
 ON CONFLICT (request_id) DO NOTHING

@@ -284,6 +284,11 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     projects = [await make(pool, workspace_id, f"p{n}", rules) for n, rules in enumerate(domains)]
     for _ in range(4):
         await evaluate(pool)
+    await pool.execute(
+        """INSERT INTO projects (workspace_id, name, due_at)
+           SELECT $1, 'idle' || n, now() + interval '1 day' FROM generate_series(1, 2000) n""",
+        workspace_id,
+    )
     await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, gathered_targets")
 
     portion = await plan(pool, memberships.NEXT_ASSETS, workspace_id, None, START, 1_000)
@@ -296,7 +301,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     for text in (portion, settle):
         assert "Seq Scan on assets" not in text
         assert "Seq Scan on project_assets" not in text
-    assert "Seq Scan" not in due or "projects_due" in due
+    assert "projects_due" in due
     assert "gathered_targets" in called
 
 

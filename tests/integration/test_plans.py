@@ -193,6 +193,7 @@ async def test_blackout_windows_look_at_what_waits_in_a_step_and_at_what_is_in_f
 ) -> None:
     about = (None, uuid4(), None, None)
     held = await plan(pool, blackouts._HOLD_STEP, datetime.now(UTC), *about, many_finished, "a")
+    held += await plan(pool, blackouts._IS_HELD, datetime.now(UTC), *about, many_finished, "a")
     batch = await plan(pool, blackouts._HOLD_DISPATCHED, datetime.now(UTC), *about, uuid4())
     running = await plan(pool, interruptions._RUNNING, uuid4(), *about, 1_000)
 

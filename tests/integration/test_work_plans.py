@@ -10,8 +10,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from runlane.db.engine import open_engine, workspace_transaction
 from runlane.db.paging import PageRequest
-from runlane.db.pool import Pool
+from runlane.db.pool import Pool, open_pool
 from runlane.db.work import (
+    ageing,
     archiving,
     claiming,
     completing,
@@ -25,6 +26,7 @@ from runlane.db.work import (
 from runlane.db.work.rows import Which
 from runlane.settings import Settings
 from runlane.work.states import WorkStatus
+from tests.conftest import Database
 from tests.integration.work_scene import KIND
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows without events
@@ -124,12 +126,21 @@ async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, c
     assert "Seq Scan on work_items" not in recovery + archival
 
 
-async def test_worker_that_sleeps_looks_at_what_is_runnable_only(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, waiting._NEXT, ["general"], [KIND], timedelta(0))
+async def test_ageing_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
+    found = await plan(pool, ageing._FIND, 60, 10, UUID(int=0), 1_000)
+
+    assert "work_items_list" in found
+    assert "Seq Scan on work_items" not in found
+
+
+async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Database, crowded: UUID) -> None:
+    async with await open_pool(database.system, size=1, planner=claiming.PLANNER) as own:
+        found = await plan(own, waiting._NEXT, ["general"], [KIND], timedelta(0), "w")
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
+    assert "work_items_pkey" not in found
 
 
 async def test_words_of_workers_go_by_id(pool: Pool, crowded: UUID) -> None:

@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, ScalarSelect, Table, func, select
+from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, func, select
+from sqlalchemy.dialects.postgresql import array
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane.db.engine import driver
@@ -25,6 +26,9 @@ from runlane.work.states import WorkStatus
 
 _ORDERS: Final[Orders] = {"created_at": (work_items.c.id,)}
 """Ids are drawn in the order of time."""
+
+_ORDERS_OF_STATE: Final[Orders] = {"created_at": (work_items.c.status, work_items.c.id)}
+"""The same within one state, as only work_items_list has it: by the key, all other states would be passed."""
 
 _SHOWN: Final = tuple(
     column for column in work_items.c if column.name not in {"body_hash", "lease_token", "losses"}
@@ -100,16 +104,19 @@ async def list_items(
         Invalid: `sort.unknown`, `cursor.invalid`.
     """
     statement = select(*_SHOWN, _LAST_ERROR).where(work_items.c.workspace_id == workspace_id)
-    return await fetch_page(conn, _fitting(statement, wanted), _ORDERS, request)
+    orders = _ORDERS if wanted.which.status is None else _ORDERS_OF_STATE
+    return await fetch_page(conn, _fitting(statement, wanted), orders, request)
 
 
 def _fitting(statement: Statement, wanted: ItemFilter) -> Statement:
     table, which = work_items.c, wanted.which
     if which.ids is not None:
         statement = statement.where(table.id.in_(which.ids))
+    if which.status is not None:  # no plain equality, which would take the state out of the order again
+        statement = statement.where(table.status == any_(array([which.status.value], type_=Text)))
     pairs = (
-        (table.status, which.status), (table.kind, which.kind), (table.lane, which.lane),
-        (table.source, which.source), (table.key, wanted.key),
+        (table.kind, which.kind), (table.lane, which.lane), (table.source, which.source),
+        (table.key, wanted.key),
     )  # fmt: skip
     for column, value in pairs:
         if value is not None:
