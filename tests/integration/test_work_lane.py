@@ -29,13 +29,13 @@ LONG_S = 3_600.0
 
 
 class Counting(Host):
-    """A host with nothing to do, which counts how often it is asked to claim."""
+    """A host with nothing to do, which counts how often a pump looks for room."""
 
     looks = 0
 
-    async def claim(self, lane: str) -> int:
+    def room(self, lane: str) -> int:
         self.looks += 1
-        return await super().claim(lane)
+        return super().room(lane)
 
 
 @dataclass(frozen=True, slots=True)
