@@ -51,11 +51,12 @@ class Fired:
     reason: str | None = None
 
 
+# Weak enough to let a run refer to it: whoever changes a run twice checks that, while a fire waits.
 _SCHEDULE: Final = """
 SELECT s.* FROM schedules s JOIN workspaces w ON w.id = s.workspace_id
 WHERE s.id = $1 AND ($2::uuid IS NULL OR s.workspace_id = $2)
   AND s.deleted_at IS NULL AND w.deleted_at IS NULL
-FOR UPDATE OF s
+FOR NO KEY UPDATE OF s
 """
 
 _ENTRY: Final = """
@@ -105,7 +106,7 @@ _HOLD_OVERDUE: Final = f"""
 SELECT *, clock_timestamp() - make_interval(
   secs => (spec ->> 'catch_up_s')::int + (spec ->> 'jitter_s')::int + {LATE_S}) AS bound
 FROM schedules WHERE id = ANY($1::uuid[]) AND {_IS_LATE}
-ORDER BY id FOR UPDATE
+ORDER BY id FOR NO KEY UPDATE
 """
 
 _MISSED: Final = """

@@ -91,7 +91,7 @@ SELECT EXISTS (SELECT FROM schedules
 """
 
 _HOLD: Final = """
-SELECT * FROM schedules WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL FOR UPDATE
+SELECT * FROM schedules WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL FOR NO KEY UPDATE
 """
 
 _FIND: Final = "SELECT * FROM schedules WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL"

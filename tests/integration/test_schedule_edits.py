@@ -1,5 +1,6 @@
 """Schedules as people use them: edited, fired by hand, about groups, tags and saved definitions."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from uuid import UUID
@@ -8,6 +9,9 @@ import httpx2
 import pytest
 import pytest_asyncio
 
+from runlane.db.acts import Act
+from runlane.db.cancel import cancel_run
+from runlane.db.fires import fire_now
 from runlane.db.pool import Pool
 from runlane.schedules import FireOutcome
 from runlane.settings import Settings
@@ -97,12 +101,27 @@ async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(w
 
     async with served(world):
         await world.relay()
-        await world.caller.http.post(f"/v1/runs/{first['run_id']}/cancel")
+        (await world.caller.http.post(f"/v1/runs/{first['run_id']}/cancel")).raise_for_status()
         await world.relay()
         await until(lambda: is_found(outcomes, ["ran", "ran"]))
 
     assert second["outcome"] == "buffered"
     assert [entry["asked_by"] for entry in await world.ledger(schedule)] == ["test", "test"]
+
+
+async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(world: ScheduleWorld, pool: Pool) -> None:
+    schedule, workspace_id = await world.create(overlap="buffer_one"), world.caller.workspace_id
+    run_id = UUID((await world.caller.http.post(f"/v1/schedules/{schedule}/run")).json()["run_id"])
+
+    async with pool.acquire() as cancelling, pool.acquire() as firing, firing.transaction():
+        async with cancelling.transaction():
+            await cancelling.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run_id)
+            fire = asyncio.create_task(fire_now(firing, workspace_id, UUID(schedule), Act()))
+            await until(lambda: pool.fetchval("SELECT pg_blocking_pids($1)", firing.get_server_pid()))
+            await cancel_run(cancelling, workspace_id, run_id)
+        fired = await fire
+
+    assert fired["outcome"] == "ran"
 
 
 async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fires(
