@@ -31,6 +31,8 @@ class Work:
     grown: Round
     wait_p50: float
     wait_p99: float
+    first_wait_p99: float
+    """Of the pass that warms up: until then the API has had one request at a time."""
     search_ms: float
     counts_ms: float
 
@@ -38,7 +40,8 @@ class Work:
         """What has no bound."""
         return (
             f"work: under load beside {ARCHIVED:,} items, a list by source takes {self.search_ms:.0f} ms, "
-            f"exact counts of all {self.counts_ms:.0f} ms"
+            f"exact counts of all {self.counts_ms:.0f} ms; "
+            f"enqueue → start p99 while warming up {self.first_wait_p99:.0f} ms"
         )
 
     def bounds(self) -> list[Bound]:
@@ -73,10 +76,11 @@ async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
     env = {**environment, "PYTHONPATH": str(site)}
     async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
+        _, first_p99 = percentiles(await grown.waits_ms())
         waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, beside = map(_medians, zip(*pairs, strict=True))
-    return Work(without, beside, *percentiles(waits), *reads)
+    return Work(without, beside, *percentiles(waits), first_p99, *reads)
 
 
 @asynccontextmanager
