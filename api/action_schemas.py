@@ -4,6 +4,7 @@ from datetime import datetime
 from typing import Annotated, Literal
 from uuid import UUID
 
+from fastapi import Query
 from pydantic import Field, StringConstraints
 
 from api.schemas import Answer, Printable, Request
@@ -13,6 +14,7 @@ from runlane.waiting import PauseScope
 StepName = Annotated[str, Field(max_length=64, pattern=r"^[a-z0-9_-]+$")]
 ToolId = Annotated[str, Field(max_length=80, pattern=r"^[a-z0-9_-]+$")]
 Reason = Annotated[Printable, StringConstraints(max_length=1000)]
+ReasonQuery = Annotated[Reason | None, Query(description="Reason to record in the audit log.")]
 
 
 class Why(Request):

@@ -4,10 +4,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib.metadata import version
 
-from fastapi import APIRouter, FastAPI
+from fastapi import APIRouter, Depends, FastAPI
 from starlette.routing import Route
 
 from api import problems
+from api.deps import reject_unknown_query
 from api.gate import OPENAPI, Gate
 from api.mcp.server import McpEndpoint
 from api.middleware import BodyLimit, RequestId
@@ -82,8 +83,8 @@ def _v1() -> APIRouter:
     always = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
     router = APIRouter(prefix="/v1", responses=always)
     # routes are tried in order: what every batch calls comes first
+    router.include_router(worker.router)
     for resource in (
-        worker,
         feeds,
         targets,
         networks,
@@ -117,7 +118,7 @@ def _v1() -> APIRouter:
         worker_acts,
         work_items,
     ):
-        router.include_router(resource.router)
+        router.include_router(resource.router, dependencies=[Depends(reject_unknown_query)])
     return router
 
 

@@ -8,7 +8,8 @@ from typing import Annotated, Final
 from uuid import UUID
 
 import structlog
-from fastapi import Depends, Header, Query, Request, Security
+from fastapi import Depends, Header, Query, Request, Security, params
+from fastapi.dependencies.utils import get_flat_params
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from pydantic import BaseModel, ConfigDict, Field
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -198,12 +199,19 @@ class PageQuery(BaseModel):
 Paging = Annotated[PageQuery, Query()]
 
 
-def no_query(request: Request) -> None:
-    """Refuses any query parameter: for routes that have none.
+async def reject_unknown_query(request: Request) -> None:
+    """Reject query parameters that the matched route does not declare, so that a typo is never ignored.
 
     Raises:
         Invalid: `request.invalid`.
     """
-    if request.query_params:
-        fields = {name[:64]: "unknown parameter" for name in request.query_params}
-        raise Invalid("the request is not valid", code="request.invalid", fields=fields)
+    if not request.query_params:
+        return
+    declared = get_flat_params(request.scope["route"].dependant)
+    known = {
+        field.alias for field in declared if not isinstance(field.field_info, params.Path | params.Header)
+    }
+    if fields := {name[:64]: "unknown parameter" for name in request.query_params if name not in known}:
+        raise Invalid(
+            "Remove the unknown query parameters listed in `fields`.", code="request.invalid", fields=fields
+        )

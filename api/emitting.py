@@ -136,7 +136,7 @@ def _require_readable(route: Callable[..., object]) -> None:
 
 async def _publish(leaf: Leaf[RequestT], mirror: Mirror, call: Call) -> None:
     access, answer = call.access, call.answer.model_dump(include={"id", "version"})
-    reason = call.body.get("reason")
+    reason = call.given.get("reason", call.body.get("reason"))
     payload = leaf.payload(
         resource_id=answer["id"],
         reason=scrub_text(reason) if isinstance(reason, str) else None,

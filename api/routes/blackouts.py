@@ -4,11 +4,11 @@ from datetime import datetime, time
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from pydantic import Field
 
-from api.action_schemas import Why, reason_of
-from api.deps import ReadRuns, WriteRuns, no_query
+from api.action_schemas import ReasonQuery, Why
+from api.deps import ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer, GroupRef, NetworkRef, Printable, Request, TagName
 from api.view_schemas import Moment
@@ -72,14 +72,14 @@ class Windows(Answer):
     items: list[Window]
 
 
-@router.get("", dependencies=[Depends(no_query)])
+@router.get("")
 async def index(access: ReadRuns) -> Windows:
     """Lists the blackout windows of the workspace."""
     found = await blackouts.list_windows(driver(access.conn), access.workspace_id)
     return Windows.model_validate({"items": found})
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("", status_code=201, responses=problems(NotFound, Conflict))
 async def create(access: WriteRuns, body: NewWindow) -> Window:
     """Adds a window. While it is open, jobs that it covers wait; what runs is finished or given back."""
     about = (body.target_id, body.group, body.tag)
@@ -88,10 +88,10 @@ async def create(access: WriteRuns, body: NewWindow) -> Window:
     return Window.model_validate(row)
 
 
-@router.post("/{window_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def remove(access: WriteRuns, window_id: WindowId, body: Why | None = None) -> Window:
+@router.delete("/{window_id}", responses=problems(NotFound))
+async def remove(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
     """Removes a window; jobs that it held go on at once."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await blackouts.remove_window(driver(access.conn), access.workspace_id, window_id, act)
     return Window.model_validate(row)
 

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from pydantic import Field
 
-from api.action_schemas import StepName, Why, reason_of
-from api.deps import Paging, ReadRuns, WriteRuns, no_query
+from api.action_schemas import ReasonQuery, StepName, Why
+from api.deps import Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer, JsonObject, PageOf, Printable
 from runlane.db import config_profiles
@@ -39,7 +39,7 @@ class Profile(Answer):
     created_at: datetime
 
 
-@router.put("", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.put("", responses=problems(Conflict))
 async def save(access: WriteRuns, body: NewProfile) -> Profile:
     """Saves options under a tool and a name; runs that have begun keep what they began with."""
     wanted = config_profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
@@ -54,9 +54,9 @@ async def index(access: ReadRuns, query: Paging) -> PageOf[Profile]:
     return PageOf[Profile].model_validate(page, from_attributes=True)
 
 
-@router.post("/{profile_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def delete(access: WriteRuns, profile_id: ProfileId, body: Why | None = None) -> Profile:
+@router.delete("/{profile_id}", responses=problems(NotFound))
+async def delete(access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None) -> Profile:
     """Deletes a profile; a later start that names it is refused."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await config_profiles.delete_profile(driver(access.conn), access.workspace_id, profile_id, act)
     return Profile.model_validate(row)

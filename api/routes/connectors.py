@@ -2,11 +2,11 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.action_schemas import Why, reason_of
 from api.connector_schemas import Connector, ConnectorChanged, Connectors, NewConnector
-from api.deps import ForPlatform, ReadRuns, WriteRuns, no_query
+from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.problems import problems
 from runlane.connectors import Manifest, load_manifest, read_manifest
 from runlane.db import connectors
@@ -20,14 +20,14 @@ Slug = Annotated[
 ]
 
 
-@router.get("/connectors", dependencies=[Depends(no_query)])
+@router.get("/connectors")
 async def index(access: ReadRuns) -> Connectors:
     """Lists the connectors that steps of the workspace may name, those of the platform included."""
     found = await connectors.list_connectors(driver(access.conn), access.workspace_id)
     return Connectors.model_validate({"items": found})
 
 
-@router.post("/connectors", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("/connectors", responses=problems(Conflict))
 async def add(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
     """Adds a connector of the workspace, or puts a new manifest in place of its old one.
 
@@ -39,14 +39,14 @@ async def add(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
     return ConnectorChanged.model_validate(row)
 
 
-@router.get("/connectors/{slug}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/connectors/{slug}", responses=problems(NotFound))
 async def show(access: ReadRuns, slug: Slug) -> Connector:
     """Shows the connector that steps of the workspace mean by a name."""
     row = await connectors.show_connector(driver(access.conn), access.workspace_id, slug)
     return Connector.model_validate(row)
 
 
-@router.post("/connectors/{slug}/disable", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/connectors/{slug}/disable", responses=problems(NotFound))
 async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace off: nothing new of it is begun, what runs is finished."""
     act = access.act(reason_of(body))
@@ -54,7 +54,7 @@ async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> Con
     return ConnectorChanged.model_validate(row)
 
 
-@router.post("/connectors/{slug}/enable", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/connectors/{slug}/enable", responses=problems(NotFound))
 async def enable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace on again: jobs that waited go on."""
     act = access.act(reason_of(body))
@@ -62,13 +62,13 @@ async def enable(access: WriteRuns, slug: Slug, body: Why | None = None) -> Conn
     return ConnectorChanged.model_validate(row)
 
 
-@router.get("/platform/connectors", dependencies=[Depends(no_query)])
+@router.get("/platform/connectors")
 async def platform_index(access: ForPlatform) -> Connectors:
     """Lists the connectors that every workspace has; needs a platform key."""
     return Connectors.model_validate({"items": await connectors.list_connectors(access.conn, None)})
 
 
-@router.post("/platform/connectors", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("/platform/connectors", responses=problems(Conflict))
 async def platform_add(access: ForPlatform, body: NewConnector) -> ConnectorChanged:
     """Adds a connector for every workspace, as above. Needs a platform key."""
     wanted = connectors.NewConnector(None, _manifest(body))
@@ -76,9 +76,7 @@ async def platform_add(access: ForPlatform, body: NewConnector) -> ConnectorChan
     return ConnectorChanged.model_validate(row)
 
 
-@router.post(
-    "/platform/connectors/{slug}/disable", dependencies=[Depends(no_query)], responses=problems(NotFound)
-)
+@router.post("/platform/connectors/{slug}/disable", responses=problems(NotFound))
 async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the platform off, in every workspace. Needs a platform key."""
     act = access.act(reason_of(body))
@@ -86,9 +84,7 @@ async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = N
     return ConnectorChanged.model_validate(row)
 
 
-@router.post(
-    "/platform/connectors/{slug}/enable", dependencies=[Depends(no_query)], responses=problems(NotFound)
-)
+@router.post("/platform/connectors/{slug}/enable", responses=problems(NotFound))
 async def platform_enable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the platform on again. Needs a platform key."""
     act = access.act(reason_of(body))

@@ -3,9 +3,9 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 
-from api.deps import ForPlatform, ReadEvents, WriteEvents, no_query
+from api.deps import ForPlatform, ReadEvents, WriteEvents
 from api.event_schemas import (
     ChosenLetters,
     DeadLetter,
@@ -34,14 +34,14 @@ async def index(access: ReadEvents, query: Annotated[LettersQuery, Query()]) -> 
     return PageOf[DeadLetterHead].model_validate(page, from_attributes=True)
 
 
-@router.get("/dead-letters/{letter_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/dead-letters/{letter_id}", responses=problems(NotFound))
 async def show(access: ReadEvents, letter_id: LetterId) -> DeadLetter:
     """Shows a dead letter with its envelope."""
     found = await dead_letter_lists.get_letter(access.conn, access.workspace_id, letter_id)
     return DeadLetter.model_validate(found)
 
 
-@router.post("/dead-letters/redrive", status_code=202, dependencies=[Depends(no_query)])
+@router.post("/dead-letters/redrive", status_code=202)
 async def redrive(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Has the lanes of open letters, and no others, handle them once more; what became of it is on each."""
     act = access.act(body.reason)
@@ -49,7 +49,7 @@ async def redrive(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     return LettersTouched(letters=done)
 
 
-@router.post("/dead-letters/purge", dependencies=[Depends(no_query)])
+@router.post("/dead-letters/purge")
 async def purge(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Removes letters, and their copies on the dead-letter stream."""
     act = access.act(body.reason)
@@ -57,14 +57,14 @@ async def purge(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     return LettersTouched(letters=done)
 
 
-@router.get("/platform/dead-letters", dependencies=[Depends(no_query)])
+@router.get("/platform/dead-letters")
 async def unroutable(access: ForPlatform) -> Items[UnroutableEntry]:
     """Lists the newest entries that belong to no workspace or no known event; needs a platform key."""
     found = await dead_letter_lists.list_entries(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(each) for each in found])
 
 
-@router.post("/platform/dead-letters/purge", dependencies=[Depends(no_query)])
+@router.post("/platform/dead-letters/purge")
 async def purge_unroutable(access: ForPlatform, body: ChosenLetters) -> LettersTouched:
     """Removes entries of no workspace or no known event, and their copies; needs a platform key."""
     act = access.act(body.reason)

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from pydantic import Field, StringConstraints
 
-from api.action_schemas import Why, reason_of
-from api.deps import Paging, ReadRuns, WriteRuns, no_query
+from api.action_schemas import ReasonQuery
+from api.deps import Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer, JsonObject, PageOf, Request
 from runlane.db import definitions
@@ -47,7 +47,7 @@ class DefinitionVersion(Answer):
     saved_at: datetime
 
 
-@router.put("", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.put("", responses=problems(Conflict))
 async def save(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
     """Saves a definition under its name, as a new version if there is one of that name."""
     conn, workspace_id = driver(access.conn), access.workspace_id
@@ -63,7 +63,7 @@ async def index(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
     return PageOf[SavedDefinition].model_validate(page, from_attributes=True)
 
 
-@router.get("/{definition_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{definition_id}", responses=problems(NotFound))
 async def show(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
     """Shows a saved definition in its newest version."""
     row = await definitions.get_definition(driver(access.conn), access.workspace_id, definition_id)
@@ -78,9 +78,11 @@ async def versions(access: ReadRuns, definition_id: DefinitionId, query: Paging)
     return PageOf[DefinitionVersion].model_validate(page, from_attributes=True)
 
 
-@router.post("/{definition_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def delete(access: WriteRuns, definition_id: DefinitionId, body: Why | None = None) -> SavedDefinition:
+@router.delete("/{definition_id}", responses=problems(NotFound))
+async def delete(
+    access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
+) -> SavedDefinition:
     """Deletes a saved definition; its runs go on."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await definitions.delete_definition(driver(access.conn), access.workspace_id, definition_id, act)
     return SavedDefinition.model_validate(row)

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.action_schemas import Why, reason_of
-from api.deps import ReadIntegrations, WriteIntegrations, no_query
+from api.deps import ReadIntegrations, WriteIntegrations
 from api.integration_schemas import Delivery, DeliveryInFull
 from api.problems import problems
 from runlane.db import delivery_log
@@ -19,7 +19,7 @@ router = APIRouter(prefix="/deliveries", tags=["integrations"])
 DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
 
 
-@router.get("/{delivery_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{delivery_id}", responses=problems(NotFound))
 async def show(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
     """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
     found = await delivery_log.get_delivery(driver(access.conn), access.workspace_id, delivery_id)
@@ -33,7 +33,6 @@ async def show(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInF
 @router.post(
     "/{delivery_id}/replay",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def replay(access: WriteIntegrations, delivery_id: DeliveryId, body: Why | None = None) -> Delivery:

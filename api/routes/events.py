@@ -2,10 +2,10 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 
 from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, ReadEvents, no_query
+from api.deps import ForPlatform, ReadEvents
 from api.event_schemas import (
     BusStatus,
     Event,
@@ -32,7 +32,7 @@ async def index(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> E
     return EventPage.model_validate(found, from_attributes=True)
 
 
-@router.get("/events/{sequence}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/events/{sequence}", responses=problems(NotFound))
 async def show(access: ReadEvents, sequence: Sequence) -> Event:
     """Shows one event."""
     found = await event_lists.get_event(driver(access.conn), access.workspace_id, sequence)
@@ -46,13 +46,13 @@ async def everywhere(access: ForPlatform, query: Annotated[PlatformEventsQuery, 
     return EventPage.model_validate(found, from_attributes=True)
 
 
-@router.get("/platform/lanes", dependencies=[Depends(no_query)])
+@router.get("/platform/lanes")
 async def lanes(access: ForPlatform) -> BusStatus:
     """Shows how far each lane is behind the bus, and how it fares; needs a platform key."""
     return BusStatus.model_validate(await lane_status.read_bus(access.conn), from_attributes=True)
 
 
-@router.post("/platform/lanes/{lane}/pause", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
 async def pause_lane(access: ForPlatform, lane: LaneName, body: Why | None = None) -> LaneChanged:
     """Stops a lane once its turn is over; the others go on. Audited in every workspace. Repeatable.
 
@@ -63,7 +63,7 @@ async def pause_lane(access: ForPlatform, lane: LaneName, body: Why | None = Non
     return LaneChanged(lane=lane, changed=await lane_pauses.pause_lane(access.conn, lane, act))
 
 
-@router.post("/platform/lanes/{lane}/resume", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/platform/lanes/{lane}/resume", responses=problems(NotFound))
 async def resume_lane(access: ForPlatform, lane: LaneName, body: Why | None = None) -> LaneChanged:
     """Lets a paused lane go on where it stopped. Audited in every workspace. Needs a platform key."""
     act = access.act(reason_of(body))

@@ -4,10 +4,10 @@ import asyncio
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query, Response
+from fastapi import APIRouter, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.deps import ReadJobs, no_query
+from api.deps import ReadJobs
 from api.problems import problems
 from api.reading import JobReader, JobReading
 from api.view_schemas import AttemptDetail, Items, JobErrorDetail
@@ -33,14 +33,14 @@ class ResultQuery(BaseModel):
     attempt: int | None = Field(None, ge=1, lt=2**31, description="default: the last that left something")
 
 
-@router.get("/{job_id}/attempts", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{job_id}/attempts", responses=problems(NotFound))
 async def attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
     """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
     rows = await attempts_of_job(driver(access.conn), access.workspace_id, job_id)
     return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
-@router.get("/{job_id}/errors", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{job_id}/errors", responses=problems(NotFound))
 async def errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
     """Lists the errors of a job, the last first, with what it had found until then."""
     rows = await errors_of_job(driver(access.conn), access.workspace_id, job_id)

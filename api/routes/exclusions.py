@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
-from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, ReadRuns, WriteRuns, no_query
+from api.action_schemas import ReasonQuery
+from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.exclusion_schemas import Exclusion, Exclusions, ExclusionSet, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from runlane.db import exclusions
@@ -18,14 +18,14 @@ router = APIRouter(tags=["exclusions"])
 ExclusionId = Annotated[UUID, Path(description="id of an exclusion")]
 
 
-@router.get("/exclusions", dependencies=[Depends(no_query)])
+@router.get("/exclusions")
 async def index(access: ReadRuns) -> Exclusions:
     """Lists what the workspace does not scan, the exclusions of the platform included."""
     found = await exclusions.list_exclusions(driver(access.conn), access.workspace_id)
     return Exclusions.model_validate({"items": found})
 
 
-@router.post("/exclusions", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/exclusions", responses=problems(NotFound, Conflict))
 async def create(access: WriteRuns, body: NewExclusion) -> ExclusionSet:
     """Excludes a domain, host, network or port at once. Repeated, it changes nothing.
 
@@ -37,23 +37,21 @@ async def create(access: WriteRuns, body: NewExclusion) -> ExclusionSet:
     return ExclusionSet.model_validate(row)
 
 
-@router.post(
-    "/exclusions/{exclusion_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound)
-)
-async def remove(access: WriteRuns, exclusion_id: ExclusionId, body: Why | None = None) -> Exclusion:
+@router.delete("/exclusions/{exclusion_id}", responses=problems(NotFound))
+async def remove(access: WriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None) -> Exclusion:
     """Removes an exclusion of the workspace. Jobs that it ended stay ended."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await exclusions.remove_exclusion(driver(access.conn), access.workspace_id, exclusion_id, act)
     return Exclusion.model_validate(row)
 
 
-@router.get("/platform/exclusions", dependencies=[Depends(no_query)])
+@router.get("/platform/exclusions")
 async def platform_index(access: ForPlatform) -> Exclusions:
     """Lists what no workspace may scan; needs a platform key."""
     return Exclusions.model_validate({"items": await exclusions.list_exclusions(access.conn, None)})
 
 
-@router.post("/platform/exclusions", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("/platform/exclusions", responses=problems(Conflict))
 async def platform_create(access: ForPlatform, body: NewPlatformExclusion) -> ExclusionSet:
     """Excludes something in every workspace, as above. Needs a platform key."""
     wanted = exclusions.NewExclusion(None, body.kind, body.value)
@@ -62,14 +60,13 @@ async def platform_create(access: ForPlatform, body: NewPlatformExclusion) -> Ex
     )
 
 
-@router.post(
-    "/platform/exclusions/{exclusion_id}/remove",
-    dependencies=[Depends(no_query)],
+@router.delete(
+    "/platform/exclusions/{exclusion_id}",
     responses=problems(NotFound),
 )
 async def platform_remove(
-    access: ForPlatform, exclusion_id: ExclusionId, body: Why | None = None
+    access: ForPlatform, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
     """Removes an exclusion of the platform. Needs a platform key."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     return Exclusion.model_validate(await exclusions.remove_exclusion(access.conn, None, exclusion_id, act))

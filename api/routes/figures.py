@@ -1,8 +1,8 @@
 """The figures of the bus and of the work queue, for a scraper with a platform key."""
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Response
 
-from api.deps import ForPlatform, no_query
+from api.deps import ForPlatform
 from runlane.db import lane_status
 from runlane.db.bus_figures import figures_of
 from runlane.db.publish_figures import publish_figures
@@ -12,7 +12,7 @@ from runlane.exposition import CONTENT_TYPE, render
 router = APIRouter(tags=["health"])
 
 
-@router.get("/platform/metrics", dependencies=[Depends(no_query)], response_class=Response)
+@router.get("/platform/metrics", response_class=Response)
 async def metrics(access: ForPlatform) -> Response:
     """Answers figures in the text format of Prometheus; needs a platform key."""
     bus = await lane_status.read_bus(access.conn)

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Response
+from fastapi import APIRouter, Path, Response
 from pydantic import Field, StringConstraints
 
-from api.action_schemas import Why
-from api.deps import Paging, ReadTargets, WriteTargets, no_query
+from api.action_schemas import ReasonQuery, Why
+from api.deps import Paging, ReadTargets, WriteTargets
 from api.emitting import Mirror, answered, emits, has_changed
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
@@ -19,7 +19,7 @@ from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.events import EVENT_CATALOG
 
-router = APIRouter(prefix="/groups", tags=["groups"])
+router = APIRouter(prefix="/target-groups", tags=["groups"])
 
 SIZE: Final = answered("name", "members", "targets", "changed")
 """What an event says of a group, beside what was asked for."""
@@ -86,7 +86,7 @@ async def index(access: ReadTargets, query: Paging) -> PageOf[Group]:
     return PageOf[Group].model_validate(page, from_attributes=True)
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("", status_code=201, responses=problems(Conflict))
 @emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=SIZE))
 async def create(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
     """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
@@ -95,7 +95,7 @@ async def create(access: WriteTargets, body: NewGroup, response: Response) -> Gr
     return _tagged(GroupDetail.model_validate(made), response)
 
 
-@router.get("/{group_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{group_id}", responses=problems(NotFound))
 async def show(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
     """Shows one group and how many targets are in it."""
     found = await groups.get_group(driver(access.conn), access.workspace_id, group_id)
@@ -104,7 +104,6 @@ async def show(access: ReadTargets, group_id: GroupId, response: Response) -> Gr
 
 @router.patch(
     "/{group_id}",
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE))
@@ -117,9 +116,9 @@ async def edit(
     return _tagged(GroupDetail.model_validate(done), response)
 
 
-@router.post("/{group_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.delete("/{group_id}", responses=problems(NotFound, Conflict))
 @emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject, metadata=SIZE))
-async def delete(access: WriteTargets, group_id: GroupId, body: Why | None = None) -> GroupDetail:
+async def delete(access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None) -> GroupDetail:
     """Deletes a group that no schedule and no blackout window is about; its targets stay."""
     done = await groups.delete_group(driver(access.conn), access.workspace_id, group_id)
     return GroupDetail.model_validate(done)
@@ -133,7 +132,7 @@ async def targets(access: ReadTargets, group_id: GroupId, query: Paging) -> Page
     return PageOf[Target].model_validate(page, from_attributes=True)
 
 
-@router.post("/{group_id}/members", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/{group_id}/members", responses=problems(NotFound))
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
 async def add(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> GroupChanged:
     """Takes targets into a group: all that are named or, if one is not there, none. Repeatable."""
@@ -142,7 +141,8 @@ async def add(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> Gr
     return GroupChanged.model_validate(done)
 
 
-@router.post("/{group_id}/members/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
+# A POST, because up to 10,000 members need a request body, which DELETE does not define.
+@router.post("/{group_id}/members/remove", responses=problems(NotFound))
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
 async def remove(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> GroupChanged:
     """Takes members out of a group; what is not in it is passed over."""

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Response
+from fastapi import APIRouter, Path, Response
 from pydantic import SecretStr
 
-from api.action_schemas import Why, reason_of
-from api.deps import Access, Opened, Paging, ReadIntegrations, WriteIntegrations, no_query
+from api.action_schemas import ReasonQuery, Why, reason_of
+from api.deps import Access, Opened, Paging, ReadIntegrations, WriteIntegrations
 from api.etags import IfMatch, etag, version_in
 from api.integration_schemas import (
     Backfill,
@@ -46,7 +46,7 @@ async def index(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
     return found.model_copy(update={"items": [_seen_by(access, each) for each in found.items]})
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("", status_code=201, responses=problems(Conflict))
 async def connect(
     access: WriteIntegrations, opened: Opened, body: NewIntegration, response: Response
 ) -> ConnectedIntegration:
@@ -69,7 +69,7 @@ async def connect(
     return _shown(made, wanted.signing_key, response)
 
 
-@router.get("/{integration_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{integration_id}", responses=problems(NotFound))
 async def show(access: ReadIntegrations, integration_id: IntegrationId, response: Response) -> Integration:
     """Shows one integration; to keys that may not change it, of addresses the host and a hint."""
     found = await integrations.get_integration(driver(access.conn), _place(access, integration_id))
@@ -78,7 +78,6 @@ async def show(access: ReadIntegrations, integration_id: IntegrationId, response
 
 @router.patch(
     "/{integration_id}",
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 async def edit(
@@ -107,17 +106,17 @@ async def edit(
     return _tagged(await integrations.edit(driver(access.conn), place, wanted, opened.keyring, act), response)
 
 
-@router.post("/{integration_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.delete("/{integration_id}", responses=problems(NotFound))
 async def disconnect(
-    access: WriteIntegrations, integration_id: IntegrationId, body: Why | None = None
+    access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     done = await integrations.disconnect(driver(access.conn), _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
-@router.post("/{integration_id}/disable", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/{integration_id}/disable", responses=problems(NotFound))
 async def disable(
     access: WriteIntegrations, integration_id: IntegrationId, body: Why | None = None
 ) -> Integration:
@@ -127,7 +126,7 @@ async def disable(
     return Integration.model_validate(done)
 
 
-@router.post("/{integration_id}/enable", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/{integration_id}/enable", responses=problems(NotFound))
 async def enable(
     access: WriteIntegrations, integration_id: IntegrationId, body: Why | None = None
 ) -> Integration:
@@ -137,9 +136,7 @@ async def enable(
     return Integration.model_validate(done)
 
 
-@router.post(
-    "/{integration_id}/rotate", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict)
-)
+@router.post("/{integration_id}/rotate", responses=problems(NotFound, Conflict))
 async def rotate(
     access: WriteIntegrations, opened: Opened, integration_id: IntegrationId, response: Response
 ) -> ConnectedIntegration:
@@ -152,7 +149,6 @@ async def rotate(
 @router.post(
     "/{integration_id}/test",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def send_test(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
@@ -164,7 +160,6 @@ async def send_test(access: WriteIntegrations, integration_id: IntegrationId) ->
 @router.post(
     "/{integration_id}/replay",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def replay(
@@ -180,7 +175,6 @@ async def replay(
 @router.post(
     "/{integration_id}/backfill",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def backfill(

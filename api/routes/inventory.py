@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 from pydantic import Field
 
-from api.deps import Access, PageQuery, ReadInventory, WriteInventory, no_query
+from api.deps import Access, PageQuery, ReadInventory, WriteInventory
 from api.inventory_schemas import (
     Asset,
     Finding,
@@ -93,13 +93,13 @@ async def findings(access: ReadInventory, query: Annotated[FindingQuery, Query()
     return PageOf[Finding].model_validate(page, from_attributes=True)
 
 
-@router.post("/findings/status", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/findings/status", responses=problems(NotFound))
 async def judge_many(access: WriteInventory, body: Judgements) -> FindingsJudged:
     """Says how findings are, all of them or, if one is not there, none. Repeatable."""
     return await _judge(access, body, body.findings)
 
 
-@router.post("/findings/{finding_id}/status", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/findings/{finding_id}/status", responses=problems(NotFound))
 async def judge_one(
     access: WriteInventory, finding_id: Annotated[UUID, Path(description="id of a finding")], body: Judgement
 ) -> FindingsJudged:

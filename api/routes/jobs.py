@@ -3,7 +3,7 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query, Response
+from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field
 
 from api.action_schemas import (
@@ -17,7 +17,7 @@ from api.action_schemas import (
     Why,
     reason_of,
 )
-from api.deps import IdempotencyKey, PageQuery, ReadJobs, WriteJobs, WriteRuns, keyed, no_query
+from api.deps import IdempotencyKey, PageQuery, ReadJobs, WriteJobs, WriteRuns, keyed
 from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import Job, JobDetail, PageOf
@@ -58,9 +58,7 @@ async def index(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf
     return PageOf[Job].model_validate(page, from_attributes=True)
 
 
-@router.post(
-    "/cancel", status_code=202, dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict)
-)
+@router.post("/cancel", status_code=202, responses=problems(NotFound, Conflict))
 async def cancel_many(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
@@ -78,13 +76,13 @@ async def cancel_many(
     return operation
 
 
-@router.get("/{job_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{job_id}", responses=problems(NotFound))
 async def show(access: ReadJobs, job_id: JobId) -> JobDetail:
     """Shows one job with its input, its attempts and its errors."""
     return JobDetail.model_validate(await get_job(access.conn, access.workspace_id, job_id))
 
 
-@router.post("/{job_id}/cancel", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel(access: WriteJobs, job_id: JobId, body: Why | None = None) -> JobCancelled:
     """Cancels a job, final at once. Its process dies; others of its batch go on."""
     act = access.act(reason_of(body))
@@ -92,7 +90,7 @@ async def cancel(access: WriteJobs, job_id: JobId, body: Why | None = None) -> J
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
 
 
-@router.post("/{job_id}/priority", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{job_id}/priority", responses=problems(NotFound, Conflict))
 async def prioritise(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
     act = access.act(body.reason)
@@ -105,7 +103,6 @@ async def prioritise(access: WriteJobs, job_id: JobId, body: NewPriority) -> Pri
 @router.post(
     "/{job_id}/remerge",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def remerge(
@@ -126,7 +123,6 @@ async def remerge(
 @router.post(
     "/{job_id}/rerun",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def rerun(

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Response
+from fastapi import APIRouter, Path, Response
 from pydantic import Field, StringConstraints
 
-from api.action_schemas import Why, reason_of
-from api.deps import Paging, ReadTargets, WriteWorkers, no_query
+from api.action_schemas import ReasonQuery
+from api.deps import Paging, ReadTargets, WriteWorkers
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schemas import Answer, PageOf, Printable, Request
@@ -59,7 +59,7 @@ async def index(access: ReadTargets, query: Paging) -> PageOf[Network]:
     return PageOf[Network].model_validate(page, from_attributes=True)
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("", status_code=201, responses=problems(Conflict))
 async def create(access: WriteWorkers, body: NewNetwork, response: Response) -> Network:
     """Makes a network. Its CIDRs do not overlap; those of another network may be the same."""
     made = await networks.create_network(
@@ -68,7 +68,7 @@ async def create(access: WriteWorkers, body: NewNetwork, response: Response) -> 
     return _tagged(Network.model_validate(made), response)
 
 
-@router.get("/{network_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{network_id}", responses=problems(NotFound))
 async def show(access: ReadTargets, network_id: NetworkId, response: Response) -> Network:
     """Shows one network."""
     found = await networks.get_network(driver(access.conn), access.workspace_id, network_id)
@@ -77,7 +77,6 @@ async def show(access: ReadTargets, network_id: NetworkId, response: Response) -
 
 @router.patch(
     "/{network_id}",
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 async def edit(
@@ -95,10 +94,10 @@ async def edit(
     return _tagged(Network.model_validate(done), response)
 
 
-@router.post("/{network_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
-async def delete(access: WriteWorkers, network_id: NetworkId, body: Why | None = None) -> Network:
+@router.delete("/{network_id}", responses=problems(NotFound, Conflict))
+async def delete(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
     """Deletes a network that no target, worker, valid key or rule refers to."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     done = await networks.delete_network(driver(access.conn), access.workspace_id, network_id, act)
     return Network.model_validate(done)
 

@@ -5,10 +5,10 @@ from datetime import timedelta
 from typing import Annotated, cast
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 
-from api.action_schemas import Why, reason_of
-from api.deps import Access, ReadNotifications, WriteNotifications, no_query
+from api.action_schemas import ReasonQuery
+from api.deps import Access, ReadNotifications, WriteNotifications
 from api.notification_schemas import (
     InboxQuery,
     Marked,
@@ -44,33 +44,33 @@ async def index(access: ReadNotifications, query: Inbox) -> PageOf[Notification]
     return PageOf[Notification](items=[_shown(row) for row in page.items], next=page.next)
 
 
-@router.get("/count", dependencies=[Depends(no_query)])
+@router.get("/count")
 async def count(access: ReadNotifications) -> Unread:
     """Says how many of the caller's notifications are unread."""
     unread = await inboxes.count_unread(driver(access.conn), access.workspace_id, access.principal.name)
     return Unread(unread=unread)
 
 
-@router.post("/read", dependencies=[Depends(no_query)])
+@router.post("/read")
 async def read(access: ReadNotifications, body: Marking) -> Marked:
     """Marks notifications of the caller as read. Repeated, it changes nothing."""
     return await _mark(access, body, is_read=True)
 
 
-@router.post("/unread", dependencies=[Depends(no_query)])
+@router.post("/unread")
 async def unread(access: ReadNotifications, body: Marking) -> Marked:
     """Marks notifications of the caller as unread. Repeated, it changes nothing."""
     return await _mark(access, body, is_read=False)
 
 
-@router.get("/rules", dependencies=[Depends(no_query)])
+@router.get("/rules")
 async def list_rules(access: ReadNotifications) -> Rules:
     """Lists the rules of the workspace."""
     found = await notification_rules.list_rules(driver(access.conn), access.workspace_id)
     return Rules.model_validate({"items": found})
 
 
-@router.put("/rules", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.put("/rules", responses=problems(NotFound, Conflict))
 async def save_rule(access: WriteNotifications, body: NewRule) -> Rule:
     """Makes a rule, or replaces the one of that name."""
     wanted = notification_rules.NewRule(
@@ -81,24 +81,22 @@ async def save_rule(access: WriteNotifications, body: NewRule) -> Rule:
     return Rule.model_validate(row)
 
 
-@router.post("/rules/{rule_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def remove_rule(access: WriteNotifications, rule_id: RuleId, body: Why | None = None) -> Rule:
+@router.delete("/rules/{rule_id}", responses=problems(NotFound))
+async def remove_rule(access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None) -> Rule:
     """Removes a rule; without one called `default`, the workspace has the default rule again."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await notification_rules.remove_rule(driver(access.conn), access.workspace_id, rule_id, act)
     return Rule.model_validate(row)
 
 
-@router.get("/mutes", dependencies=[Depends(no_query)])
+@router.get("/mutes")
 async def list_mutes(access: ReadNotifications) -> Mutes:
     """Lists what is muted now."""
     found = await notification_rules.list_mutes(driver(access.conn), access.workspace_id)
     return Mutes.model_validate({"items": found})
 
 
-@router.post(
-    "/mutes", status_code=201, dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict)
-)
+@router.post("/mutes", status_code=201, responses=problems(NotFound, Conflict))
 async def mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
     """Mutes a rule, a type of events or a target for everybody in the workspace, for a while."""
     about = rules_of.Mute(body.rule, body.type, body.target_id)
@@ -107,10 +105,10 @@ async def mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
     return MuteAnswer.model_validate(row)
 
 
-@router.post("/mutes/{mute_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def unmute(access: WriteNotifications, mute_id: MuteId, body: Why | None = None) -> MuteAnswer:
+@router.delete("/mutes/{mute_id}", responses=problems(NotFound))
+async def unmute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
     """Ends a mute before its time."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await notification_rules.unmute(driver(access.conn), access.workspace_id, mute_id, act)
     return MuteAnswer.model_validate(row)
 

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.action_schemas import Operation, Why, reason_of
-from api.deps import Paging, ReadJobs, WriteJobs, no_query
+from api.deps import Paging, ReadJobs, WriteJobs
 from api.problems import problems
 from api.schemas import PageOf
 from runlane.db import operations
@@ -25,16 +25,14 @@ async def index(access: ReadJobs, query: Paging) -> PageOf[Operation]:
     return PageOf[Operation].model_validate(page, from_attributes=True)
 
 
-@router.get("/{operation_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{operation_id}", responses=problems(NotFound))
 async def show(access: ReadJobs, operation_id: OperationId) -> Operation:
     """Shows one operation and how far it has come."""
     found = await operations.get_operation(driver(access.conn), access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
 
-@router.post(
-    "/{operation_id}/abort", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict)
-)
+@router.post("/{operation_id}/abort", responses=problems(NotFound, Conflict))
 async def abort(access: WriteJobs, operation_id: OperationId, body: Why | None = None) -> Operation:
     """Ends an operation before its time; what it has done stays done."""
     act = access.act(reason_of(body))

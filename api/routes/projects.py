@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Response
+from fastapi import APIRouter, Path, Response
 from pydantic import Field, StringConstraints
 
-from api.action_schemas import Why, reason_of
-from api.deps import Paging, ReadTargets, WriteTargets, no_query
+from api.action_schemas import ReasonQuery
+from api.deps import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schemas import Answer, PageOf, Printable, Request
@@ -87,7 +87,7 @@ async def index(access: ReadTargets, query: Paging) -> PageOf[Project]:
     return PageOf[Project].model_validate(page, from_attributes=True)
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("", status_code=201, responses=problems(NotFound, Conflict))
 async def create(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
     conn, act = driver(access.conn), access.act(None)
@@ -95,7 +95,7 @@ async def create(access: WriteTargets, body: NewProject, response: Response) -> 
     return _tagged(made, response)
 
 
-@router.get("/{project_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{project_id}", responses=problems(NotFound))
 async def show(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
     """Shows one project."""
     found = await projects.get_project(driver(access.conn), access.workspace_id, project_id)
@@ -104,7 +104,6 @@ async def show(access: ReadTargets, project_id: ProjectId, response: Response) -
 
 @router.patch(
     "/{project_id}",
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 async def edit(
@@ -121,10 +120,10 @@ async def edit(
     return _tagged(await projects.edit_project(conn, access.workspace_id, project_id, wanted, act), response)
 
 
-@router.post("/{project_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def delete(access: WriteTargets, project_id: ProjectId, body: Why | None = None) -> ProjectDetail:
+@router.delete("/{project_id}", responses=problems(NotFound))
+async def delete(access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None) -> ProjectDetail:
     """Deletes a project; its assets and its runs stay."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     done = await projects.delete_project(driver(access.conn), access.workspace_id, project_id, act)
     return ProjectDetail.model_validate(done)
 

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated, Self
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from pydantic import Field, model_validator
 
-from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, ReadRuns, WriteRuns, no_query
+from api.action_schemas import ReasonQuery, Why
+from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer
 from runlane.db import rate_rules
@@ -59,14 +59,14 @@ class Rates(Answer):
     items: list[Rate]
 
 
-@router.get("/rates", dependencies=[Depends(no_query)])
+@router.get("/rate-limits")
 async def index(access: ReadRuns) -> Rates:
     """Lists the rates that count in the workspace, that of the platform included."""
     found = await rate_rules.list_rates(driver(access.conn), access.workspace_id)
     return Rates.model_validate({"items": found})
 
 
-@router.put("/rates", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.put("/rate-limits", responses=problems(NotFound, Conflict))
 async def put(access: WriteRuns, body: NewRate) -> Rate:
     """Sets what is sent at most a second, for jobs that are claimed from now on."""
     wanted = rate_rules.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
@@ -74,31 +74,29 @@ async def put(access: WriteRuns, body: NewRate) -> Rate:
     return Rate.model_validate(row)
 
 
-@router.post("/rates/{rate_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def remove(access: WriteRuns, rate_id: RateId, body: Why | None = None) -> Rate:
+@router.delete("/rate-limits/{rate_id}", responses=problems(NotFound))
+async def remove(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Removes a rate of the workspace."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await rate_rules.remove_rate(driver(access.conn), access.workspace_id, rate_id, act)
     return Rate.model_validate(row)
 
 
-@router.get("/platform/rates", dependencies=[Depends(no_query)])
+@router.get("/platform/rate-limits")
 async def platform_index(access: ForPlatform) -> Rates:
     """Shows what every target is sent at most; needs a platform key."""
     return Rates.model_validate({"items": await rate_rules.list_rates(access.conn, None)})
 
 
-@router.put("/platform/rates", dependencies=[Depends(no_query)])
+@router.put("/platform/rate-limits")
 async def platform_put(access: ForPlatform, body: NewPlatformRate) -> Rate:
     """Sets what every single target is sent at most, which no workspace lifts. Needs a platform key."""
     wanted = rate_rules.NewRate(None, body.per_second)
     return Rate.model_validate(await rate_rules.set_rate(access.conn, wanted, access.act(body.reason)))
 
 
-@router.post(
-    "/platform/rates/{rate_id}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound)
-)
-async def platform_remove(access: ForPlatform, rate_id: RateId, body: Why | None = None) -> Rate:
+@router.delete("/platform/rate-limits/{rate_id}", responses=problems(NotFound))
+async def platform_remove(access: ForPlatform, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Removes the rate of the platform. Needs a platform key."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     return Rate.model_validate(await rate_rules.remove_rate(access.conn, None, rate_id, act))

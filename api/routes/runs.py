@@ -3,12 +3,12 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, BackgroundTasks, Depends, Path, Query, Response
+from fastapi import APIRouter, BackgroundTasks, Path, Query, Response
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.action_schemas import NewPriority, Pause, Prioritised, Rerun, RerunRun, Why, reason_of
-from api.deps import IdempotencyKey, Opened, PageQuery, ReadRuns, WriteRuns, keyed, no_query
+from api.deps import IdempotencyKey, Opened, PageQuery, ReadRuns, WriteRuns, keyed
 from api.planning import plan_run
 from api.problems import problems
 from api.reruns import Reruns
@@ -91,14 +91,14 @@ async def start(
     return ref
 
 
-@router.get("/{run_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{run_id}", responses=problems(NotFound))
 async def show(access: ReadRuns, opened: Opened, run_id: RunId) -> RunDetail:
     """Shows one run with its steps and its jobs counted by status."""
     found = await get_run(access.conn, access.workspace_id, run_id, opened.tallies)
     return RunDetail.model_validate(found)
 
 
-@router.post("/{run_id}/cancel", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{run_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunCancelled:
     """Cancels a run, final at once, and its jobs that have not ended; results in flight are discarded.
 
@@ -112,7 +112,6 @@ async def cancel(access: WriteRuns, run_id: RunId, body: Why | None = None) -> R
 @router.post(
     "/{run_id}/resume",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def resume(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunRef:
@@ -122,7 +121,7 @@ async def resume(access: WriteRuns, run_id: RunId, body: Why | None = None) -> R
     return RunRef(run_id=run_id, status=status)
 
 
-@router.post("/{run_id}/pause", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{run_id}/pause", responses=problems(NotFound, Conflict))
 async def pause(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pause:
     """Stops dispatch of a run until it is resumed; what runs is finished."""
     wanted = NewPause(access.workspace_id, run_id=run_id)
@@ -130,7 +129,7 @@ async def pause(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pa
     return Pause.model_validate(done.row)
 
 
-@router.post("/{run_id}/priority", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{run_id}/priority", responses=problems(NotFound, Conflict))
 async def prioritise(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
     act = access.act(body.reason)
@@ -143,7 +142,6 @@ async def prioritise(access: WriteRuns, run_id: RunId, body: NewPriority) -> Pri
 @router.post(
     "/{run_id}/rerun",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def rerun(

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Response
+from fastapi import APIRouter, Path, Response
 
-from api.action_schemas import Why, reason_of
-from api.deps import IdempotencyKey, Paging, ReadRuns, WriteRuns, keyed, no_query
+from api.action_schemas import ReasonQuery, Why, reason_of
+from api.deps import IdempotencyKey, Paging, ReadRuns, WriteRuns, keyed
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schedule_schemas import EditedSchedule, Fire, NewSchedule, Schedule
@@ -26,7 +26,7 @@ CREATED = 201
 FIRED = 200
 
 
-@router.post("", status_code=CREATED, dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("", status_code=CREATED, responses=problems(Conflict))
 async def create(
     access: WriteRuns, body: NewSchedule, response: Response, key: IdempotencyKey = None
 ) -> Schedule:
@@ -52,7 +52,7 @@ async def index(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
     return PageOf[Schedule].model_validate(page, from_attributes=True)
 
 
-@router.get("/{schedule_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{schedule_id}", responses=problems(NotFound))
 async def show(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
     """Shows one schedule and when it fires next."""
     found = await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
@@ -63,7 +63,6 @@ async def show(access: ReadRuns, schedule_id: ScheduleId, response: Response) ->
 
 @router.patch(
     "/{schedule_id}",
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 async def edit(
@@ -98,7 +97,7 @@ async def run_now(
     return Fire.model_validate(answer.response)
 
 
-@router.get("/{schedule_id}/fires", responses=problems(NotFound))
+@router.get("/{schedule_id}/firings", responses=problems(NotFound))
 async def fires(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> PageOf[Fire]:
     """Lists what became of each fire: ran, skipped, buffered or missed, and why; sorts by `due_at`."""
     await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
@@ -106,7 +105,7 @@ async def fires(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> Pag
     return PageOf[Fire].model_validate(page, from_attributes=True)
 
 
-@router.post("/{schedule_id}/pause", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/{schedule_id}/pause", responses=problems(NotFound))
 async def pause(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire no more until it is resumed; its runs go on."""
     act = access.act(reason_of(body))
@@ -114,7 +113,7 @@ async def pause(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = N
     return Schedule.model_validate(done)
 
 
-@router.post("/{schedule_id}/resume", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/{schedule_id}/resume", responses=problems(NotFound))
 async def resume(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
     act = access.act(reason_of(body))
@@ -122,9 +121,9 @@ async def resume(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = 
     return Schedule.model_validate(done)
 
 
-@router.post("/{schedule_id}/delete", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def delete(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
+@router.delete("/{schedule_id}", responses=problems(NotFound))
+async def delete(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Deletes a schedule; its runs go on."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     done = await schedules.delete_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
     return Schedule.model_validate(done)

@@ -4,10 +4,10 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query, Response
+from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field
 
-from api.deps import Opened, PageQuery, ReadInventory, no_query
+from api.deps import Opened, PageQuery, ReadInventory
 from api.problems import problems
 from api.schemas import Answer, PageOf
 from runlane.db.inventory_queries import InventoryFilter
@@ -59,7 +59,6 @@ async def screenshots(
 
 @router.get(
     "/{screenshot_id}/image",
-    dependencies=[Depends(no_query)],
     response_class=Response,
     responses={200: {"content": {"image/png": {}}}, **problems(NotFound, Conflict)},
 )

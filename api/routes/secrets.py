@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from pydantic import AfterValidator, Field, SecretStr
 
-from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, Opened, ReadRuns, WriteSecrets, no_query
+from api.action_schemas import ReasonQuery, Why
+from api.deps import ForPlatform, Opened, ReadRuns, WriteSecrets
 from api.problems import problems
 from api.schemas import Answer
 from runlane.db import integration_secrets, secrets
@@ -68,14 +68,14 @@ class SecretsRotated(Answer):
     rotated: int
 
 
-@router.get("/secrets", dependencies=[Depends(no_query)])
+@router.get("/secrets")
 async def index(access: ReadRuns) -> Secrets:
     """Lists the names of the workspace's secrets."""
     found = await secrets.list_secrets(driver(access.conn), access.workspace_id)
     return Secrets.model_validate({"items": found})
 
 
-@router.put("/secrets/{name}", dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.put("/secrets/{name}", responses=problems(Conflict))
 async def put(access: WriteSecrets, opened: Opened, name: SecretName, body: NewValue) -> Secret:
     """Stores a value under a name, in place of the one that was there. Runs refer to it by that name."""
     wanted = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
@@ -83,15 +83,15 @@ async def put(access: WriteSecrets, opened: Opened, name: SecretName, body: NewV
     return Secret.model_validate(await secrets.set_secret(driver(access.conn), wanted, opened.keyring, act))
 
 
-@router.post("/secrets/{name}/remove", dependencies=[Depends(no_query)], responses=problems(NotFound))
-async def remove(access: WriteSecrets, name: SecretName, body: Why | None = None) -> Secret:
+@router.delete("/secrets/{name}", responses=problems(NotFound))
+async def remove(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Removes a secret; jobs that refer to it fail when they are claimed."""
-    act = access.act(reason_of(body))
+    act = access.act(reason)
     row = await secrets.remove_secret(driver(access.conn), access.workspace_id, name, act)
     return Secret.model_validate(row)
 
 
-@router.post("/platform/secrets/rotate", dependencies=[Depends(no_query)])
+@router.post("/platform/secrets/rotate")
 async def rotate(access: ForPlatform, opened: Opened) -> SecretsRotated:
     """Encrypts every secret that has an older key with the newest one. Needs a platform key; repeatable."""
     rotated = await secrets.rotate(access.conn, opened.keyring)

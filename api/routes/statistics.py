@@ -3,9 +3,9 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 
-from api.deps import ForPlatform, ReadInventory, no_query
+from api.deps import ForPlatform, ReadInventory
 from api.problems import problems
 from api.statistic_schemas import Rebuilt, StatisticQuery, Statistics, TargetSummary, WorkspaceSummary
 from runlane.db import statistics, summaries
@@ -29,7 +29,7 @@ async def index(access: ReadInventory, query: Annotated[StatisticQuery, Query()]
     return Statistics.model_validate({"items": points}, from_attributes=True)
 
 
-@router.get("/workspace/summary", dependencies=[Depends(no_query)])
+@router.get("/workspace/summary")
 async def of_workspace(access: ReadInventory) -> WorkspaceSummary:
     """Says what is known of the workspace: live assets, open findings, jobs of today by outcome."""
     conn = driver(access.conn)
@@ -38,7 +38,7 @@ async def of_workspace(access: ReadInventory) -> WorkspaceSummary:
     return WorkspaceSummary.model_validate({**row, "findings": _findings(row), "today": today})
 
 
-@router.get("/targets/{target_id}/summary", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/targets/{target_id}/summary", responses=problems(NotFound))
 async def of_target(access: ReadInventory, target_id: TargetId) -> TargetSummary:
     """Says what is known of a target: live assets, open findings, its newest run."""
     row = await summaries.of_target(driver(access.conn), access.workspace_id, target_id)
@@ -47,7 +47,7 @@ async def of_target(access: ReadInventory, target_id: TargetId) -> TargetSummary
     return TargetSummary.model_validate({**row, "findings": _findings(row), "last_run": last_run})
 
 
-@router.post("/platform/summaries/rebuild", dependencies=[Depends(no_query)])
+@router.post("/platform/summaries/rebuild")
 async def rebuild(access: ForPlatform) -> Rebuilt:
     """Has the summaries of all targets of all workspaces made anew; needs a platform key. Repeatable."""
     return Rebuilt(marked=await summaries.rebuild(access.conn))

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.action_schemas import NewPriority, Prioritised, StepCancelled, Why, reason_of
-from api.deps import WriteRuns, no_query
+from api.deps import WriteRuns
 from api.problems import problems
 from runlane.db import priorities
 from runlane.db.acts import StepOfRun
@@ -20,7 +20,7 @@ RunId = Annotated[UUID, Path(description="id of a run")]
 StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", description="id of a step")]
 
 
-@router.post("/cancel", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/cancel", responses=problems(NotFound, Conflict))
 async def cancel(access: WriteRuns, run_id: RunId, step_id: StepId, body: Why | None = None) -> StepCancelled:
     """Cancels a step and its jobs that have not ended. Steps that need it are skipped, others go on."""
     act = access.act(reason_of(body))
@@ -28,7 +28,7 @@ async def cancel(access: WriteRuns, run_id: RunId, step_id: StepId, body: Why | 
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=done.jobs)
 
 
-@router.post("/priority", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/priority", responses=problems(NotFound, Conflict))
 async def prioritise(access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority) -> Prioritised:
     """Gives a step a priority, and its jobs that have not ended or are still to come."""
     step = StepOfRun(access.workspace_id, run_id, step_id)

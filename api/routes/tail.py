@@ -7,10 +7,9 @@ from typing import Annotated, Final
 from uuid import UUID
 
 import orjson
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 from fastapi.responses import StreamingResponse
 
-from api.deps import no_query
 from api.problems import problems
 from api.reading import JobReader, JobReading
 from api.tails import Onlooker, Piece
@@ -45,7 +44,6 @@ JobId = Annotated[UUID, Path(description="id of a job")]
 
 @router.get(
     "/{job_id}/tail",
-    dependencies=[Depends(no_query)],
     response_class=StreamingResponse,
     responses={200: {"content": {"text/event-stream": {}}}, **problems(NotFound, Conflict, Unavailable)},
 )

@@ -3,11 +3,11 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 from pydantic import Field
 
 from api.action_schemas import Why
-from api.deps import PageQuery, ReadTargets, WriteTargets, no_query
+from api.deps import PageQuery, ReadTargets, WriteTargets
 from api.problems import problems
 from api.schemas import (
     Answer,
@@ -74,7 +74,7 @@ async def index(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> 
     return PageOf[Target].model_validate(page, from_attributes=True)
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("", status_code=201, responses=problems(NotFound, Conflict))
 async def create(access: WriteTargets, body: NewTarget) -> Target:
     """Adds a target. Addresses that are not public must be in a network that the workspace allows.
 
@@ -85,7 +85,7 @@ async def create(access: WriteTargets, body: NewTarget) -> Target:
     return Target.model_validate(row)
 
 
-@router.post("/import", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/import", responses=problems(NotFound))
 async def import_file(access: WriteTargets, body: TargetImport) -> TargetsImported:
     """Adds the targets of a file of up to 10,000 lines: all of them or, if a line is wrong, none.
 
@@ -97,7 +97,7 @@ async def import_file(access: WriteTargets, body: TargetImport) -> TargetsImport
     return TargetsImported.model_validate(done, from_attributes=True)
 
 
-@router.post("/tags", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.post("/tags", responses=problems(NotFound))
 async def retag(access: WriteTargets, body: Retag) -> Retagged:
     """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
     wanted = Tagging(body.targets, body.groups, body.tags, body.add, body.remove)
@@ -105,13 +105,13 @@ async def retag(access: WriteTargets, body: Retag) -> Retagged:
     return Retagged(changed=changed)
 
 
-@router.get("/{target_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{target_id}", responses=problems(NotFound))
 async def show(access: ReadTargets, target_id: TargetId) -> Target:
     """Shows one target."""
     return Target.model_validate(await get_target(access.conn, access.workspace_id, target_id))
 
 
-@router.post("/{target_id}/network", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
     conn, act = driver(access.conn), access.act(body.reason)

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.deps import Opened, ReadJobs, ReadRuns, no_query
+from api.deps import Opened, ReadJobs, ReadRuns
 from api.problems import problems
 from api.view_schemas import Items, JobWhy, RunWhy, WaitingHead
 from runlane.db.engine import driver
@@ -28,9 +28,7 @@ class WhyQuery(BaseModel):
     step: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="only of this step")
 
 
-@router.get(
-    "/jobs/{job_id}/why", tags=["jobs"], dependencies=[Depends(no_query)], responses=problems(NotFound)
-)
+@router.get("/jobs/{job_id}/pending-reasons", tags=["jobs"], responses=problems(NotFound))
 async def of_job(access: ReadJobs, opened: Opened, job_id: JobId) -> JobWhy:
     """Says why a job is pending: one reason, and everything that was looked at."""
     async with opened.system_pool.acquire() as conn:
@@ -38,14 +36,14 @@ async def of_job(access: ReadJobs, opened: Opened, job_id: JobId) -> JobWhy:
     return JobWhy.model_validate(found, from_attributes=True)
 
 
-@router.get("/waiting", tags=["jobs"], dependencies=[Depends(no_query)])
+@router.get("/backlog", tags=["jobs"])
 async def longest(access: ReadJobs) -> Items[WaitingHead]:
     """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
     found = await heads(driver(access.conn), access.workspace_id)
     return Items(items=[WaitingHead.model_validate(each, from_attributes=True) for each in found])
 
 
-@router.get("/runs/{run_id}/why", tags=["runs"], responses=problems(NotFound))
+@router.get("/runs/{run_id}/pending-reasons", tags=["runs"], responses=problems(NotFound))
 async def of_run(
     access: ReadRuns, opened: Opened, run_id: RunId, query: Annotated[WhyQuery, Query()]
 ) -> RunWhy:

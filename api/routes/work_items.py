@@ -2,10 +2,10 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 
 from api.action_schemas import Why, reason_of
-from api.deps import IdempotencyKey, Opened, ReadWorkItems, WriteWorkItems, keyed, no_query
+from api.deps import IdempotencyKey, Opened, ReadWorkItems, WriteWorkItems, keyed
 from api.problems import problems
 from api.schemas import PageOf
 from api.view_schemas import Items
@@ -45,7 +45,7 @@ async def index(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> 
     return PageOf[WorkItem].model_validate(page, from_attributes=True)
 
 
-@router.post("", status_code=201, dependencies=[Depends(no_query)], responses=problems(Conflict))
+@router.post("", status_code=201, responses=problems(Conflict))
 async def enqueue(
     access: WriteWorkItems, opened: Opened, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
@@ -62,14 +62,14 @@ async def enqueue(
     return EnqueuedItems.model_validate(answer.response)
 
 
-@router.get("/counts", dependencies=[Depends(no_query)])
+@router.get("/counts")
 async def counts(access: ReadWorkItems) -> WorkCounts:
     """Counts all work items by lane, kind and state."""
     found = await lists.count_items(driver(access.conn), access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
-@router.get("/kinds", dependencies=[Depends(no_query)])
+@router.get("/kinds")
 async def kinds(_: ReadWorkItems, opened: Opened) -> Items[WorkKind]:
     """Lists the kinds of work that this installation knows, and whether it does them."""
     return Items(items=kinds_of(opened.registry, opened.settings.work_limits))
@@ -82,7 +82,7 @@ async def dead_letters(access: ReadWorkItems, query: Annotated[LettersOfWork, Qu
     return PageOf[WorkLetter].model_validate(page, from_attributes=True)
 
 
-@router.post("/retry", dependencies=[Depends(no_query)])
+@router.post("/retry")
 async def retry_many(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
     """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
@@ -90,7 +90,7 @@ async def retry_many(access: WriteWorkItems, body: FailedWork) -> WorkItemsChang
     return WorkItemsChanged(items=len(done))
 
 
-@router.post("/cancel", dependencies=[Depends(no_query)])
+@router.post("/cancel")
 async def cancel_many(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
     """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
@@ -98,14 +98,14 @@ async def cancel_many(access: WriteWorkItems, body: OpenWork) -> WorkItemsChange
     return WorkItemsChanged(items=len(done))
 
 
-@router.get("/{item_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/{item_id}", responses=problems(NotFound))
 async def show(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Shows a work item with its history, what it waits for and what holds it up, archived or not."""
     found = await lists.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
 
-@router.post("/{item_id}/retry", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{item_id}/retry", responses=problems(NotFound, Conflict))
 async def retry(access: WriteWorkItems, item_id: ItemPath, body: Why | None = None) -> WorkItemChanged:
     """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
     act = access.act(reason_of(body))
@@ -113,7 +113,7 @@ async def retry(access: WriteWorkItems, item_id: ItemPath, body: Why | None = No
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
 
-@router.post("/{item_id}/cancel", dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+@router.post("/{item_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel(access: WriteWorkItems, item_id: ItemPath, body: Why | None = None) -> WorkItemChanged:
     """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
     act = access.act(reason_of(body))

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Final, TypeAlias
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
-from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, WriteWorkers, no_query
+from api.action_schemas import ReasonQuery, Why, reason_of
+from api.deps import ForPlatform, WriteWorkers
 from api.problems import problems
 from api.schemas import WorkerActed
 from runlane.db.acts import Act
@@ -20,7 +20,7 @@ from runlane.db.pool import Connection
 from runlane.db.revoking import delete_worker, revoke_worker
 from runlane.errors import Conflict, NotFound
 
-router = APIRouter(tags=["workers"], dependencies=[Depends(no_query)], responses=problems(NotFound, Conflict))
+router = APIRouter(tags=["workers"], responses=problems(NotFound, Conflict))
 
 WorkerId = Annotated[UUID, Path(description="id of a worker")]
 
@@ -30,10 +30,6 @@ _DEEDS: Final[dict[str, tuple[_Deed, str]]] = {
     "drain": (drain_worker, "Has a worker finish what it has and take nothing new, until that is undone."),
     "undrain": (undrain_worker, "Has a drained worker take jobs again."),
     "revoke": (revoke_worker, "Makes a worker's credential worthless, for good. Its jobs go to others."),
-    "delete": (
-        delete_worker,
-        "Puts a worker away that is off line or revoked; attempts go on to refer to it.",
-    ),
 }
 
 
@@ -59,3 +55,17 @@ def _add(verb: str, deed: _Deed, sentence: str) -> None:
 
 for _verb, (_deed, _sentence) in _DEEDS.items():
     _add(_verb, _deed, _sentence)
+
+
+@router.delete("/workers/{worker_id}")
+async def delete(access: WriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
+    """Delete an offline or revoked worker. Its past attempts still refer to it."""
+    changed = await delete_worker(driver(access.conn), access.workspace_id, worker_id, access.act(reason))
+    return WorkerActed(worker_id=worker_id, changed=changed)
+
+
+@router.delete("/platform/workers/{worker_id}")
+async def delete_shared(access: ForPlatform, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
+    """Delete an offline or revoked shared worker."""
+    changed = await delete_worker(access.conn, None, worker_id, access.act(reason))
+    return WorkerActed(worker_id=worker_id, changed=changed)

@@ -3,10 +3,10 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, Paging, ReadWorkers, WriteWorkers, no_query
+from api.deps import ForPlatform, Paging, ReadWorkers, WriteWorkers
 from api.problems import problems
 from api.schemas import PageOf, Worker, WorkerDetail, WorkerRotation
 from runlane.db.credentials import ask_rotation
@@ -26,7 +26,7 @@ async def index(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
     return PageOf[Worker].model_validate(page, from_attributes=True)
 
 
-@router.get("/workers/{worker_id}", dependencies=[Depends(no_query)], responses=problems(NotFound))
+@router.get("/workers/{worker_id}", responses=problems(NotFound))
 async def show(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     """Shows one scan worker and how many jobs it has in progress. One that was deleted is shown as well."""
     return WorkerDetail.model_validate(await get_worker(access.conn, access.workspace_id, worker_id))
@@ -35,7 +35,6 @@ async def show(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
 @router.post(
     "/workers/{worker_id}/rotate",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:
@@ -48,7 +47,6 @@ async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = N
 @router.post(
     "/platform/workers/{worker_id}/rotate",
     status_code=202,
-    dependencies=[Depends(no_query)],
     responses=problems(NotFound, Conflict),
 )
 async def rotate_shared(access: ForPlatform, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:

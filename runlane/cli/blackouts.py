@@ -76,7 +76,7 @@ def remove(
 ) -> None:
     """Remove a window; jobs that it held go on at once."""
     with open_client() as client:
-        done = client.post(f"/v1/blackouts/{window_id}/remove", {"reason": reason})
+        done = client.delete(f"/v1/blackouts/{window_id}", reason)
     print_done(done, f"removed window {done['id']}", as_json=as_json)
 
 

@@ -85,6 +85,10 @@ class ApiClient:
         found = self.get(path)
         return self._call(_Call("PATCH", path, body=body, version=str(found["version"])))
 
+    def delete(self, path: str, reason: str | None = None) -> Json:
+        """Delete a resource and return it. `reason` is recorded in the audit log."""
+        return self._call(_Call("DELETE", path, query=None if reason is None else {"reason": reason}))
+
     def items(self, path: str, query: Query | None = None, limit: int | None = None) -> Iterator[Json]:
         """Yields the rows of a list, page by page, up to `limit`."""
         left = limit if limit is not None else 10**9

@@ -51,5 +51,5 @@ def delete(
 ) -> None:
     """Delete a profile; runs that began with it keep its options."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{client.resolve(PATH, profile)}/delete", {"reason": reason})
+        done = client.delete(f"{PATH}/{client.resolve(PATH, profile)}", reason)
     print_done(done, f"deleted {done['name']}", as_json=as_json)

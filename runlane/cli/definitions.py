@@ -78,5 +78,5 @@ def delete(
 ) -> None:
     """Delete a saved definition; its runs go on."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{find_named(client, PATH, definition)}/delete", {"reason": reason})
+        done = client.delete(f"{PATH}/{find_named(client, PATH, definition)}", reason)
     print_done(done, f"deleted {done['name']}", as_json=as_json)

@@ -70,5 +70,5 @@ def remove(
 ) -> None:
     """Remove an exclusion. Jobs that it ended stay ended."""
     with open_client() as client:
-        done = client.post(f"{RULES.path(everywhere)}/{exclusion_id}/remove", {"reason": reason})
+        done = client.delete(f"{RULES.path(everywhere)}/{exclusion_id}", reason)
     print_done(done, f"removed exclusion {done['id']}: {done['kind']} {done['value']}", as_json=as_json)

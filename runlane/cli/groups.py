@@ -15,7 +15,7 @@ from runlane.cli.profile import open_client
 
 app = typer.Typer(no_args_is_help=True, help="Groups: named sets of targets.")
 
-PATH: Final = "/v1/groups"
+PATH: Final = "/v1/target-groups"
 COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("TAGS", "tags"), Column("BY", "created_by"),
     Column("CREATED", "created_at"),
@@ -91,7 +91,7 @@ def edit(
 def delete(group: GroupName, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Delete a group that no schedule and no blackout window is about; its targets stay."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{find_named(client, PATH, group)}/delete", {"reason": reason})
+        done = client.delete(f"{PATH}/{find_named(client, PATH, group)}", reason)
     print_done(done, f"deleted group {done['name']}", as_json=as_json)
 
 

@@ -120,7 +120,8 @@ def edit(
 @app.command("remove")
 def remove(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Disconnect one: its secrets are removed, what was still to be delivered is skipped."""
-    done = _act(integration, "delete", {"reason": reason})
+    with open_client() as client:
+        done = client.delete(f"{PATH}/{find_named(client, PATH, integration)}", reason)
     print_done(done, f"disconnected {done['name']}", as_json=as_json)
 
 

@@ -13,7 +13,7 @@ from runlane.cli.rules import Rules
 
 app = typer.Typer(no_args_is_help=True, help="Limits: how much may be in progress, or begin in a minute.")
 
-RULES = Rules("limits", (
+RULES = Rules("job-limits", (
     Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("TOOL SET", "toolset"),
     Column("IN PROGRESS", "in_progress"), Column("OF", "max_in_progress"),
     Column("LAST MINUTE", "last_minute"), Column("OF", "per_minute"),
@@ -62,7 +62,7 @@ def remove(
     with open_client() as client:
         for row in objects_in(client.get(path), "items"):
             if (row["workspace_id"] is None) is everywhere and row["toolset"] == toolset:
-                done = client.post(f"{path}/{row['id']}/remove", {"reason": reason})
+                done = client.delete(f"{path}/{row['id']}", reason)
                 break
         else:
             raise CommandError("there is no such limit", ExitCode.NOT_FOUND, hint="runlane limit list")

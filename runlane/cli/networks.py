@@ -74,7 +74,7 @@ def edit(
 def delete(network: NetworkName, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Delete a network that no target, worker, valid key or rate refers to."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{find_named(client, PATH, network)}/delete", {"reason": reason})
+        done = client.delete(f"{PATH}/{find_named(client, PATH, network)}", reason)
     print_done(done, f"deleted network {done['name']}", as_json=as_json)
 
 

@@ -106,7 +106,7 @@ def unmute(
 ) -> None:
     """End a mute before its time."""
     with open_client() as client:
-        done = client.post(f"{PATH}/mutes/{mute_id}/remove", {"reason": reason})
+        done = client.delete(f"{PATH}/mutes/{mute_id}", reason)
     print_done(done, f"ended mute {done['id']}", as_json=as_json)
 
 
@@ -155,7 +155,7 @@ def remove_rule(
         if not found:
             hint = "runlane notification rule list"
             raise CommandError("there is no such rule", ExitCode.NOT_FOUND, hint=hint)
-        done = client.post(f"{PATH}/rules/{found[0]}/remove", {"reason": reason})
+        done = client.delete(f"{PATH}/rules/{found[0]}", reason)
     print_done(done, f"removed rule {done['name']}", as_json=as_json)
 
 

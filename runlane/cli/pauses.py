@@ -55,7 +55,7 @@ def lift(
     """Let go on what was paused by the same words."""
     path = _path(everything, toolset)
     with open_client() as client:
-        done = client.post(f"{path}/{_find(client, path, toolset)}/lift", {"reason": reason})
+        done = client.delete(f"{path}/{_find(client, path, toolset)}", reason)
     print_done(done, f"goes on: {_what(done)}", as_json=as_json)
 
 

@@ -90,7 +90,7 @@ def edit(
 def delete(project: ProjectName, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Delete a project; its assets and its runs stay."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{find_named(client, PATH, project)}/delete", {"reason": reason})
+        done = client.delete(f"{PATH}/{find_named(client, PATH, project)}", reason)
     print_done(done, f"deleted project {done['name']}", as_json=as_json)
 
 

@@ -14,7 +14,7 @@ from runlane.cli.rules import Rules
 
 app = typer.Typer(no_args_is_help=True, help="Rates: what is sent a second to targets and networks.")
 
-RULES = Rules("rates", (
+RULES = Rules("rate-limits", (
     Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("TARGET", "target_id"),
     Column("NETWORK", "network_id"), Column("PER SECOND", "per_second"), Column("BY", "created_by"),
 ))  # fmt: skip
@@ -67,5 +67,5 @@ def remove(
         found = [row for row in objects_in(client.get(path), "items") if str(row["id"]).endswith(rate)]
         if len(found) != 1:
             raise CommandError("there is no such rate", ExitCode.NOT_FOUND, hint="runlane rate list")
-        done = client.post(f"{path}/{found[0]['id']}/remove", {"reason": reason})
+        done = client.delete(f"{path}/{found[0]['id']}", reason)
     print_done(done, f"removed rate {done['id']}", as_json=as_json)

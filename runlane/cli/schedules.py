@@ -136,7 +136,7 @@ def fires(
 ) -> None:
     """List what became of each fire: ran, skipped, buffered or missed, and why; the newest first."""
     with open_client() as client:
-        path = f"{PATH}/{find_named(client, PATH, schedule)}/fires"
+        path = f"{PATH}/{find_named(client, PATH, schedule)}/firings"
     print_list(Listing(path, FIRE_COLUMNS, limit, sort, as_json))
 
 
@@ -155,7 +155,9 @@ def resume(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = Fals
 @app.command("delete")
 def delete(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Delete a schedule; its runs go on."""
-    _act(schedule, "delete", reason, as_json=as_json)
+    with open_client() as client:
+        done = client.delete(f"{PATH}/{find_named(client, PATH, schedule)}", reason)
+    print_done(done, f"delete: schedule {done['name']}", as_json=as_json)
 
 
 def _act(schedule: str, action: str, reason: str | None, *, as_json: bool) -> None:

@@ -54,7 +54,7 @@ def index(as_json: JsonFlag = False) -> None:
 def remove(name: Name, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Remove a secret. Jobs that refer to it fail when a worker claims them."""
     with open_client() as client:
-        done = client.post(f"{PATH}/{name}/remove", {"reason": reason})
+        done = client.delete(f"{PATH}/{name}", reason)
     print_done(done, f"removed {done['name']}", as_json=as_json)
 
 

@@ -34,7 +34,7 @@ def register(jobs: typer.Typer, runs: typer.Typer) -> None:
 def why_job(job: str, as_json: JsonFlag = False) -> None:
     """Say why a job is pending, by id or the end of it."""
     with open_client() as client:
-        found = client.get(f"{JOBS}/{client.resolve(JOBS, job)}/why")
+        found = client.get(f"{JOBS}/{client.resolve(JOBS, job)}/pending-reasons")
     if as_json:
         print_json(found)
         return
@@ -48,7 +48,7 @@ def why_job(job: str, as_json: JsonFlag = False) -> None:
 def waiting(as_json: JsonFlag = False) -> None:
     """Say which job has waited longest, for each tool set and priority."""
     with open_client() as client:
-        found = client.get("/v1/waiting")
+        found = client.get("/v1/backlog")
     print_all(found, HEADS, as_json=as_json)
 
 
@@ -60,7 +60,7 @@ def why_run(
     """Say what the pending jobs of a run wait for."""
     with open_client() as client:
         query = {"step": step} if step is not None else None
-        found = client.get(f"{RUNS}/{client.resolve(RUNS, run)}/why", query)
+        found = client.get(f"{RUNS}/{client.resolve(RUNS, run)}/pending-reasons", query)
     if as_json:
         print_json(found)
     else:

@@ -77,10 +77,12 @@ def delete(
 def _act(worker: str, verb: str, shared: bool, reason: str | None) -> Json:
     with open_client() as client:
         if shared:
-            path = f"/v1/platform/workers/{worker}/{verb}"
+            path = f"/v1/platform/workers/{worker}"
         else:
-            path = f"/v1/workers/{client.resolve('/v1/workers', worker)}/{verb}"
-        return client.post(path, {"reason": reason})
+            path = f"/v1/workers/{client.resolve('/v1/workers', worker)}"
+        if verb == "delete":
+            return client.delete(path, reason)
+        return client.post(f"{path}/{verb}", {"reason": reason})
 
 
 def _said(done: Json, now: str, before: str) -> str:

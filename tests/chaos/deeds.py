@@ -169,9 +169,13 @@ class Operator:
         ]
 
     async def _ask(self, request: Request, reason: str, key: Mapping[str, str]) -> Said:
-        body = {**request.body, "reason": reason}
+        is_delete = request.method == "DELETE"
+        query = {"reason": reason} if is_delete else None
+        body = None if is_delete else {**request.body, "reason": reason}
         try:
-            response = await self._http.request(request.method, request.path, json=body, headers=dict(key))
+            response = await self._http.request(
+                request.method, request.path, params=query, json=body, headers=dict(key)
+            )
         except httpx2.TransportError:
             return Said(request, reason)
         found = as_object(response.json()) if response.content else {}
@@ -185,7 +189,7 @@ class Operator:
 def _word(request: Request) -> str:
     """What is done, without ids: `runs/pause`."""
     words = [word for word in request.path.removeprefix("/v1/").split("/") if not _is_id(word)]
-    return "/".join(words)
+    return "/".join([*words, "delete"] if request.method == "DELETE" else words)
 
 
 def _is_id(word: str) -> bool:

@@ -35,12 +35,12 @@ WHERE h.kind = $1 ORDER BY j.id DESC LIMIT 80
 _WORKER: Final = "SELECT id FROM workers ORDER BY id"
 
 # what stops or narrows dispatch: where it is listed, and how one of them ends
-_ENDED_BY: Final[Mapping[str, tuple[str, Tells]]] = {
-    "/v1/pauses": ("lift", Tells.NOT),
-    "/v1/blackouts": ("remove", Tells.ALWAYS),
-    "/v1/limits": ("remove", Tells.ALWAYS),
-    "/v1/rates": ("remove", Tells.ALWAYS),
-    "/v1/exclusions": ("remove", Tells.ALWAYS),
+_ENDED_BY: Final[Mapping[str, Tells]] = {
+    "/v1/pauses": Tells.NOT,
+    "/v1/blackouts": Tells.ALWAYS,
+    "/v1/job-limits": Tells.ALWAYS,
+    "/v1/rate-limits": Tells.ALWAYS,
+    "/v1/exclusions": Tells.ALWAYS,
 }
 
 
@@ -66,7 +66,7 @@ class People:
                 await self._require(Request("/v1/connectors", {"manifest": manifest}, tells=Tells.CHANGED))
         await self._set_secret()
         target = await operator.make("/v1/targets", {"value": "fired.test"})
-        self._group = str((await operator.make("/v1/groups", {"name": "chaos", "tags": [NOOP]}))["id"])
+        self._group = str((await operator.make("/v1/target-groups", {"name": "chaos", "tags": [NOOP]}))["id"])
         run = {"name": "fired", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 50}}}}
         schedule: Json = {"name": "chaos", "definition": run, "targets": [target["id"]], "cron": "0 0 1 1 *"}
         self._schedule = str((await operator.make("/v1/schedules", schedule))["id"])
@@ -146,11 +146,11 @@ class People:
     async def _limit(self) -> None:
         toolset = self._dice.choice(self._toolsets)
         limit = {"toolset": toolset, "max_in_progress": self._dice.randint(2, 6), "per_minute": self._new}
-        await self._stop("/v1/limits", Request("/v1/limits", limit, "PUT"))
+        await self._stop("/v1/job-limits", Request("/v1/job-limits", limit, "PUT"))
 
     async def _rate(self) -> None:
         rate = {"target_id": self._lab_target, "per_second": self._new}
-        await self._stop("/v1/rates", Request("/v1/rates", rate, "PUT"))
+        await self._stop("/v1/rate-limits", Request("/v1/rate-limits", rate, "PUT"))
 
     async def _exclude(self) -> None:
         host = self._dice.choice(target_names(ACTED))
@@ -163,7 +163,7 @@ class People:
     async def _regroup(self) -> None:
         members = {"values": self._dice.sample(target_names(ACTED), 5)}
         way = self._dice.choice(["members", "members/remove"])
-        await self._act(Request(f"/v1/groups/{self._group}/{way}", members, tells=Tells.CHANGED))
+        await self._act(Request(f"/v1/target-groups/{self._group}/{way}", members, tells=Tells.CHANGED))
 
     async def _rotate(self) -> None:
         if (worker_id := await self._pick(_WORKER)) is not None:
@@ -212,9 +212,9 @@ class People:
 
     async def _end_all(self, path: str) -> None:
         """Also those whose making was answered to nobody."""
-        way, tells = _ENDED_BY[path]
+        tells = _ENDED_BY[path]
         for row in await self._operator.items(path):
-            await self._insist(Request(f"{path}/{row['id']}/{way}", tells=tells))
+            await self._insist(Request(f"{path}/{row['id']}", method="DELETE", tells=tells))
 
     async def _enable_all(self) -> None:
         for row in await self._operator.items("/v1/connectors"):

@@ -43,7 +43,11 @@ class ScheduleWorld:
 
     async def act(self, schedule: str, action: str) -> dict[str, object]:
         """Pauses, resumes or deletes."""
-        answer = await self.caller.http.post(f"/v1/schedules/{schedule}/{action}", json={"reason": "test"})
+        path, reason = f"/v1/schedules/{schedule}", {"reason": "test"}
+        if action == "delete":
+            answer = await self.caller.http.delete(path, params=reason)
+        else:
+            answer = await self.caller.http.post(f"{path}/{action}", json=reason)
         assert answer.status_code == 200, answer.text
         return dict(answer.json())
 
@@ -59,7 +63,7 @@ class ScheduleWorld:
 
     async def ledger(self, schedule: str) -> list[dict[str, object]]:
         """Fires, the oldest first."""
-        answer = await self.caller.http.get(f"/v1/schedules/{schedule}/fires", params={"sort": "due_at"})
+        answer = await self.caller.http.get(f"/v1/schedules/{schedule}/firings", params={"sort": "due_at"})
         return list(answer.json()["items"])
 
     async def fire(self, schedule: str, hours: int = 0) -> fires.Fired:

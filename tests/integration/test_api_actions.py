@@ -81,10 +81,10 @@ async def test_every_action_on_a_thing_of_another_workspace_is_404(
         (f"/v1/runs/{theirs.run}/rerun", {}, "run.not_found"),
         (f"/v1/runs/{theirs.run}/pause", {}, "run.not_found"),
         (f"/v1/runs/{theirs.run}/resume", {}, "run.not_found"),
-        (f"/v1/pauses/{paused.json()['id']}/lift", {}, "pause.not_found"),
         (f"/v1/operations/{begun.json()['id']}/abort", {}, "operation.not_found"),
     ]:
         assert_problem(await caller.http.post(path, json=body), 404, code)
+    assert_problem(await caller.http.delete(f"/v1/pauses/{paused.json()['id']}"), 404, "pause.not_found")
     answer = await caller.http.get(f"/v1/operations/{begun.json()['id']}")
     assert_problem(answer, 404, "operation.not_found")
     assert (await caller.http.get("/v1/pauses")).json() == {"items": []}
@@ -281,12 +281,12 @@ async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
         everything = (await operator.post("/v1/platform/pauses", json={"reason": "upgrade"})).json()
         listed = (await caller.http.get("/v1/pauses")).json()["items"]
         assert_problem(await caller.http.post("/v1/platform/pauses"), 403, "key.scope")
-        assert_problem(await caller.http.post(f"/v1/pauses/{everything['id']}/lift"), 404, "pause.not_found")
-        lifted = (await operator.post(f"/v1/platform/pauses/{everything['id']}/lift")).json()
+        assert_problem(await caller.http.delete(f"/v1/pauses/{everything['id']}"), 404, "pause.not_found")
+        lifted = (await operator.delete(f"/v1/platform/pauses/{everything['id']}")).json()
     resumed = await caller.http.post(f"/v1/runs/{started.run}/resume")
     for pause in (tools, whole):
         for _ in range(2):
-            assert (await caller.http.post(f"/v1/pauses/{pause['id']}/lift")).status_code == 200
+            assert (await caller.http.delete(f"/v1/pauses/{pause['id']}")).status_code == 200
 
     assert again == run
     assert [(p["scope"], p["created_by"], p["reason"]) for p in listed] == [

@@ -81,8 +81,8 @@ async def test_integration_is_connected_changed_and_disconnected_and_each_act_is
     stale = await caller.http.patch(path, json={"name": "third"}, headers=tag)
     for act in ("disable", "disable", "enable", "enable"):
         assert (await caller.http.post(f"{path}/{act}", json={})).status_code == 200
-    gone = await caller.http.post(f"{path}/delete", json={"reason": "no longer"})
-    again = await caller.http.post(f"{path}/delete", json={})
+    gone = await caller.http.delete(path, params={"reason": "no longer"})
+    again = await caller.http.delete(path)
 
     assert str(made["signing_key"]).startswith("whsec_")
     assert_problem(twice, 409, "integration.duplicate")

@@ -35,18 +35,18 @@ async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(
     await claimed(pool, caller.workspace_id, Shape(batches=3))
     body = {"toolset": "probe", "max_in_progress": 5, "reason": "small network"}
 
-    first = await caller.http.put("/v1/limits", json=body)
-    again = await caller.http.put("/v1/limits", json=body)
-    changed = await caller.http.put("/v1/limits", json={"toolset": "probe", "max_in_progress": 9})
-    listed = (await caller.http.get("/v1/limits")).json()["items"]
-    removed = await caller.http.post(f"/v1/limits/{listed[0]['id']}/remove")
+    first = await caller.http.put("/v1/job-limits", json=body)
+    again = await caller.http.put("/v1/job-limits", json=body)
+    changed = await caller.http.put("/v1/job-limits", json={"toolset": "probe", "max_in_progress": 9})
+    listed = (await caller.http.get("/v1/job-limits")).json()["items"]
+    removed = await caller.http.delete(f"/v1/job-limits/{listed[0]['id']}")
 
     assert first.status_code == again.status_code == changed.status_code == removed.status_code == 200
     assert first.json()["id"] == again.json()["id"]
     assert [(row["toolset"], row["in_progress"], row["max_in_progress"]) for row in listed] == [
         ("probe", 3, 9)
     ]
-    assert (await caller.http.get("/v1/limits")).json()["items"] == []
+    assert (await caller.http.get("/v1/job-limits")).json()["items"] == []
     acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
     assert [row["action"] for row in acts] == ["limit.set", "limit.set", "limit.remove"]
 
@@ -54,23 +54,23 @@ async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(
 async def test_limit_that_says_nothing_or_belongs_to_others_is_refused(
     world: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    ours = (await caller.http.put("/v1/limits", json={"per_minute": 5})).json()
+    ours = (await caller.http.put("/v1/job-limits", json={"per_minute": 5})).json()
     everywhere = await pool.fetchval(
         "INSERT INTO limits (toolset, max_in_progress) VALUES ('probe', 7) RETURNING id"
     )
 
-    assert_problem(await caller.http.put("/v1/limits", json={}), 422, "limit.empty")
-    unknown = await caller.http.put("/v1/limits", json={"toolset": "none", "per_minute": 5})
+    assert_problem(await caller.http.put("/v1/job-limits", json={}), 422, "limit.empty")
+    unknown = await caller.http.put("/v1/job-limits", json={"toolset": "none", "per_minute": 5})
     assert_problem(unknown, 422, "toolset.unknown")
-    assert_problem(await caller.http.post(f"/v1/limits/{everywhere}/remove"), 404, "limit.not_found")
+    assert_problem(await caller.http.delete(f"/v1/job-limits/{everywhere}"), 404, "limit.not_found")
     assert_problem(
-        await caller.http.put("/v1/platform/limits", json={"toolset": "probe", "per_minute": 1}),
+        await caller.http.put("/v1/platform/job-limits", json={"toolset": "probe", "per_minute": 1}),
         403,
         "key.scope",
     )
     async with world.caller("theirs") as theirs:
-        assert_problem(await theirs.http.post(f"/v1/limits/{ours['id']}/remove"), 404, "limit.not_found")
-        seen = (await theirs.http.get("/v1/limits")).json()["items"]
+        assert_problem(await theirs.http.delete(f"/v1/job-limits/{ours['id']}"), 404, "limit.not_found")
+        seen = (await theirs.http.get("/v1/job-limits")).json()["items"]
     assert [row["id"] for row in seen] == [str(everywhere)]
 
 
@@ -83,12 +83,12 @@ async def test_tool_set_is_limited_everywhere_by_a_platform_key(
     headers = {"Authorization": f"Bearer {key.plaintext}"}
 
     answer = await caller.http.put(
-        "/v1/platform/limits", json={"toolset": "probe", "max_in_progress": 2}, headers=headers
+        "/v1/platform/job-limits", json={"toolset": "probe", "max_in_progress": 2}, headers=headers
     )
     await claimed(pool, caller.workspace_id, Shape(batches=3))
 
     assert answer.json()["workspace_id"] is None
-    listed = (await caller.http.get("/v1/limits")).json()["items"]
+    listed = (await caller.http.get("/v1/job-limits")).json()["items"]
     assert [(row["in_progress"], row["max_in_progress"]) for row in listed] == [(2, 2)]
 
 

@@ -74,12 +74,10 @@ async def test_rules_are_saved_by_name_and_the_default_one_comes_back(caller: Ca
     own = (await caller.http.put(f"{ROOT}/rules", json={"name": "default", "enabled": False})).json()
     assert await names() == [("default", False), ("ours", False)]
 
-    removed = await caller.http.post(f"{ROOT}/rules/{own['id']}/remove")
+    removed = await caller.http.delete(f"{ROOT}/rules/{own['id']}")
     assert removed.status_code == 200
     assert await names() == [("default", True), ("ours", False)]
-    assert_problem(
-        await caller.http.post(f"{ROOT}/rules/{own['id']}/remove"), 404, "notification.rule_not_found"
-    )
+    assert_problem(await caller.http.delete(f"{ROOT}/rules/{own['id']}"), 404, "notification.rule_not_found")
     acts = await pool.fetch("SELECT data ->> 'action' AS act FROM outbox WHERE data ? 'action'")
     assert [row["act"] for row in acts] == ["notification.rule.save"] * 3 + ["notification.rule.remove"]
 
@@ -112,17 +110,17 @@ async def test_mutes_are_listed_until_they_are_over_or_ended(caller: Caller) -> 
         ({"type": "job", "for_s": 1}, 422, "request.invalid"),
     ):
         assert_problem(await caller.http.post(f"{ROOT}/mutes", json=body), status, code)
-    assert (await caller.http.post(f"{ROOT}/mutes/{listed['id']}/remove")).status_code == 200
+    assert (await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")).status_code == 200
     assert (await caller.http.get(f"{ROOT}/mutes")).json()["items"] == []
-    gone = await caller.http.post(f"{ROOT}/mutes/{listed['id']}/remove")
+    gone = await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")
     assert_problem(gone, 404, "notification.mute_not_found")
 
 
 async def test_group_that_a_rule_is_about_cannot_be_deleted(caller: Caller) -> None:
-    group = (await caller.http.post("/v1/groups", json={"name": "shops"})).json()
+    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
     await caller.http.put(f"{ROOT}/rules", json={"name": "shops", "group": "shops"})
 
-    assert_problem(await caller.http.post(f"/v1/groups/{group['id']}/delete"), 409, "group.in_use")
+    assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
 async def test_inbox_and_rules_need_their_scopes(world: ApiWorld, caller: Caller) -> None:

@@ -38,14 +38,14 @@ MADE_BY: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "slug": ("POST", "/v1/connectors", {"manifest": MANIFEST}),
     "definition_id": ("PUT", "/v1/definitions", {"definition": DEFINITION}),
     "exclusion_id": ("POST", "/v1/exclusions", {"kind": "domain", "value": "off.test"}),
-    "group_id": ("POST", "/v1/groups", {"name": "tenants"}),
+    "group_id": ("POST", "/v1/target-groups", {"name": "tenants"}),
     "integration_id": (
         "POST",
         "/v1/integrations",
         {"kind": "webhook", "name": "tenants", "config": {"url": "https://hooks.example.com/tenants"}},
     ),
-    "limit_id": ("PUT", "/v1/limits", {"max_in_progress": 9}),
-    "rate_id": ("PUT", "/v1/rates", {"per_second": 9}),
+    "limit_id": ("PUT", "/v1/job-limits", {"max_in_progress": 9}),
+    "rate_id": ("PUT", "/v1/rate-limits", {"per_second": 9}),
     "name": ("PUT", "/v1/secrets/tenants-own", {"value": "long enough"}),
     "rule_id": ("PUT", "/v1/notifications/rules", {"name": "tenants"}),
     "mute_id": ("POST", "/v1/notifications/mutes", {"type": "job", "for_s": 3_600}),
@@ -65,9 +65,9 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/integrations/{integration_id}": {"name": "mine"},
     "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},
     "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
-    "/v1/groups/{group_id}": {"name": "mine"},
-    "/v1/groups/{group_id}/members": {"values": ["x.test"]},
-    "/v1/groups/{group_id}/members/remove": {"values": ["x.test"]},
+    "/v1/target-groups/{group_id}": {"name": "mine"},
+    "/v1/target-groups/{group_id}/members": {"values": ["x.test"]},
+    "/v1/target-groups/{group_id}/members/remove": {"values": ["x.test"]},
     "/v1/jobs/{job_id}/priority": {"priority": "high"},
     "/v1/networks/{network_id}": {"name": "mine"},
     "/v1/projects/{project_id}": {"name": "mine"},
@@ -175,7 +175,7 @@ def operations(world: ApiWorld) -> Iterator[tuple[str, str]]:
 async def call(caller: Caller, method: str, path: str, things: Mapping[str, str]) -> httpx2.Response:
     """Calls an operation about these things, as somebody would who has read that they are there."""
     headers = {"If-Match": '"1"'} if method == "PATCH" else {}
-    body = BODIES.get(path, {}) if method != "GET" else None
+    body = BODIES.get(path, {}) if method not in {"GET", "DELETE"} else None
     return await caller.http.request(method, path.format_map(things), json=body, headers=headers)
 
 

@@ -23,7 +23,7 @@ ON CONFLICT DO NOTHING
 
 
 async def _why(caller: Caller, job_id: object) -> tuple[str | None, str]:
-    answer = await caller.http.get(f"/v1/jobs/{job_id}/why")
+    answer = await caller.http.get(f"/v1/jobs/{job_id}/pending-reasons")
     assert answer.status_code == 200, answer.text
     found = answer.json()
     explanation = found["explanation"]
@@ -118,11 +118,11 @@ async def test_job_that_does_not_wait_says_what_became_of_it(
 async def test_run_groups_its_jobs_by_what_they_wait_for(world: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await world.add_target(caller)
     run_id = await world.start_run(caller, target)
-    accepted = (await caller.http.get(f"/v1/runs/{run_id}/why")).json()
+    accepted = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
     await pool.execute("UPDATE job_histories SET status = 'running', started_at = clock_timestamp()")
 
-    found = (await caller.http.get(f"/v1/runs/{run_id}/why")).json()
-    one = (await caller.http.get(f"/v1/runs/{run_id}/why", params={"step": "ports"})).json()
+    found = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
+    one = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons", params={"step": "ports"})).json()
 
     assert accepted["steps"][0]["groups"][0]["explanation"]["reason"] == "run_not_started"
     told = {
@@ -142,9 +142,9 @@ async def test_job_and_run_of_others_are_404(world: ApiWorld, caller: Caller) ->
 
     async with world.caller("theirs") as other:
         for path, code in (
-            (f"/v1/jobs/{job_id}/why", "job.not_found"),
-            (f"/v1/runs/{run_id}/why", "run.not_found"),
-            (f"/v1/jobs/{uuid4()}/why", "job.not_found"),
+            (f"/v1/jobs/{job_id}/pending-reasons", "job.not_found"),
+            (f"/v1/runs/{run_id}/pending-reasons", "run.not_found"),
+            (f"/v1/jobs/{uuid4()}/pending-reasons", "job.not_found"),
         ):
             assert_problem(await other.http.get(path), 404, code)
     assert UUID(run_id)
@@ -200,9 +200,9 @@ async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_wait
             hours,
         )
 
-    found = (await caller.http.get("/v1/waiting")).json()["items"]
+    found = (await caller.http.get("/v1/backlog")).json()["items"]
     async with world.caller("other") as other:
-        assert (await other.http.get("/v1/waiting")).json() == {"items": []}
+        assert (await other.http.get("/v1/backlog")).json() == {"items": []}
 
     assert [(each["toolset"], each["priority"], UUID(each["job_id"])) for each in found] == [
         ("probe", "critical", ids[0]),  # dispatched

@@ -284,9 +284,9 @@ async def test_windows_over_http(world: ApiWorld, pool: Pool) -> None:
         refused = await ours.http.post("/v1/blackouts", json=once | {"weekly": weekly})
         listed = (await ours.http.get("/v1/blackouts")).json()["items"]
         others = (await theirs.http.get("/v1/blackouts")).json()["items"]
-        path = f"/v1/blackouts/{made.json()['id']}/remove"
-        foreign = await theirs.http.post(path)
-        removed = await ours.http.post(path)
+        path = f"/v1/blackouts/{made.json()['id']}"
+        foreign = await theirs.http.delete(path)
+        removed = await ours.http.delete(path)
         target = await world.add_target(ours)
         two = await ours.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
         unknown = await ours.http.post("/v1/blackouts", json=once | {"group": "nobody"})

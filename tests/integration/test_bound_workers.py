@@ -97,7 +97,7 @@ async def test_targets_of_a_network_are_scanned_by_its_workers_alone(world: Worl
 
         async def why(run_id: str) -> str:
             job = (await http.get(f"/v1/jobs?run={run_id}")).json()["items"][0]["id"]
-            return str((await http.get(f"/v1/jobs/{job}/why")).json()["text"])
+            return str((await http.get(f"/v1/jobs/{job}/pending-reasons")).json()["text"])
 
         async with world.scan_worker("open"):
             run_id = await begin()
@@ -105,7 +105,7 @@ async def test_targets_of_a_network_are_scanned_by_its_workers_alone(world: Worl
             blocked = await why(run_id)
             async with bound_worker(world, key):
                 assert await world.closed(UUID(run_id)) == "completed"
-                busy = await http.post(f"/v1/networks/{site}/delete")
+                busy = await http.delete(f"/v1/networks/{site}")
         workers = (await http.get("/v1/workers")).json()["items"]
         services = (await http.get("/v1/services")).json()["items"]
 

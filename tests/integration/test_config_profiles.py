@@ -53,8 +53,8 @@ async def test_unknown_profile_is_refused_when_it_is_saved_and_when_it_is_starte
     unfit = await caller.http.put("/v1/definitions", json={"definition": other_tool})
     async with world.caller("theirs") as theirs:
         listed = (await theirs.http.get(PATH)).json()["items"]
-        foreign = await theirs.http.post(f"{PATH}/{saved['id']}/delete")
-    gone = await caller.http.post(f"{PATH}/{saved['id']}/delete")
+        foreign = await theirs.http.delete(f"{PATH}/{saved['id']}")
+    gone = await caller.http.delete(f"{PATH}/{saved['id']}")
     refused = await caller.http.post("/v1/runs", json=body)
 
     assert fits.status_code == gone.status_code == 200

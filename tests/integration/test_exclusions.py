@@ -184,7 +184,7 @@ async def test_exclusions_over_http_and_on_the_command_line(
         row = added.json
 
         bad = await ours.http.post("/v1/exclusions", json={"kind": "network", "value": "10.0.0.1/8"})
-        foreign = await theirs.http.post(f"/v1/exclusions/{row['id']}/remove")
+        foreign = await theirs.http.delete(f"/v1/exclusions/{row['id']}")
         no_target = await ours.http.post(
             "/v1/exclusions", json={"kind": "port", "value": "22", "target_id": row["id"]}
         )
@@ -222,7 +222,7 @@ async def test_platform_exclusion_counts_everywhere_and_workspaces_cannot_lift_i
         body = {"kind": "domain", "value": "*.mil", "reason": "law"}
         made = (await ours.http.post("/v1/platform/exclusions", json=body, headers=headers)).json()
         seen = (await ours.http.get("/v1/exclusions")).json()["items"]
-        lifted = await ours.http.post(f"/v1/exclusions/{made['id']}/remove")
+        lifted = await ours.http.delete(f"/v1/exclusions/{made['id']}")
         target = (await ours.http.post("/v1/targets", json={"value": "base.mil"})).json()["id"]
         run = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}, "targets": [target]}
         plan = (await ours.http.post("/v1/runs?plan=true", json=run)).json()

@@ -36,14 +36,14 @@ SPEC = {
 
 async def group(caller: Caller, name: str = "shops", **keys: object) -> str:
     """Makes a group; returns its id."""
-    answer = await caller.http.post("/v1/groups", json={"name": name, **keys})
+    answer = await caller.http.post("/v1/target-groups", json={"name": name, **keys})
     assert answer.status_code == 201, answer.text
     return str(answer.json()["id"])
 
 
 async def change(caller: Caller, group_id: str, how: str = "", **members: object) -> dict[str, object]:
     """Adds or removes members; returns the group."""
-    answer = await caller.http.post(f"/v1/groups/{group_id}/members{how}", json=members)
+    answer = await caller.http.post(f"/v1/target-groups/{group_id}/members{how}", json=members)
     assert answer.status_code == 200, answer.text
     return dict(answer.json())
 
@@ -89,7 +89,11 @@ async def test_group_holds_its_members_and_what_its_tags_take_in(
 
     assert (added["changed"], again["changed"], removed["changed"]) == (1, 0, 1)
     assert (added["members"], added["targets"], removed["targets"]) == (1, 3, 2)
-    assert await values(caller, f"/v1/groups/{shops}/targets?sort=value") == ["a.test", "c.test", "d.test"]
+    assert await values(caller, f"/v1/target-groups/{shops}/targets?sort=value") == [
+        "a.test",
+        "c.test",
+        "d.test",
+    ]
     assert await targets_of(caller, pool, groups=["shops"]) == ["a.test", "c.test", "d.test"]
     events = await pool.fetch("SELECT type FROM outbox WHERE type LIKE 'asset_group.%' ORDER BY id")
     assert [row["type"] for row in events] == ["asset_group.created", *["asset_group.updated"] * 3]
@@ -163,18 +167,20 @@ async def test_group_of_another_workspace_is_not_there_and_takes_no_foreign_targ
     async with world.caller("theirs") as theirs:
         await tagged(theirs, "theirs.test,prod")
         answers = [
-            await theirs.http.get(f"/v1/groups/{shops}"),
-            await theirs.http.get(f"/v1/groups/{shops}/targets"),
-            await theirs.http.post(f"/v1/groups/{shops}/members", json={"tags": ["prod"]}),
-            await theirs.http.post(f"/v1/groups/{shops}/members/remove", json={"tags": ["prod"]}),
-            await theirs.http.patch(f"/v1/groups/{shops}", json={"name": "x"}, headers={"If-Match": '"1"'}),
-            await theirs.http.post(f"/v1/groups/{shops}/delete"),
+            await theirs.http.get(f"/v1/target-groups/{shops}"),
+            await theirs.http.get(f"/v1/target-groups/{shops}/targets"),
+            await theirs.http.post(f"/v1/target-groups/{shops}/members", json={"tags": ["prod"]}),
+            await theirs.http.post(f"/v1/target-groups/{shops}/members/remove", json={"tags": ["prod"]}),
+            await theirs.http.patch(
+                f"/v1/target-groups/{shops}", json={"name": "x"}, headers={"If-Match": '"1"'}
+            ),
+            await theirs.http.delete(f"/v1/target-groups/{shops}"),
             await theirs.http.post("/v1/runs", json={"definition": LOOK, "groups": [shops]}),
         ]
         foreign = await theirs.http.post(
-            f"/v1/groups/{await group(theirs)}/members", json={"targets": [ours]}
+            f"/v1/target-groups/{await group(theirs)}/members", json={"targets": [ours]}
         )
-        listed = (await theirs.http.get("/v1/groups")).json()["items"]
+        listed = (await theirs.http.get("/v1/target-groups")).json()["items"]
 
     for answer in answers:
         assert_problem(answer, 404, "group.not_found")
@@ -190,7 +196,7 @@ async def test_edit_needs_the_version_that_was_read_and_renames_what_refers_to_i
     await tagged(caller, "a.test,prod")
     shops = await group(caller)
     await group(caller, "other")
-    path = f"/v1/groups/{shops}"
+    path = f"/v1/target-groups/{shops}"
     tag = (await caller.http.get(path)).headers["etag"]
     window = {"starts_at": "2099-01-01T00:00Z", "ends_at": "2099-01-02T00:00Z", "group": "shops"}
     made = await caller.http.post("/v1/blackouts", json=window)
@@ -203,9 +209,9 @@ async def test_edit_needs_the_version_that_was_read_and_renames_what_refers_to_i
     taken = await caller.http.patch(
         path, json={"name": "other"}, headers={"If-Match": edited.headers["etag"]}
     )
-    used = await caller.http.post(f"{path}/delete")
-    await caller.http.post(f"/v1/blackouts/{made.json()['id']}/remove")
-    deleted = await caller.http.post(f"{path}/delete")
+    used = await caller.http.delete(path)
+    await caller.http.delete(f"/v1/blackouts/{made.json()['id']}")
+    deleted = await caller.http.delete(path)
 
     assert_problem(blind, 428, "etag.required")
     assert_problem(stale, 412, "etag.stale")
@@ -227,11 +233,11 @@ async def test_name_that_could_be_taken_for_an_id_is_refused_wherever_names_are_
     for name in (shops, shops.upper(), shops.replace("-", ""), "@last"):
         definition = {"definition": {**LOOK, "name": name}}
         edited = await caller.http.patch(
-            f"/v1/groups/{shops}", json={"name": name}, headers={"If-Match": '"1"'}
+            f"/v1/target-groups/{shops}", json={"name": name}, headers={"If-Match": '"1"'}
         )
         for answer in (
             edited,
-            await caller.http.post("/v1/groups", json={"name": name}),
+            await caller.http.post("/v1/target-groups", json={"name": name}),
             await caller.http.put("/v1/definitions", json=definition),
             await caller.http.post("/v1/schedules", json={"name": name, **schedule}),
         ):
@@ -254,7 +260,7 @@ async def test_group_is_not_deleted_while_a_schedule_or_window_about_it_is_made(
 
     async with pool.acquire() as conn, conn.transaction():
         await create_schedule(conn, wanted, Act())
-        deleting = asyncio.create_task(caller.http.post(f"/v1/groups/{shops}/delete"))
+        deleting = asyncio.create_task(caller.http.delete(f"/v1/target-groups/{shops}"))
         await until(lambda: is_done_or(deleting, pool, waits))
     async with pool.acquire() as conn, conn.transaction():
         await delete_group(conn, caller.workspace_id, UUID(stores))

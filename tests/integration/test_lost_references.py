@@ -32,7 +32,7 @@ IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     "target": ("POST", "/v1/targets", {"value": "10.1.2.3", "network": "site"}),
     "targets": ("POST", "/v1/targets/import", {"format": "csv", "text": "10.1.2.3", "network": "site"}),
     "move": ("POST", "/v1/targets/{target}/network", {"network": "site"}),
-    "rate": ("PUT", "/v1/rates", {"per_second": 5, "network_id": "{site}"}),
+    "rate": ("PUT", "/v1/rate-limits", {"per_second": 5, "network_id": "{site}"}),
     "exclusion": ("POST", "/v1/exclusions", {"kind": "port", "value": "22", "network": "site"}),
     "window": ("POST", "/v1/blackouts", {"network": "site", "weekly": {**WEEKLY}}),
     "worker": (
@@ -49,7 +49,7 @@ IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     ),
 }
 ABOUT_GROUP: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
-    "member": ("POST", "/v1/groups/{group}/members", {"targets": ["{target}"]}),
+    "member": ("POST", "/v1/target-groups/{group}/members", {"targets": ["{target}"]}),
     "window": ("POST", "/v1/blackouts", {"group": "team", "weekly": WEEKLY}),
     "rule": ("PUT", "/v1/notifications/rules", {"name": "n", "types": ["job.failed"], "group": "team"}),
     "schedule": (
@@ -128,7 +128,7 @@ async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a
 async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_without_a_trace(
     world: ApiWorld, caller: Caller, pool: Pool, case: str
 ) -> None:
-    made = await caller.http.post("/v1/groups", json={"name": "team"})
+    made = await caller.http.post("/v1/target-groups", json={"name": "team"})
     ids = {"group": made.json()["id"], "target": await world.add_target(caller)}
     before = await counts(pool)
     method, path, body = ABOUT_GROUP[case]
@@ -156,7 +156,7 @@ async def test_reference_that_only_its_foreign_key_refuses_is_a_conflict_and_no_
     monkeypatch.setattr(rate_rules, "keep_name", holds_nothing)
     before = await counts(pool)
 
-    answer = await caller.http.put("/v1/rates", json={"per_second": 5, "network_id": str(uuid4())})
+    answer = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})
 
     assert_problem(answer, 409, "reference.gone")
     assert await counts(pool) == before

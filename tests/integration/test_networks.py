@@ -61,7 +61,7 @@ async def test_network_is_made_changed_and_deleted(caller: Caller, pool: Pool) -
     stale = await caller.http.patch(path, json={"name": "x"}, headers={"If-Match": made.headers["etag"]})
     blind = await caller.http.patch(path, json={"name": "x"})
     listed = (await caller.http.get("/v1/networks?sort=name")).json()["items"]
-    deleted = await caller.http.post(f"{path}/delete", json={"reason": "sold"})
+    deleted = await caller.http.delete(path, params={"reason": "sold"})
     gone = await caller.http.get(path)
 
     assert (made.json()["cidrs"], made.headers["etag"]) == ([SITE, "fd00::/48"], '"1"')
@@ -105,38 +105,38 @@ async def test_network_is_not_deleted_while_something_refers_to_it(
     world: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     site = await network(caller)
-    path = f"/v1/networks/{site}/delete"
+    path = f"/v1/networks/{site}"
     pepper = world.app.state.resources.pepper
     targeted = (await target(caller, "10.1.2.3", "site")).json()["id"]
     host = await enrol(pool, caller.workspace_id, network_id=UUID(site))
     async with pool.acquire() as conn, conn.transaction():
         new = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(site))
         key = await create_key(conn, new, pepper)
-    rate = (await caller.http.put("/v1/rates", json={"network_id": site, "per_second": 9})).json()["id"]
+    rate = (await caller.http.put("/v1/rate-limits", json={"network_id": site, "per_second": 9})).json()["id"]
     port = {"kind": "port", "value": "22", "network": "site"}
     exclusion = (await caller.http.post("/v1/exclusions", json=port)).json()
     weekly = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
     window = (await caller.http.post("/v1/blackouts", json={"weekly": weekly, "network": site})).json()
 
-    refusals = [await caller.http.post(path)]
+    refusals = [await caller.http.delete(path)]
     await pool.execute("UPDATE targets SET deleted_at = clock_timestamp() WHERE id = $1", UUID(targeted))
-    refusals.append(await caller.http.post(path))
+    refusals.append(await caller.http.delete(path))
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", host.worker_id)
-    assert (await caller.http.post(f"/v1/workers/{host.worker_id}/delete")).status_code == 200
-    refusals.append(await caller.http.post(path))
+    assert (await caller.http.delete(f"/v1/workers/{host.worker_id}")).status_code == 200
+    refusals.append(await caller.http.delete(path))
     await pool.execute("UPDATE api_keys SET revoked_at = clock_timestamp() WHERE id = $1", key.key_id)
-    refusals.append(await caller.http.post(path))
-    await caller.http.post(f"/v1/rates/{rate}/remove")
-    refusals.append(await caller.http.post(path))
-    await caller.http.post(f"/v1/exclusions/{exclusion['id']}/remove")
-    refusals.append(await caller.http.post(path))
-    await caller.http.post(f"/v1/blackouts/{window['id']}/remove")
+    refusals.append(await caller.http.delete(path))
+    await caller.http.delete(f"/v1/rate-limits/{rate}")
+    refusals.append(await caller.http.delete(path))
+    await caller.http.delete(f"/v1/exclusions/{exclusion['id']}")
+    refusals.append(await caller.http.delete(path))
+    await caller.http.delete(f"/v1/blackouts/{window['id']}")
 
     assert exclusion["network_id"] == window["network_id"] == site
     users = ["target 10.1.2.3", "worker test host", "key edge", "rate", "exclusion", "blackout window"]
     for refusal, user in zip(refusals, users, strict=True):
         assert user in str(assert_problem(refusal, 409, "network.in_use")["detail"])
-    assert (await caller.http.post(path)).status_code == 200
+    assert (await caller.http.delete(path)).status_code == 200
     assert (await caller.http.get(f"/v1/workers/{host.worker_id}")).json()["deleted_at"]
 
 
@@ -181,7 +181,7 @@ async def test_network_of_another_workspace_is_nobodys(world: ApiWorld, caller: 
         await move(caller, ours, foreign),
         await caller.http.post("/v1/targets/import", json={"text": "", "network": foreign}),
         await caller.http.get(f"/v1/targets?network={foreign}"),
-        await caller.http.put("/v1/rates", json={"network_id": foreign, "per_second": 9}),
+        await caller.http.put("/v1/rate-limits", json={"network_id": foreign, "per_second": 9}),
     ]
 
     for answer in answers:

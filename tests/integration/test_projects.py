@@ -110,7 +110,7 @@ async def test_project_is_made_changed_and_deleted_with_its_version_and_leaves_a
     edited = await caller.http.patch(f"{ROOT}/{made['id']}", json=body, headers={"If-Match": '"1"'})
     await evaluate_all(pool)
     after = (await caller.http.get(f"{ROOT}/{made['id']}/assets")).json()["items"]
-    deleted = await caller.http.post(f"{ROOT}/{made['id']}/delete")
+    deleted = await caller.http.delete(f"{ROOT}/{made['id']}")
 
     assert (shown.json()["rules"], shown.json()["assets"]) == ([DOMAIN], 2)
     assert shown.headers["ETag"] == '"1"'
@@ -151,10 +151,10 @@ async def test_group_that_a_project_is_about_cannot_be_deleted_and_its_members_a
 ) -> None:
     await find(pool, await world.add_target(caller, "shop.test"), "a.shop.test")
     await find(pool, await world.add_target(caller, "other.test"), "a.other.test")
-    group = (await caller.http.post("/v1/groups", json={"name": "shops"})).json()
+    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
     made = await project(caller, "grouped", {"kind": "group", "value": "shops"})
     await evaluate_all(pool)
-    await caller.http.post(f"/v1/groups/{group['id']}/members", json={"values": ["shop.test"]})
+    await caller.http.post(f"/v1/target-groups/{group['id']}/members", json={"values": ["shop.test"]})
     changed = sent(caller, "asset_group.updated")
 
     await hand(pool, [changed])
@@ -162,7 +162,7 @@ async def test_group_that_a_project_is_about_cannot_be_deleted_and_its_members_a
 
     (inside,) = (await caller.http.get(f"{ROOT}/{made['id']}/assets")).json()["items"]
     assert inside["value"] == "a.shop.test"
-    assert_problem(await caller.http.post(f"/v1/groups/{group['id']}/delete"), 409, "group.in_use")
+    assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
 async def test_all_assets_are_compared_however_often_something_changes_meanwhile(
@@ -319,7 +319,7 @@ async def test_project_that_is_deleted_starts_nothing_any_more(
     (found,) = await find(pool, await world.add_target(caller, "shop.test"), "www.shop.test")
     await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
 
-    await caller.http.post(f"{ROOT}/{made['id']}/delete")
+    await caller.http.delete(f"{ROOT}/{made['id']}")
     await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
     await relay(world, settings)
 

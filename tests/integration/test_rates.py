@@ -299,18 +299,18 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
 ) -> None:
     target = await world.add_target(caller)
     body = {"per_second": 5, "target_id": target}
-    first = await caller.http.put("/v1/rates", json=body)
-    again = await caller.http.put("/v1/rates", json=body)
-    both = await caller.http.put("/v1/rates", json=body | {"network_id": str(uuid4())})
-    missing = await caller.http.put("/v1/rates", json={"per_second": 5, "target_id": str(uuid4())})
+    first = await caller.http.put("/v1/rate-limits", json=body)
+    again = await caller.http.put("/v1/rate-limits", json=body)
+    both = await caller.http.put("/v1/rate-limits", json=body | {"network_id": str(uuid4())})
+    missing = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "target_id": str(uuid4())})
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(world.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
-    platform = await caller.http.put("/v1/platform/rates", json={"per_second": 9}, headers=headers)
+    platform = await caller.http.put("/v1/platform/rate-limits", json={"per_second": 9}, headers=headers)
     async with world.caller("theirs") as theirs:
-        foreign = await theirs.http.post(f"/v1/rates/{first.json()['id']}/remove")
-        seen = (await theirs.http.get("/v1/rates")).json()["items"]
+        foreign = await theirs.http.delete(f"/v1/rate-limits/{first.json()['id']}")
+        seen = (await theirs.http.get("/v1/rate-limits")).json()["items"]
     async with served(world.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, world.settings)
         listed = await terminal.run("rate", "list", "--json")
@@ -320,7 +320,9 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
     assert_problem(both, 422, "request.invalid")
     assert_problem(missing, 404, "target.not_found")
     assert_problem(foreign, 404, "rate.not_found")
-    assert_problem(await caller.http.post(f"/v1/rates/{platform.json()['id']}/remove"), 404, "rate.not_found")
+    assert_problem(
+        await caller.http.delete(f"/v1/rate-limits/{platform.json()['id']}"), 404, "rate.not_found"
+    )
     assert [row["id"] for row in seen] == [platform.json()["id"]]
     assert len(listed.json["items"]) == 2  # type: ignore[arg-type]  # a list
     assert removed.json["id"] == first.json()["id"]
@@ -338,10 +340,10 @@ async def test_last_rate_that_there_may_be_is_changed_and_no_other_is_set(
     """A workspace with as many rates as it may have could change none of them."""
     monkeypatch.setattr(rate_rules, "MAX_RATES", 1)
     of_target = {"target_id": await world.add_target(caller)}
-    await caller.http.put("/v1/rates", json=of_target | {"per_second": 5})
+    await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 5})
 
-    changed = await caller.http.put("/v1/rates", json=of_target | {"per_second": 6})
-    more = await caller.http.put("/v1/rates", json={"per_second": 7})
+    changed = await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 6})
+    more = await caller.http.put("/v1/rate-limits", json={"per_second": 7})
 
     assert changed.json()["per_second"] == 6
     assert_problem(more, 409, "rate.too_many")

@@ -52,12 +52,12 @@ def rejected(workspace_id: UUID) -> Envelope:
 
 
 async def test_an_event_mirrors_the_request_and_its_answer(caller: Caller, pool: Pool) -> None:
-    made = await caller.http.post("/v1/groups", json={"name": "shops", "tags": ["prod"]})
-    path = f"/v1/groups/{made.json()['id']}"
+    made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["prod"]})
+    path = f"/v1/target-groups/{made.json()['id']}"
     edited = await caller.http.patch(path, json={"name": "stores"}, headers={"If-Match": '"1"'})
     wanted = {"tags": ["eu"], "reason": "there is none yet"}
     nothing = await caller.http.post(f"{path}/members", json=wanted)
-    deleted = await caller.http.post(f"{path}/delete", json={"reason": "sold"})
+    deleted = await caller.http.delete(path, params={"reason": "sold"})
 
     assert [each.status_code for each in (made, edited, nothing, deleted)] == [201, 200, 200, 200]
     rows = await pool.fetch(
@@ -81,12 +81,12 @@ async def test_a_long_list_of_a_request_is_told_by_its_length(
     world: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await world.add_target(caller, "a.test")
-    group = (await caller.http.post("/v1/groups", json={"name": "shops"})).json()["id"]
+    group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()["id"]
     retag = {"targets": [(await caller.http.get("/v1/targets")).json()["items"][0]["id"]], "add": ["prod"]}
     await caller.http.post("/v1/targets/tags", json=retag)
     tags = ["prod", *(f"t{number}" for number in range(19))]
     members = {"tags": tags, "values": ["a.test"] * 21}
-    answer = await caller.http.post(f"/v1/groups/{group}/members", json=members)
+    answer = await caller.http.post(f"/v1/target-groups/{group}/members", json=members)
 
     assert answer.json()["changed"] == 1, answer.text
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.updated'")
@@ -98,7 +98,7 @@ async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool:
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     for number, given in enumerate((trace, "00-evil\t", "ff" + trace[2:])):
         answer = await caller.http.post(
-            "/v1/groups", json={"name": f"g{number}"}, headers={"traceparent": given}
+            "/v1/target-groups", json={"name": f"g{number}"}, headers={"traceparent": given}
         )
         assert answer.status_code == 201
 
@@ -128,11 +128,11 @@ async def test_a_request_whose_event_cannot_be_written_changes_nothing(
     database: Database, caller: Caller, pool: Pool
 ) -> None:
     async with refusing(database, "runlane_api"):
-        answer = await caller.http.post("/v1/groups", json={"name": "shops"})
+        answer = await caller.http.post("/v1/target-groups", json={"name": "shops"})
 
     assert answer.status_code == 500
     assert await pool.fetchval("SELECT count(*) FROM target_groups") == 0
-    assert (await caller.http.post("/v1/groups", json={"name": "shops"})).status_code == 201
+    assert (await caller.http.post("/v1/target-groups", json={"name": "shops"})).status_code == 201
 
 
 async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_refuses(
@@ -185,7 +185,7 @@ async def test_request_that_says_more_than_an_event_may_is_told_shortened(
     monkeypatch.setattr(sizes, "MAX_DATA", sizes._NOTES + 400)
     tags = [f"{number:02}-{'shop-' * 5}end" for number in range(20)]
 
-    made = await caller.http.post("/v1/groups", json={"name": "shops", "tags": tags})
+    made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": tags})
 
     assert made.status_code == 201, made.text
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.created'")

@@ -68,7 +68,7 @@ async def test_name_of_another_workspace_or_of_a_deleted_definition_is_unknown(
         body = {"definition": "look", "targets": [await world.add_target(theirs)]}
         foreign = await theirs.http.post("/v1/runs", json=body)
         hidden = [await theirs.http.get(f"/v1/definitions/{definition}{end}") for end in ("", "/versions")]
-    await caller.http.post(f"/v1/definitions/{definition}/delete")
+    await caller.http.delete(f"/v1/definitions/{definition}")
     deleted = await caller.http.post(
         "/v1/runs", json={"definition": "look", "targets": [await world.add_target(caller)]}
     )

@@ -128,10 +128,10 @@ async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fir
     world: ScheduleWorld,
 ) -> None:
     http = world.caller.http
-    group = (await http.post("/v1/groups", json={"name": "shops", "tags": ["shop"]})).json()["id"]
+    group = (await http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})).json()["id"]
     schedule = await world.create(targets=[], groups=["shops"], tags=["lab"], overlap="allow")
-    await http.patch(f"/v1/groups/{group}", json={"name": "stores"}, headers={"If-Match": '"1"'})
-    used = await http.post(f"/v1/groups/{group}/delete")
+    await http.patch(f"/v1/target-groups/{group}", json={"name": "stores"}, headers={"If-Match": '"1"'})
+    used = await http.delete(f"/v1/target-groups/{group}")
 
     empty = await world.fire(schedule, 0)
     body = {"text": "a.test,shop\nb.test,lab\nc.test,other", "format": "csv"}

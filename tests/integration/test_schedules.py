@@ -237,7 +237,7 @@ async def test_name_is_taken_once_and_another_workspace_sees_nothing(world: Sche
     async with world.api.caller("theirs") as theirs:
         listed = (await theirs.http.get("/v1/schedules")).json()["items"]
         shown = await theirs.http.get(f"/v1/schedules/{schedule}")
-        ledger = await theirs.http.get(f"/v1/schedules/{schedule}/fires")
+        ledger = await theirs.http.get(f"/v1/schedules/{schedule}/firings")
         paused = await theirs.http.post(f"/v1/schedules/{schedule}/pause")
         foreign = await theirs.http.post("/v1/schedules", json=body)
 

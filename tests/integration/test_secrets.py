@@ -62,7 +62,7 @@ async def test_secret_is_set_replaced_listed_and_removed_but_never_shown(
     short = await caller.http.put("/v1/secrets/site", json={"value": "short"})
     odd = await caller.http.put("/v1/secrets/a%20b", json={"value": VALUE})
     written = await everything_written(pool)
-    removed = await caller.http.post("/v1/secrets/site/remove")
+    removed = await caller.http.delete("/v1/secrets/site")
 
     assert first.json()["id"] == again.json()["id"] == removed.json()["id"]
     assert (first.json()["rotated_at"], again.json()["rotated_at"] is None) == (None, False)
@@ -72,7 +72,7 @@ async def test_secret_is_set_replaced_listed_and_removed_but_never_shown(
         assert 'short"' not in answer.text
     assert_problem(short, 422, "request.invalid")
     assert_problem(odd, 422, "request.invalid")
-    assert_problem(await caller.http.post("/v1/secrets/site/remove"), 404, "secret.not_found")
+    assert_problem(await caller.http.delete("/v1/secrets/site"), 404, "secret.not_found")
     assert "q7Zw" not in written
     acts = await pool.fetch("SELECT data FROM outbox WHERE data ? 'action' ORDER BY id")
     assert [row["data"]["action"] for row in acts] == ["secret.set", "secret.set", "secret.remove"]
@@ -87,7 +87,7 @@ async def test_others_neither_see_a_secret_nor_set_one_without_the_scope(
     async with world.caller("theirs") as theirs, world.caller_of(caller.workspace_id, ["runs:write"]) as runs:
         seen = (await theirs.http.get("/v1/secrets")).json()["items"]
         refused = await runs.http.put("/v1/secrets/site", json={"value": VALUE})
-        foreign = await theirs.http.post("/v1/secrets/site/remove")
+        foreign = await theirs.http.delete("/v1/secrets/site")
     api = await asyncpg.connect(settings.database_api_url)
     try:
         await api.execute("SELECT set_config('runlane.workspace', $1, false)", str(caller.workspace_id))

@@ -19,13 +19,14 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 
-WORKER_ACTS = ("rotate", "drain", "undrain", "revoke", "delete")
+WORKER_ACTS = ("rotate", "drain", "undrain", "revoke")
 
 SILENT: Mapping[str, str] = {
     **{
         f"POST /v1/platform/workers/{{worker_id}}/{act}": "a shared worker belongs to no workspace"
         for act in WORKER_ACTS
     },
+    "DELETE /v1/platform/workers/{worker_id}": "a shared worker belongs to no workspace",
     "POST /v1/notifications/read": "a person's own mark on what was told",
     "POST /v1/notifications/unread": "likewise",
     "POST /v1/integrations/{integration_id}/test": "a test is no event; its delivery shows what became of it",
@@ -57,19 +58,19 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/networks", {"name": "told", "cidrs": ["10.2.0.0/16"]}),
     ("POST /v1/targets/{target_id}/network", {"network": "told"}),
     ("PATCH /v1/networks/{network_id}", {"name": "renamed"}),
-    ("POST /v1/networks/{network_id}/delete", None),
-    ("POST /v1/groups", {"name": "told"}),
-    ("PATCH /v1/groups/{group_id}", {"name": "renamed"}),
-    ("POST /v1/groups/{group_id}/members", {"targets": ["{target_id}"]}),
-    ("POST /v1/groups/{group_id}/members/remove", {"targets": ["{target_id}"]}),
-    ("POST /v1/groups/{group_id}/delete", None),
+    ("DELETE /v1/networks/{network_id}", None),
+    ("POST /v1/target-groups", {"name": "told"}),
+    ("PATCH /v1/target-groups/{group_id}", {"name": "renamed"}),
+    ("POST /v1/target-groups/{group_id}/members", {"targets": ["{target_id}"]}),
+    ("POST /v1/target-groups/{group_id}/members/remove", {"targets": ["{target_id}"]}),
+    ("DELETE /v1/target-groups/{group_id}", None),
     ("POST /v1/projects", {"name": "told", "rules": [{"kind": "domain", "value": "y.test"}]}),
     ("PATCH /v1/projects/{project_id}", {"name": "renamed"}),
-    ("POST /v1/projects/{project_id}/delete", None),
+    ("DELETE /v1/projects/{project_id}", None),
     ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "told"}}),
-    ("POST /v1/definitions/{definition_id}/delete", None),
+    ("DELETE /v1/definitions/{definition_id}", None),
     ("PUT /v1/config-profiles", {"tool": "dnsprobe", "name": "told", "options": {}}),
-    ("POST /v1/config-profiles/{profile_id}/delete", None),
+    ("DELETE /v1/config-profiles/{profile_id}", None),
     ("POST /v1/connectors", {"manifest": {**MANIFEST, "slug": "told-echo"}}),
     ("POST /v1/connectors/{slug}/disable", None),
     ("POST /v1/connectors/{slug}/enable", None),
@@ -77,7 +78,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/platform/connectors/shared-echo/disable", None),
     ("POST /v1/platform/connectors/shared-echo/enable", None),
     ("PUT /v1/secrets/{name}", {"value": "another value"}),
-    ("POST /v1/secrets/{name}/remove", None),
+    ("DELETE /v1/secrets/{name}", None),
     ("POST /v1/integrations", {
         "kind": "webhook", "name": "told", "config": {"url": "https://hooks.example.com/told"},
     }),
@@ -87,7 +88,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/integrations/{integration_id}/replay", {"since": "2026-01-01T00:00Z"}),
     ("POST /v1/integrations/{integration_id}/disable", None),
     ("POST /v1/integrations/{integration_id}/enable", None),
-    ("POST /v1/integrations/{integration_id}/delete", None),
+    ("DELETE /v1/integrations/{integration_id}", None),
     ("POST /v1/schedules", {
         "name": "told", "every_s": 3_600, "definition": DEFINITION, "targets": ["{target_id}"],
     }),
@@ -95,29 +96,29 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/schedules/{schedule_id}/run", None),
     ("POST /v1/schedules/{schedule_id}/pause", None),
     ("POST /v1/schedules/{schedule_id}/resume", None),
-    ("POST /v1/schedules/{schedule_id}/delete", None),
+    ("DELETE /v1/schedules/{schedule_id}", None),
     ("PUT /v1/notifications/rules", {"name": "told"}),
-    ("POST /v1/notifications/rules/{rule_id}/remove", None),
+    ("DELETE /v1/notifications/rules/{rule_id}", None),
     ("POST /v1/notifications/mutes", {"type": "scan", "for_s": 3_600}),
-    ("POST /v1/notifications/mutes/{mute_id}/remove", None),
+    ("DELETE /v1/notifications/mutes/{mute_id}", None),
     ("POST /v1/pauses", {"toolset": "probe"}),
-    ("POST /v1/pauses/{pause_id}/lift", None),
+    ("DELETE /v1/pauses/{pause_id}", None),
     ("POST /v1/platform/pauses", None),
-    ("POST /v1/platform/pauses/{made}/lift", None),
-    ("PUT /v1/limits", {"max_in_progress": 7}),
-    ("POST /v1/limits/{limit_id}/remove", None),
-    ("PUT /v1/platform/limits", {"toolset": "nmap", "max_in_progress": 7}),
-    ("POST /v1/platform/limits/{made}/remove", None),
-    ("PUT /v1/rates", {"per_second": 7}),
-    ("POST /v1/rates/{rate_id}/remove", None),
-    ("PUT /v1/platform/rates", {"per_second": 7}),
-    ("POST /v1/platform/rates/{made}/remove", None),
+    ("DELETE /v1/platform/pauses/{made}", None),
+    ("PUT /v1/job-limits", {"max_in_progress": 7}),
+    ("DELETE /v1/job-limits/{limit_id}", None),
+    ("PUT /v1/platform/job-limits", {"toolset": "nmap", "max_in_progress": 7}),
+    ("DELETE /v1/platform/job-limits/{made}", None),
+    ("PUT /v1/rate-limits", {"per_second": 7}),
+    ("DELETE /v1/rate-limits/{rate_id}", None),
+    ("PUT /v1/platform/rate-limits", {"per_second": 7}),
+    ("DELETE /v1/platform/rate-limits/{made}", None),
     ("POST /v1/exclusions", {"kind": "domain", "value": "told-off.test"}),
-    ("POST /v1/exclusions/{exclusion_id}/remove", None),
+    ("DELETE /v1/exclusions/{exclusion_id}", None),
     ("POST /v1/platform/exclusions", {"kind": "domain", "value": "never.test"}),
-    ("POST /v1/platform/exclusions/{made}/remove", None),
+    ("DELETE /v1/platform/exclusions/{made}", None),
     ("POST /v1/blackouts", {"starts_at": "2040-01-01T00:00Z", "ends_at": "2040-01-02T00:00Z"}),
-    ("POST /v1/blackouts/{window_id}/remove", None),
+    ("DELETE /v1/blackouts/{window_id}", None),
     ("POST /v1/findings/{finding_id}/status", {"status": "confirmed", "reason": "seen"}),
     ("POST /v1/findings/status", {
         "findings": ["{finding_id}", "{other_finding_id}"], "status": "accepted", "reason": "seen",
@@ -139,6 +140,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/runs/{run_id}/cancel", None),
     ("POST /v1/runs/{run_id}/rerun", None),
     *((f"POST /v1/workers/{{worker_id}}/{act}", None) for act in WORKER_ACTS),
+    ("DELETE /v1/workers/{worker_id}", None),
     ("POST /v1/work-items/{item_id}/retry", None),
     ("POST /v1/work-items/{item_id}/cancel", None),
     ("POST /v1/work-items/retry", {"ids": ["{other_item_id}"]}),
@@ -182,7 +184,12 @@ def described(route: str) -> str:
     """The operation of a call, as the description has it."""
     method, path = route.split(" ")
     parts = path.replace("{delivered_id}", "{delivery_id}").replace("/shared-echo/", "/{slug}/").split("/")
-    kinds = {"pauses": "pause_id", "limits": "limit_id", "rates": "rate_id", "exclusions": "exclusion_id"}
+    kinds = {
+        "pauses": "pause_id",
+        "job-limits": "limit_id",
+        "rate-limits": "rate_id",
+        "exclusions": "exclusion_id",
+    }
     named = [
         f"{{{kinds[before]}}}" if part == "{made}" else part
         for before, part in zip(["", *parts], parts, strict=False)

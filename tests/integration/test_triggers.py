@@ -71,7 +71,7 @@ async def test_new_targets_start_one_run_of_each_matching_definition_that_says_i
     async with world.caller("theirs") as theirs:
         await save(theirs, "foreign", on="target.created")
     targets = {await world.add_target(caller, f"t{number}.lab.test") for number in range(3)}
-    await caller.http.post(f"/v1/definitions/{gone}/delete")
+    await caller.http.delete(f"/v1/definitions/{gone}")
 
     await relay(world, settings)
     await relay(world, settings)
@@ -205,8 +205,8 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
     }
     for name, on in (fitting | others).items():
         await save(caller, name, on=[on])
-    await caller.http.post("/v1/groups", json={"name": "shops", "tags": ["shop"]})
-    await caller.http.post("/v1/groups", json={"name": "labs", "tags": ["lab"]})
+    await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})
+    await caller.http.post("/v1/target-groups", json={"name": "labs", "tags": ["lab"]})
     target = await world.add_target(caller)
     await world.pool.execute("UPDATE targets SET tags = '{shop}'")
     run_id = UUID(await world.start_run(caller, target))
@@ -324,7 +324,7 @@ async def test_definitions_of_another_workspace_are_not_there(world: ApiWorld, c
 
     async with world.caller("theirs") as theirs:
         listed = (await theirs.http.get("/v1/definitions")).json()["items"]
-        deleted = await theirs.http.post(f"/v1/definitions/{definition}/delete")
+        deleted = await theirs.http.delete(f"/v1/definitions/{definition}")
 
     assert listed == []
     assert_problem(deleted, 404, "definition.not_found")

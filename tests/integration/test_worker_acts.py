@@ -94,7 +94,10 @@ async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
     path = f"/v1/workers/{host.worker_id}"
 
     async def act(verb: str) -> object:
-        answer = await caller.http.post(f"{path}/{verb}", json={"reason": "why"})
+        if verb == "delete":
+            answer = await caller.http.delete(path, params={"reason": "why"})
+        else:
+            answer = await caller.http.post(f"{path}/{verb}", json={"reason": "why"})
         return answer.json().get("changed", answer.json().get("code"))
 
     said = [(verb, await act(verb)) for verb in ("drain", "drain", "undrain", "undrain", "delete")]
@@ -122,7 +125,7 @@ async def test_attempts_refer_to_a_worker_that_was_deleted(live: World) -> None:
             run_id = await live.start_run(1)
             assert await live.closed(run_id) == "completed"
         worker_id = (await http.get("/v1/workers")).json()["items"][0]["id"]
-        deleted = await http.post(f"/v1/workers/{worker_id}/delete")
+        deleted = await http.delete(f"/v1/workers/{worker_id}")
         job = (await http.get(f"/v1/jobs?run={run_id}")).json()["items"][0]["id"]
         attempt = (await http.get(f"/v1/jobs/{job}")).json()["attempts"][0]
         shown = await http.get(f"/v1/workers/{attempt['worker_id']}")
