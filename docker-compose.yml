@@ -180,10 +180,10 @@ services:
       <<: *addresses
       RUNLANE_API_HOST: 0.0.0.0
       RUNLANE_API_URL: http://api:8300
-      RUNLANE_OUTBOUND_NETWORKS: ${RUNLANE_OUTBOUND_NETWORKS:-}
+      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       # As scan hosts reach them. The address of S3 is part of what is signed.
       RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-http://s3:8333}
-      RUNLANE_SCAN_TEMPORAL_ADDRESS: ${RUNLANE_SCAN_TEMPORAL_ADDRESS:-gateway:7243}
+      RUNLANE_GATEWAY_PUBLIC_ADDRESS: ${RUNLANE_GATEWAY_PUBLIC_ADDRESS:-gateway:7243}
     secrets:
       - runlane_database_api_url
       - runlane_database_system_url
@@ -260,9 +260,9 @@ services:
     command: [worker, results]
     environment:
       <<: *addresses
-      RUNLANE_OUTBOUND_NETWORKS: ${RUNLANE_OUTBOUND_NETWORKS:-}
-      RUNLANE_WORK_AGEING_S: ${RUNLANE_WORK_AGEING_S:-0}
-      RUNLANE_WORK_AGEING_CEILING: ${RUNLANE_WORK_AGEING_CEILING:-10}
+      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
+      RUNLANE_WORK_AGEING_INTERVAL_S: ${RUNLANE_WORK_AGEING_INTERVAL_S:-0}
+      RUNLANE_WORK_AGEING_MAX_PRIORITY: ${RUNLANE_WORK_AGEING_MAX_PRIORITY:-10}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
     # It sends to integrations as well, which are outside.
     networks: [servers, outside]

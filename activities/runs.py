@@ -279,7 +279,7 @@ class RunActivities:
         )
 
     def _batch_view(self, taken: dispatch.Dispatch, workspace_id: UUID) -> BatchView:
-        life = start_to_close(taken.size, wall_s=taken.wall_s, parallelism=taken.parallelism)
+        life = start_to_close(taken.size, timeout_s=taken.timeout_s, parallelism=taken.parallelism)
         return BatchView(
             dispatch_id=str(taken.dispatch_id),
             step_id=taken.step_id,

@@ -113,8 +113,8 @@ class Pause(Answer):
     reason: str | None
     created_by: str | None
     created_at: datetime
-    lifted_at: datetime | None
-    lifted_by: str | None
+    resumed_at: datetime | None
+    resumed_by: str | None
 
 
 class Pauses(Answer):

@@ -38,7 +38,7 @@ class Connector(Answer):
     manifest: JsonObject
     created_by: str | None
     created_at: datetime
-    changed_at: datetime
+    updated_at: datetime
 
 
 class ConnectorChanged(Connector):

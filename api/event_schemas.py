@@ -68,7 +68,7 @@ class DeadLetterHead(Answer):
     status: LetterStatus
     first_failed_at: datetime
     created_at: datetime = Field(description="when the last attempt failed, and it was given up")
-    asked_at: datetime | None
+    requested_at: datetime | None
     redrives: int = Field(description="how often its lane has handled it once more")
     redriven_at: datetime | None
     redrive_error: str | None = Field(description="why the last redrive failed")
@@ -155,11 +155,11 @@ class LaneStatus(Answer):
     dead: int
     lost: int
     unknown: int
-    turns_refused: int = Field(description="looks of an instance while another one drove the lane")
-    turns_lost: int = Field(description="turns that were taken away in the middle")
+    lock_conflicts: int = Field(description="looks of an instance while another one drove the lane")
+    locks_lost: int = Field(description="turns that were taken away in the middle")
     last_error: str | None
     last_error_at: datetime | None
-    live_at: datetime | None = Field(description="last sign of life")
+    heartbeat_at: datetime | None = Field(description="last sign of life")
     paused_at: datetime | None = Field(description="when somebody has stopped it; null: it runs")
     paused_by: str | None
     pause_reason: str | None

@@ -59,7 +59,7 @@ class NewIntegration(Why):
     )
     secrets: Secrets = Field(default_factory=dict)
     events: Events = Field(default_factory=list)
-    least_severity: Least = Severity.INFO
+    min_severity: Least = Severity.INFO
     is_ordered: bool = Field(
         default=False,
         description="one at a time, in the order of the bus: a failure holds up what comes after",
@@ -73,7 +73,7 @@ class EditedIntegration(Request):
     config: JsonObject | None = None
     secrets: Secrets | None = None
     events: Events | None = None
-    least_severity: Least | None = None
+    min_severity: Least | None = None
     is_ordered: bool | None = None
 
 
@@ -85,7 +85,7 @@ class Integration(Answer):
     name: str
     config: JsonObject
     events: list[str]
-    least_severity: Severity
+    min_severity: Severity
     is_ordered: bool
     status: str = Field(description="active or disabled")
     disabled_reason: str | None = Field(description="person, gone or failing")
@@ -156,7 +156,7 @@ class Try(Answer):
     """One attempt."""
 
     attempt: int
-    answer: Said
+    outcome: Said
     status: int | None
     excerpt: str | None = Field(
         description="start of what was answered; for keys that may change integrations"

@@ -111,5 +111,5 @@ class Finding(_OfAsset):
     reference_urls: list[str]
     cwe: list[str]
     status: FindingStatus
-    judged: Judged | None = Field(description="who says that it is so; null: what scans have seen")
+    triage: Judged | None = Field(description="who says that it is so; null: what scans have seen")
     resolved_at: datetime | None

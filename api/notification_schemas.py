@@ -102,11 +102,11 @@ class Rule(Answer):
     id: UUID | None = Field(description="null: the rule that every workspace begins with")
     name: str
     types: list[str] = Field(validation_alias="event_types")
-    severity: Severity = Field(validation_alias="least_severity")
+    severity: Severity = Field(validation_alias="min_severity")
     target_id: UUID | None
     group_id: UUID | None
     recipients: list[str]
-    enabled: bool = Field(validation_alias="is_on")
+    enabled: bool
     created_by: str | None
     created_at: datetime | None
     updated_at: datetime | None

@@ -170,5 +170,5 @@ class Fire(Answer):
     outcome: FireOutcome
     reason: str | None
     run_id: UUID | None
-    asked_by: str | None = Field(description="who wanted it now; null: the clock")
+    requested_by: str | None = Field(description="who wanted it now; null: the clock")
     recorded_at: datetime

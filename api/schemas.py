@@ -239,9 +239,9 @@ class JobError(Answer):
     outcome: str
     message: str
     partial: str | None
-    times: int
+    occurrences: int
     created_at: datetime
-    last_at: datetime
+    last_occurred_at: datetime
 
 
 class JobDetail(Job):
@@ -266,8 +266,8 @@ class Worker(Answer):
     version: str | None
     protocol: int | None = Field(description="version of what it and the API say to each other")
     token_issued_at: datetime = Field(description="age of its credential")
-    rotation_asked_at: datetime | None = Field(description="it is to get a new credential since then")
-    beat_at: datetime | None
+    rotation_requested_at: datetime | None = Field(description="it is to get a new credential since then")
+    heartbeat_at: datetime | None
     stream_seen_at: datetime | None
     joined_at: datetime
     left_at: datetime | None
@@ -293,7 +293,7 @@ class WorkerRotation(Answer):
     """A worker that is to get a new credential."""
 
     worker_id: UUID
-    rotation_asked_at: datetime
+    rotation_requested_at: datetime
 
 
 class Health(Answer):

@@ -122,9 +122,9 @@ class JobErrorDetail(Answer):
     outcome: str
     message: str
     partial: str | None = Field(description="what the tool had found until then, shortened")
-    times: int
+    occurrences: int
     created_at: datetime
-    last_at: datetime
+    last_occurred_at: datetime
 
 
 class Estimate(Answer):

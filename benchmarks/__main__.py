@@ -175,7 +175,7 @@ async def main() -> int:
     """Runs the bench on a platform of its own."""
     options = _options()
     environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning"}
-    environment["RUNLANE_OUTBOUND_NETWORKS"] = "127.0.0.0/8"  # where the receivers of the bench are
+    environment["RUNLANE_OUTBOUND_ALLOWED_NETWORKS"] = "127.0.0.0/8"  # where the receivers of the bench are
     if not options.large:  # the large run has the settings that everybody has
         environment["RUNLANE_WORKER_TOOLSETS"] = f"probe={SCAN_BATCHES}"
     with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:

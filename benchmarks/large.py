@@ -62,7 +62,7 @@ _BEHIND: Final = "SELECT min(last_seq) < (SELECT last_seq FROM bus_state) FROM l
 _IS_ADMITTED: Final = "SELECT bool_and(admitted_at IS NOT NULL) FROM run_steps WHERE run_id = $1"
 
 _GOES_ON: Final = """
-SELECT EXISTS (SELECT FROM operations WHERE finished_at IS NULL) OR EXISTS (SELECT FROM untold_scans)
+SELECT EXISTS (SELECT FROM operations WHERE finished_at IS NULL) OR EXISTS (SELECT FROM pending_scan_events)
 """
 
 _HELD: Final = """

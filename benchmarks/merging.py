@@ -39,7 +39,7 @@ _OWNER: Final = Owner("bench", datetime(2026, 1, 1, tzinfo=UTC))
 _PORTS: Final = 60_000
 
 _WORKER: Final = """
-INSERT INTO workers (scope, workspace_id, name, token_digest, incarnation, status, toolsets, beat_at,
+INSERT INTO workers (scope, workspace_id, name, token_digest, incarnation, status, toolsets, heartbeat_at,
                      stream_seen_at)
 VALUES ('workspace', $1, 'merging', $2, $3, 'online', '{probe}', clock_timestamp(), clock_timestamp())
 RETURNING id

@@ -7,9 +7,9 @@ from runlane.work import Context, Kind, Payload, Registry, handler
 
 
 class Nothing(Payload):
-    """`asked_at`: seconds since 1970 before the request was sent, where the wait is measured."""
+    """`requested_at`: seconds since 1970 before the request was sent, where the wait is measured."""
 
-    asked_at: float | None = None
+    requested_at: float | None = None
 
 
 NOOP: Final = Kind(name="noop", payload=Nothing)
@@ -18,8 +18,8 @@ NOOP: Final = Kind(name="noop", payload=Nothing)
 @handler(NOOP)
 async def noop(context: Context[Nothing]) -> None:
     """Says how long after the request it began, if that is asked."""
-    if asked_at := context.item.payload.asked_at:
-        context.use(waited_ms=1000 * (time.time() - asked_at))
+    if requested_at := context.item.payload.requested_at:
+        context.use(waited_ms=1000 * (time.time() - requested_at))
 
 
 def register(registry: Registry) -> None:

@@ -110,7 +110,7 @@ class Loads:
 
         async def ask(place: int) -> UUID:
             await asyncio.sleep(place / PACE_PER_S)
-            (made,) = await self._enqueue([{"kind": NOOP.name, "payload": {"asked_at": time.time()}}])
+            (made,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
             return made
 
         ids = await asyncio.gather(*map(ask, range(PACED_ITEMS)))

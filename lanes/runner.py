@@ -59,7 +59,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     tallies = Tallies()
     lane_config = LaneConfig(settings.database_system_url, settings.redis_url, tallies)
     relay_config = RelayConfig(
-        settings.database_system_url, settings.redis_url, cap=settings.stream_cap, tallies=tallies
+        settings.database_system_url, settings.redis_url, cap=settings.stream_max_length, tallies=tallies
     )
     parts: dict[str, Part] = {
         "relay": lambda event: run_relay(relay_config, event),

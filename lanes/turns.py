@@ -142,7 +142,7 @@ class LaneLoop(ABC):
                 at = await lanes.take_turn(self._conn, self._lane)
                 if at is None:
                     self._is_heir = True
-                    self._tally.counts["turns_refused"] += 1
+                    self._tally.counts["lock_conflicts"] += 1
                     return False
                 if at.is_paused:
                     return False
@@ -274,7 +274,7 @@ class LaneLoop(ABC):
         self._is_heir = True
         if is_outage(error) or (not tried.events and is_transient(error)):
             if is_turn_lost(error):
-                self._tally.counts["turns_lost"] += 1
+                self._tally.counts["locks_lost"] += 1
             if perf_counter() - tried.since < PAUSED.total_seconds():
                 await self._attempts.put_down()
             # else it stood still until the server ended its turn: to whoever comes next, it has crashed

@@ -52,7 +52,7 @@ class Rule:
     target_id: UUID | None = None
     group_id: UUID | None = None
     recipients: tuple[str, ...] = ()
-    is_on: bool = True
+    enabled: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ def recipients_of(about: About, audience: Audience) -> frozenset[str]:
     silent = {mute.rule for mute in mutes}
     told: set[str] = set()
     for rule in audience.rules:
-        if rule.is_on and rule.name not in silent and _matches(rule, about):
+        if rule.enabled and rule.name not in silent and _matches(rule, about):
             told |= set(rule.recipients) or audience.everybody
     return audience.everybody & told
 

@@ -159,10 +159,10 @@ def batch_size(due: int, live_slots: int, most: int, least: int = 1) -> int:
     return max(1, min(max(even, least), most))
 
 
-def start_to_close(size: int, *, wall_s: float, parallelism: int) -> timedelta:
+def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelta:
     """Longest life of a batch: its members' wall limits, run `parallelism` at a time, and a margin.
 
     The margin lets the tool's own limit fire first: a tool error with partial output, not a lost batch.
     """
     rounds = math.ceil(size / max(1, parallelism))
-    return timedelta(seconds=rounds * wall_s) + _OVERHEAD
+    return timedelta(seconds=rounds * timeout_s) + _OVERHEAD

@@ -56,7 +56,7 @@ class Overlap(StrEnum):
 
 
 class FireOutcome(StrEnum):
-    """What became of a fire, as in `schedule_fires.outcome`."""
+    """What became of a fire, as in `schedule_firings.outcome`."""
 
     RAN = "ran"
     SKIPPED = "skipped"

@@ -41,7 +41,7 @@ LAUNCH_VARIABLES = frozenset(
 
 ALIASES = {
     "work_max_attempts": "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS",
-    "work_item_timeout": "PIPELINE_WORK_ITEM_TIMEOUT_SECS",
+    "work_item_timeout_s": "PIPELINE_WORK_ITEM_TIMEOUT_SECS",
 }
 """Settings that have a second variable, by their names: that of the document, read where ours is nowhere set.
 Source: Work queue, Retry with Exponential Backoff."""
@@ -70,7 +70,7 @@ class Settings(BaseSettings):
     temporal_address: str = Field("", description="Temporal frontend (host:port)")
     temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, description="Temporal namespace")
     temporal_ui_url: str = Field("", description="Temporal Web UI, only printed for operators (URL)")
-    scan_temporal_address: str = Field(
+    gateway_public_address: str = Field(
         "",
         description="the gateway as scan workers reach it; empty: where it listens (host:port, "
         "https://host:port behind TLS)",
@@ -100,35 +100,35 @@ class Settings(BaseSettings):
         description="tool sets of this scan worker and batches at once (name=slots,...); "
         "a set whose programs are not on PATH is left out, `container` where no image is allowed",
     )
-    scan_images: str = Field(
+    container_allowed_images: str = Field(
         "",
         description="digests of the images that connectors may run on this host; empty: none, no container "
         "mode (sha256:…,… or @file with one a line)",
     )
-    scan_engine: str = Field(
+    container_engine_url: str = Field(
         "",
         description="container engine of this scan worker; empty: DOCKER_HOST, else the usual socket "
         "(unix://… or tcp://…)",
     )
-    scan_containers: int = Field(
+    max_containers: int = Field(
         4, ge=1, le=256, description="containers at once on this host; others wait (containers)"
     )
-    scan_network: str = Field(
+    container_network: str = Field(
         "bridge",
         pattern="^[A-Za-z0-9][A-Za-z0-9_.-]*$",
         description="network of the engine for connectors that contact their targets; never the host's own",
     )
-    scan_pull: bool = Field(
+    container_pull_images: bool = Field(
         False, description="whether an allowed image that is not on this host is fetched, by its digest"
     )
-    stage_inline_bytes: int = Field(
+    max_inline_result_bytes: int = Field(
         65_536,
         ge=0,
         le=1_000_000,
         description="staged results below this stay in PostgreSQL, 0: none (bytes)",
     )
     body_limit_bytes: int = Field(1_048_576, ge=1024, description="largest request body (bytes)")
-    outbound_networks: str = Field(
+    outbound_allowed_networks: str = Field(
         "",
         description="networks that integrations may send to besides public addresses, also by http; empty: "
         "none (CIDRs, separated by commas or blanks)",
@@ -137,43 +137,45 @@ class Settings(BaseSettings):
         "",
         description="certificates of authorities that receivers are trusted by, besides the system's (file)",
     )
-    tail_share: int = Field(
+    max_tails_per_workspace: int = Field(
         25, ge=1, le=100, description="live tails of one workspace at once, of 100 in one process of the API"
     )
     lanes_metrics_host: str = Field("127.0.0.1", description="address of the lanes' figures")
     lanes_metrics_port: int = Field(
         0, ge=0, le=65535, description="port on which the lanes serve their figures to a scraper, 0: none"
     )
-    stream_cap: int = Field(100_000, ge=100, description="entries kept on the event stream (entries)")
-    worker_heartbeat_s: float = Field(
+    stream_max_length: int = Field(100_000, ge=100, description="entries kept on the event stream (entries)")
+    worker_heartbeat_timeout_s: float = Field(
         30.0, gt=0, description="a batch without a heartbeat this long is lost (seconds)"
     )
-    worker_grace_s: float = Field(
+    worker_reconnect_grace_s: float = Field(
         2.0, ge=0, description="a broken control stream may come back within this (seconds)"
     )
-    worker_drain_s: float = Field(
+    worker_drain_timeout_s: float = Field(
         0.0,
         ge=0,
         description="how long a scan worker's batches may finish once it is told to stop; what is left is "
         "given back, 0: at once (seconds)",
     )
-    worker_credential_days: int = Field(
+    worker_credential_rotation_days: int = Field(
         30, ge=0, description="a scan worker gets a new credential at this age, 0: only when asked (days)"
     )
-    worker_poll_s: float = Field(
+    worker_poll_timeout_s: float = Field(
         60.0,
         gt=0,
         description="a scan worker that lets work wait this long which it could take is told to renew its "
         "polls, after as long again it is lost (seconds)",
     )
-    dispatch_window: int = Field(16, ge=1, le=200, description="batches of one step in flight (batches)")
-    dispatch_budget: int = Field(
+    dispatch_max_in_flight: int = Field(
+        16, ge=1, le=200, description="batches of one step in flight (batches)"
+    )
+    dispatch_max_per_workflow: int = Field(
         200, ge=1, le=1000, description="dispatches of one workflow, retries included"
     )
-    dispatch_least_batch: int = Field(
+    dispatch_min_batch_size: int = Field(
         1, ge=1, le=100, description="members of a batch while as many are due: more for throughput (jobs)"
     )
-    open_shards: int = Field(4, ge=1, le=50, description="shards of one step open at once")
+    max_open_shards: int = Field(4, ge=1, le=50, description="shards of one step open at once")
     work_max_attempts: int = Field(
         MAX_ATTEMPTS,
         ge=ATTEMPTS[0],
@@ -181,12 +183,12 @@ class Settings(BaseSettings):
         description="transient failures until a work item fails; kinds may have numbers of their own; also "
         f"{ALIASES['work_max_attempts']} (failures)",
     )
-    work_item_timeout: float = Field(
+    work_item_timeout_s: float = Field(
         ITEM_TIMEOUT.total_seconds(),
         ge=TIMEOUTS[0].total_seconds(),
         le=TIMEOUTS[-1].total_seconds(),
         description="an attempt of a work item that takes longer fails for good; kinds may have limits of "
-        f"their own; also {ALIASES['work_item_timeout']} (seconds)",
+        f"their own; also {ALIASES['work_item_timeout_s']} (seconds)",
     )
     work_slots: int = Field(
         8, ge=1, le=256, description="work items that a work worker does at once, each in a process (items)"
@@ -198,21 +200,21 @@ class Settings(BaseSettings):
         description="of these, how many are for extraction alone, which may use the rest too; empty: "
         f"{EXTRACTION_SLOTS}, or fewer if no other would be left (items)",
     )
-    work_drain_s: float = Field(
+    work_drain_timeout_s: float = Field(
         30.0,
         ge=0,
         le=86_400,
         description="how long handlers may finish once a work worker is told to stop; what is left is given "
         "back (seconds)",
     )
-    work_ageing_s: int = Field(
+    work_ageing_interval_s: int = Field(
         0,
         ge=0,
         le=2_592_000,
         description="a work item that is due gains one priority each time that it has waited this long, 0: "
         "priority is strict (seconds)",
     )
-    work_ageing_ceiling: int = Field(
+    work_ageing_max_priority: int = Field(
         Ageing().ceiling,
         ge=PRIORITIES[0],
         le=PRIORITIES[-1],
@@ -267,32 +269,34 @@ class Settings(BaseSettings):
     def dispatch_limits(self) -> dict[str, int]:
         """How much one workflow dispatches, by the names of `workflows.dispatching.Limits`."""
         return {
-            "window": self.dispatch_window,
-            "budget": self.dispatch_budget,
-            "open_shards": self.open_shards,
-            "least_batch": self.dispatch_least_batch,
+            "window": self.dispatch_max_in_flight,
+            "budget": self.dispatch_max_per_workflow,
+            "open_shards": self.max_open_shards,
+            "least_batch": self.dispatch_min_batch_size,
         }
 
     @property
     def work_limits(self) -> Limits:
         """How often and how long work items are tried whose kind does not say."""
-        return Limits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout))
+        return Limits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
     def gateway_address(self) -> str:
         """The gateway as scan workers reach it (host:port)."""
-        return self.scan_temporal_address or f"{self.gateway_host}:{self.gateway_port}"
+        return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
 
     @property
     def engine_url(self) -> str:
         """The container engine of this host (URL)."""
-        return self.scan_engine or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
+        return self.container_engine_url or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
 
     @property
     def sweep_bounds(self) -> Bounds:
         """What the sweeps keep for how long, and how patient they are."""
         return Bounds(
-            self.retention, self.worker_poll_s, Ageing(self.work_ageing_s, self.work_ageing_ceiling)
+            self.retention,
+            self.worker_poll_timeout_s,
+            Ageing(self.work_ageing_interval_s, self.work_ageing_max_priority),
         )
 
     @property
@@ -328,7 +332,7 @@ class Settings(BaseSettings):
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
             f"{self.gateway_host}:{self.gateway_port}",
         )
-        return {"networks": self.outbound_networks, "own_urls": " ".join(own)}
+        return {"networks": self.outbound_allowed_networks, "own_urls": " ".join(own)}
 
     @property
     def secret_key_texts(self) -> list[str]:

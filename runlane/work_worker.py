@@ -79,7 +79,7 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
                 await stop.wait()
                 for task in watching:
                     task.cancel()
-                await host.drain(timedelta(seconds=settings.work_drain_s))
+                await host.drain(timedelta(seconds=settings.work_drain_timeout_s))
         log.info("worker_stopped", worker="work")
     finally:
         await pool.close()

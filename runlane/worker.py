@@ -82,7 +82,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     """Serves workflows and run activities until `stop` is set, then drains."""
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-core")
-    activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_s)
+    activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
     worker = Worker(
         client,
         task_queue=names.CORE_QUEUE,

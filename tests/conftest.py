@@ -182,7 +182,7 @@ def settings(stack: Stack, database: Database, redis: Redis, redis_server: str, 
         "database_system_url": database.system,
         "redis_url": f"{redis_server}/{TEST_REDIS_DB}",
         "state_dir": str(tmp_path / "state"),
-        "stream_cap": "100000",
+        "stream_max_length": "100000",
     }
     return Settings.model_validate(values)
 

@@ -50,7 +50,9 @@ async def show(access: ReadRuns, slug: Slug) -> Connector:
 async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace off: nothing new of it is begun, what runs is finished."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(driver(access.conn), access.workspace_id, slug, act, is_on=False)
+    row = await connectors.switch_connector(
+        driver(access.conn), access.workspace_id, slug, act, enabled=False
+    )
     return ConnectorChanged.model_validate(row)
 
 
@@ -58,7 +60,7 @@ async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> Con
 async def enable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace on again: jobs that waited go on."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(driver(access.conn), access.workspace_id, slug, act, is_on=True)
+    row = await connectors.switch_connector(driver(access.conn), access.workspace_id, slug, act, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 
@@ -80,7 +82,7 @@ async def platform_add(access: ForPlatform, body: NewConnector) -> ConnectorChan
 async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the platform off, in every workspace. Needs a platform key."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, None, slug, act, is_on=False)
+    row = await connectors.switch_connector(access.conn, None, slug, act, enabled=False)
     return ConnectorChanged.model_validate(row)
 
 
@@ -88,7 +90,7 @@ async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = N
 async def platform_enable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the platform on again. Needs a platform key."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, None, slug, act, is_on=True)
+    row = await connectors.switch_connector(access.conn, None, slug, act, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 

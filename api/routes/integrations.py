@@ -60,7 +60,7 @@ async def connect(
         body.config,
         secrets,
         body.events,
-        body.least_severity,
+        body.min_severity,
         body.is_ordered,
         new_key() if body.kind is Kind.WEBHOOK else None,
     )
@@ -99,7 +99,7 @@ async def edit(
         body.config,
         secrets,
         body.events,
-        body.least_severity,
+        body.min_severity,
         body.is_ordered,
     )
     act = access.act(None)

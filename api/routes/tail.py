@@ -64,7 +64,7 @@ class _Tail:
     job_id: UUID
     looked: Looked | None = None
     asked_attempt: int = 0
-    asked_at: float = 0.0
+    requested_at: float = 0.0
     shown_attempt: int = 0
     next_number: int = 0
     is_sent_away: bool = False
@@ -101,9 +101,9 @@ class _Tail:
     async def _ask(self, looked: Looked) -> None:
         now = self.loop.time()
         is_new = looked.attempt != self.asked_attempt
-        if is_new or now - self.asked_at >= ASK_S:
+        if is_new or now - self.requested_at >= ASK_S:
             await self.reader.resources.tails.ask(self.job_id, looked, is_new=is_new)
-            self.asked_attempt, self.asked_at = looked.attempt, now
+            self.asked_attempt, self.requested_at = looked.attempt, now
 
     async def _lines(self, onlooker: Onlooker, for_s: float) -> AsyncIterator[bytes]:
         until = self.loop.time() + for_s

@@ -119,7 +119,7 @@ def _joined(request: Request, worker: Worker, token: str | None) -> Response:
             "workspace_id": worker.workspace_id,
             "queues": queues,
             "temporal": {"address": settings.gateway_address, "namespace": settings.temporal_namespace},
-            "inline_bytes": settings.stage_inline_bytes,
+            "inline_bytes": settings.max_inline_result_bytes,
             "protocol": names.WORKER_PROTOCOL,
         }
     )
@@ -151,7 +151,7 @@ async def credential(request: Request) -> Response:
 
 
 def _most_days(resources: Resources) -> int:
-    return resources.settings.worker_credential_days
+    return resources.settings.worker_credential_rotation_days
 
 
 @router.get("/stream")
@@ -242,7 +242,7 @@ async def results(request: Request) -> Response:
     """Stages outcomes at their attempts; a repeated delivery is answered like the first."""
     worker = _worker(request)
     body = await _read(request, ResultsBody)
-    inline = _inline(body, resources_of(request).settings.stage_inline_bytes)
+    inline = _inline(body, resources_of(request).settings.max_inline_result_bytes)
     resources = resources_of(request)
     async with resources.system_pool.acquire() as conn:
         dispatch = await workers.find_dispatch(conn, body.dispatch_id)

@@ -40,8 +40,8 @@ async def show(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
 async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:
     """Has a worker take a new credential within seconds, or when it is back. Repeated, it changes nothing."""
     act = access.act(reason_of(body))
-    asked_at = await ask_rotation(driver(access.conn), access.workspace_id, worker_id, act)
-    return WorkerRotation(worker_id=worker_id, rotation_asked_at=asked_at)
+    requested_at = await ask_rotation(driver(access.conn), access.workspace_id, worker_id, act)
+    return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
 
 
 @router.post(
@@ -51,5 +51,5 @@ async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = N
 )
 async def rotate_shared(access: ForPlatform, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:
     """The same of a shared worker; needs a platform key."""
-    asked_at = await ask_rotation(access.conn, None, worker_id, access.act(reason_of(body)))
-    return WorkerRotation(worker_id=worker_id, rotation_asked_at=asked_at)
+    requested_at = await ask_rotation(access.conn, None, worker_id, access.act(reason_of(body)))
+    return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)

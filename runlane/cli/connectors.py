@@ -75,7 +75,7 @@ def show(slug: Slug, as_json: JsonFlag = False) -> None:
     if as_json:
         print_json(found)
         return
-    keys = ("slug", "tool_id", "version", "category", "fans_out", "enabled", "image", "digest", "changed_at")
+    keys = ("slug", "tool_id", "version", "category", "fans_out", "enabled", "image", "digest", "updated_at")
     print_fields([(key.upper(), found[key]) for key in keys])
     print(json.dumps(found["manifest"], indent=2))
 

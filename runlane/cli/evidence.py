@@ -45,7 +45,8 @@ def errors(job: str, as_json: JsonFlag = False) -> None:
         return
     for error in objects_in(found, "items"):
         head = (
-            f"attempt {error['attempt']}: {error['outcome']}, {error['times']} times, last {error['last_at']}"
+            f"attempt {error['attempt']}: {error['outcome']}, "
+            f"{error['occurrences']} times, last {error['last_occurred_at']}"
         )
         print(f"{head}\n  {visible(error['message'])}")
         if error["partial"]:

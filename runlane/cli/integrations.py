@@ -34,7 +34,7 @@ OF_DELIVERIES = (
     Column("CREATED", "created_at"),
 )  # fmt: skip
 OF_TRIES = (
-    Column("TRY", "attempt"), Column("ANSWER", "answer"), Column("STATUS", "status"),
+    Column("TRY", "attempt"), Column("OUTCOME", "outcome"), Column("STATUS", "status"),
     Column("MS", "duration_ms"), Column("ERROR", "error"), Column("SAID", "excerpt"),
 )  # fmt: skip
 
@@ -73,7 +73,7 @@ def add(
     """Connect one. A webhook's signing key is printed once, and never again."""
     body: Json = {"kind": kind, "name": name, "config": _config(settings), "is_ordered": ordered}
     body |= {"secrets": _secrets(secrets), "events": list(event or ()), "reason": reason}
-    body |= {"least_severity": severity} if severity else {}
+    body |= {"min_severity": severity} if severity else {}
     with open_client() as client:
         made = client.post(PATH, body)
     value = made["signing_key"] or made["id"]
@@ -109,7 +109,7 @@ def edit(
     as_json: JsonFlag = False,
 ) -> None:
     """Change one: what is named here takes the place of what it has."""
-    given: Json = {"name": name, "least_severity": severity, "is_ordered": ordered, "events": event or None}
+    given: Json = {"name": name, "min_severity": severity, "is_ordered": ordered, "events": event or None}
     given |= {"config": _config(settings) or None, "secrets": _secrets(secrets) if secrets else None}
     wanted = {key: value for key, value in given.items() if value is not None}
     with open_client() as client:

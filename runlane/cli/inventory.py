@@ -60,7 +60,8 @@ _FINDINGS: Final = (
 )  # fmt: skip
 _WORKERS: Final = (
     Column("ID", "id"), Column("WORKER", "name"), Column("STATUS", "status"), Column("NETWORK", "network_id"),
-    Column("TOOL SETS", "toolsets"), Column("NOT POLLING", "not_polling"), Column("LAST BEAT", "beat_at"),
+    Column("TOOL SETS", "toolsets"), Column("NOT POLLING", "not_polling"),
+    Column("HEARTBEAT", "heartbeat_at"),
 )  # fmt: skip
 
 

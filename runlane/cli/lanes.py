@@ -18,7 +18,7 @@ COLUMNS = (
     Column("LANE", "lane"), Column("HEALTH", "health"), Column("BEHIND", "lag_events"),
     Column("SECONDS", "lag_s"), Column("PENDING", "pending"), Column("DEAD LETTERS", "dead_letters"),
     Column("ACKED", "acked"), Column("SKIPPED", "skipped"), Column("FAILED", "failed"),
-    Column("LOST", "lost"), Column("TURNS LOST", "turns_lost"), Column("LAST ERROR", "last_error"),
+    Column("LOST", "lost"), Column("LOCKS LOST", "locks_lost"), Column("LAST ERROR", "last_error"),
 )  # fmt: skip
 
 

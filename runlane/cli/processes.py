@@ -151,8 +151,8 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         name=settings.worker_name or socket.gethostname(),
         toolsets=settings.worker_slots,
         enrolment_key=settings.worker_enrolment_key.get_secret_value(),
-        temporal_address=settings.scan_temporal_address,
-        limits=ScanLimits(drain_s=settings.worker_drain_s),
+        temporal_address=settings.gateway_public_address,
+        limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
         containers=_container_settings(settings),
     )
     engine = await _open_engine(settings) if scan_settings.containers is not None else None
@@ -166,11 +166,11 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
 def _container_settings(settings: "Settings") -> "ContainerSettings | None":
     from runlane.scan.config import ContainerSettings, read_digests
 
-    allowed = read_digests(settings.scan_images)
+    allowed = read_digests(settings.container_allowed_images)
     if not allowed:
         return None
     return ContainerSettings(
-        allowed, settings.scan_containers, settings.scan_network, may_pull=settings.scan_pull
+        allowed, settings.max_containers, settings.container_network, may_pull=settings.container_pull_images
     )
 
 
@@ -180,7 +180,7 @@ async def _open_engine(settings: "Settings") -> "Engine | None":
     from runlane.errors import Unavailable
 
     try:
-        return await Engine.open(settings.engine_url, settings.scan_containers)
+        return await Engine.open(settings.engine_url, settings.max_containers)
     except Unavailable as error:
         note(f"warning: no connectors on this host: {error.detail}")
         return None

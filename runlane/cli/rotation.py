@@ -31,6 +31,6 @@ def rotate(
         done = client.post(path, {"reason": reason})
     print_done(
         done,
-        f"worker {done['worker_id']} is to take a new credential since {done['rotation_asked_at']}",
+        f"worker {done['worker_id']} is to take a new credential since {done['rotation_requested_at']}",
         as_json=as_json,
     )

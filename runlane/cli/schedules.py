@@ -32,7 +32,7 @@ COLUMNS = (
 )  # fmt: skip
 FIRE_COLUMNS = (
     Column("DUE", "due_at"), Column("OUTCOME", "outcome"), Column("RUN", "run_id"),
-    Column("BY", "asked_by"), Column("REASON", "reason"),
+    Column("BY", "requested_by"), Column("REASON", "reason"),
 )  # fmt: skip
 
 ScheduleId = Annotated[str, typer.Argument(help="Name or id of a schedule, or @last.")]

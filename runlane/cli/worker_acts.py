@@ -11,7 +11,7 @@ from runlane.cli.profile import open_client
 
 _SHOWN: Final = (
     *("id", "name", "status", "network_id", "drained_at", "jobs", "slots", "tools", "version", "protocol"),
-    *("not_polling", "beat_at", "joined_at", "left_at", "deleted_at"),
+    *("not_polling", "heartbeat_at", "joined_at", "left_at", "deleted_at"),
 )
 
 WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Id of the worker, or the end of it.")]

@@ -21,7 +21,7 @@ WHOLES: Final[Mapping[str, tuple[int, int]]] = {
 
 NUMBERS: Final[Mapping[str, tuple[float, float]]] = {
     "cpus": (0.05, 64),
-    "wall_s": (1, 14_400),
+    "timeout_s": (1, 14_400),
     "silence_s": (1, 14_400),
 }
 """Bounds of the others."""
@@ -37,7 +37,7 @@ class Limits:
     pids: int = 128
     tmpfs_mb: int = 16
     """Size of `/tmp`, the only place that can be written; 0 for none."""
-    wall_s: float = 300.0
+    timeout_s: float = 300.0
     """Limit of one job."""
     silence_s: float = 60.0
     """Time without a byte of output after which a container counts as hanging."""
@@ -62,13 +62,13 @@ def read_limits(part: Part) -> Limits:
         cpus=part.number("cpus", usual.cpus, *NUMBERS["cpus"]),
         pids=part.whole("pids", usual.pids, *WHOLES["pids"]),
         tmpfs_mb=part.whole("tmpfs_mb", usual.tmpfs_mb, *WHOLES["tmpfs_mb"]),
-        wall_s=part.number("wall_s", usual.wall_s, *NUMBERS["wall_s"]),
+        timeout_s=part.number("timeout_s", usual.timeout_s, *NUMBERS["timeout_s"]),
         silence_s=part.number("silence_s", usual.silence_s, *NUMBERS["silence_s"]),
         output_mb=part.whole("output_mb", usual.output_mb, *WHOLES["output_mb"]),
         parallelism=part.whole("parallelism", usual.parallelism, *WHOLES["parallelism"]),
         max_batch=part.whole("max_batch", usual.max_batch, *WHOLES["max_batch"]),
     )
     rounds = -(-limits.max_batch // limits.parallelism)
-    if rounds * limits.wall_s > MAX_BATCH_S:
+    if rounds * limits.timeout_s > MAX_BATCH_S:
         part.fault("max_batch", f"a batch of that many jobs could take more than {MAX_BATCH_S:g} s")
     return limits

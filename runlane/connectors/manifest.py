@@ -69,7 +69,7 @@ class Manifest:
             name=self.slug,
             category=self.category,
             fans_out=self.fans_out,
-            wall_s=self.limits.wall_s,
+            timeout_s=self.limits.timeout_s,
             parallelism=self.limits.parallelism,
             toolset=Toolset.CONTAINER,
             shape=Shape.EACH,

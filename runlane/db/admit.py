@@ -119,7 +119,7 @@ LIMIT $4""",
 
 _INSERT = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, priority,
-                  target_id, asset_id, service_id, network_id, subject_id, spec, own_only)
+                  target_id, asset_id, service_id, network_id, subject_id, spec, workspace_workers_only)
 SELECT $1, $2, $3, $4, $5, $6, $7, u.*
 FROM unnest($8::uuid[], $9::uuid[], $10::uuid[], $11::uuid[], $12::uuid[], $13::jsonb[], $14::boolean[]) u
 ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING

@@ -62,7 +62,7 @@ ORDER BY bus_seq LIMIT $8
        = ANY($5::text[])""",
     is_new="NOT EXISTS (SELECT FROM deliveries d WHERE d.integration_id = $2 AND d.event_id = o.event_id)",
 )
-"""Indexes: outbox_of_workspace, audit_events_bus, and the unique one of deliveries."""
+"""Indexes: outbox_by_workspace, audit_events_bus, and the unique one of deliveries."""
 
 _WRITE: Final = """
 INSERT INTO deliveries (workspace_id, integration_id, event_id, type, severity, subject, sequence, body)
@@ -91,7 +91,7 @@ async def backfill(conn: Connection, of: Place, past: Past, act: Act) -> Replaye
     types = _types(endpoint, past.types)
     rows = await conn.fetch(
         _EVENTS, of.workspace_id, of.integration_id, list(types), list(types.values()),
-        severities_from(endpoint["least_severity"]), past.since, until, past.limit + 1,
+        severities_from(endpoint["min_severity"]), past.since, until, past.limit + 1,
     )  # fmt: skip
     events = [_event(row) for row in rows[: past.limit]]
     if events:

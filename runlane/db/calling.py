@@ -18,7 +18,7 @@ from runlane.db.pool import Connection
 # wait until the endpoint may be sent to. Indexes: `deliveries_pending`, `deliveries_ordered`.
 _CALL: Final = f"""
 WITH held AS (
-  SELECT id, workspace_id, is_ordered, paused_until, held_until, called_for,
+  SELECT id, workspace_id, is_ordered, paused_until, held_until, wakeup_at,
     (SELECT t.due_at FROM deliveries t
      WHERE t.integration_id = i.id AND t.state = 'pending' AND t.sequence = 0
      ORDER BY t.id LIMIT 1) AS test_at
@@ -26,7 +26,7 @@ WITH held AS (
   WHERE id = ANY($1::uuid[]) AND status = 'active' AND deleted_at IS NULL
   ORDER BY id FOR NO KEY UPDATE
 ), waiting AS (
-  SELECT h.id, h.workspace_id, h.called_for,
+  SELECT h.id, h.workspace_id, h.wakeup_at,
     greatest(least(greatest(first.due_at, h.held_until), h.test_at), h.paused_until) AS due_at
   FROM held h CROSS JOIN LATERAL (
     (SELECT d.due_at FROM deliveries d
@@ -38,8 +38,8 @@ WITH held AS (
      ORDER BY d.due_at LIMIT 1)
   ) AS first
 ), called AS (
-  UPDATE integrations i SET called_for = w.due_at FROM waiting w
-  WHERE i.id = w.id AND (w.called_for IS NULL OR w.called_for > w.due_at)
+  UPDATE integrations i SET wakeup_at = w.due_at FROM waiting w
+  WHERE i.id = w.id AND (w.wakeup_at IS NULL OR w.wakeup_at > w.due_at)
   RETURNING i.workspace_id, i.id, w.due_at
 ), written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id, due_at)
@@ -62,8 +62,8 @@ ORDER BY i.id LIMIT $2
 """
 
 _FORGET: Final = """
-UPDATE integrations SET called_for = NULL
-WHERE id = ANY($1::uuid[]) AND called_for < clock_timestamp() - $2::interval
+UPDATE integrations SET wakeup_at = NULL
+WHERE id = ANY($1::uuid[]) AND wakeup_at < clock_timestamp() - $2::interval
 """
 
 

@@ -59,7 +59,7 @@ class ClaimAnswer:
 
 
 _TOOL_SET = "t.enabled AND t.toolset = ANY(w.toolsets)"
-_WORKSPACE = "(b.is_own OR (b.is_shared AND NOT j.own_only))"
+_WORKSPACE = "(b.is_own OR (b.is_shared AND NOT j.workspace_workers_only))"
 _NETWORK = "b.network_id IS NOT DISTINCT FROM j.network_id"
 _NOT_PAUSED = f"NOT (b.has_pauses AND {pauses.is_paused('j.workspace_id', 'j.run_id', 'j.toolset')})"
 _IN_SCOPE = f"NOT (b.has_exclusions AND {scope.is_excluded('j')})"
@@ -70,7 +70,7 @@ _RUNNABLE_SHAPE = "j.target_id IS NOT NULL AND j.spec IS NOT NULL"
 # bound to a network contacts nothing else.
 _BEGIN = f"""
 SELECT pg_advisory_xact_lock(hashtextextended($2, 0)), d.workspace_id, d.task_queue, t.toolset, s.tool_id,
-       t.wall_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
+       t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
        CASE WHEN w.scope = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id,
        EXISTS (SELECT FROM limits l WHERE {limits.covers("d.workspace_id", "t.toolset")}) AS is_limited,
@@ -235,7 +235,7 @@ def _answer(
         "allow": [str(network) for network in networks],
         "bound": begun["network_id"] is not None,
         "deny": denied.get(None, []),
-        "timeout_s": begun["wall_s"],
+        "timeout_s": begun["timeout_s"],
     }
     return ClaimAnswer(
         dispatch_id=request.dispatch_id,

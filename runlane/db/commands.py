@@ -97,15 +97,15 @@ FOR UPDATE OF c SKIP LOCKED
 """
 
 _DONE: Final = """
-UPDATE commands SET done_at = clock_timestamp(), error = NULL, aside_at = NULL, request_id = NULL
+UPDATE commands SET done_at = clock_timestamp(), error = NULL, parked_at = NULL, request_id = NULL
 WHERE id = ANY($1::bigint[])
 """
 
 _AGAIN: Final = """
 UPDATE commands
-SET tries = tries + 1, error = u.error,
-    aside_at = CASE WHEN $4 THEN coalesce(aside_at, clock_timestamp()) END,
-    due_at = clock_timestamp() + make_interval(secs => least($3, 0.5 * 2 ^ least(tries, 10)))
+SET attempts = attempts + 1, error = u.error,
+    parked_at = CASE WHEN $4 THEN coalesce(parked_at, clock_timestamp()) END,
+    due_at = clock_timestamp() + make_interval(secs => least($3, 0.5 * 2 ^ least(attempts, 10)))
 FROM unnest($1::bigint[], $2::text[]) AS u (id, error)
 WHERE commands.id = u.id
 """

@@ -19,7 +19,7 @@ from runlane.db.acts import Act, Action
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.rule_deeds import RuleDeed, tell
-from runlane.db.tables import tool_profiles
+from runlane.db.tables import config_profiles
 from runlane.definitions import CREDENTIAL_FAULT, Definition, option_faults
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.tools import TOOLS
@@ -31,9 +31,9 @@ MAX_BYTES: Final = 64 * 1024
 """Options of one profile, as JSON."""
 
 ORDERS: Final[Orders] = {
-    "created_at": (tool_profiles.c.id,),
-    "name": (tool_profiles.c.name, tool_profiles.c.id),
-    "tool": (tool_profiles.c.tool_id, tool_profiles.c.id),
+    "created_at": (config_profiles.c.id,),
+    "name": (config_profiles.c.name, config_profiles.c.id),
+    "tool": (config_profiles.c.tool_id, config_profiles.c.id),
 }
 
 
@@ -48,21 +48,21 @@ class NewProfile:
 
 
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('config_profiles/' || $1::uuid::text, 0))"
-_COUNT: Final = "SELECT count(*) FROM tool_profiles WHERE workspace_id = $1 AND (tool_id, name) <> ($2, $3)"
+_COUNT: Final = "SELECT count(*) FROM config_profiles WHERE workspace_id = $1 AND (tool_id, name) <> ($2, $3)"
 
 _SAVE: Final = """
-INSERT INTO tool_profiles (workspace_id, tool_id, name, options) VALUES ($1, $2, $3, $4)
+INSERT INTO config_profiles (workspace_id, tool_id, name, options) VALUES ($1, $2, $3, $4)
 ON CONFLICT (workspace_id, tool_id, name) DO UPDATE SET options = excluded.options
 RETURNING id, tool_id, name, options, created_at, old.options IS NOT DISTINCT FROM new.options AS is_same
 """
 
 _DELETE: Final = """
-DELETE FROM tool_profiles WHERE workspace_id = $1 AND id = $2
+DELETE FROM config_profiles WHERE workspace_id = $1 AND id = $2
 RETURNING id, tool_id, name, options, created_at
 """
 
 _FIND: Final = """
-SELECT p.tool_id, p.name, p.options FROM tool_profiles p
+SELECT p.tool_id, p.name, p.options FROM config_profiles p
 JOIN (SELECT DISTINCT * FROM unnest($2::text[], $3::text[])) AS w (tool_id, name)
   ON p.tool_id = w.tool_id AND p.name = w.name
 WHERE p.workspace_id = $1
@@ -108,7 +108,7 @@ async def delete_profile(
 
 async def list_profiles(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
     """Profiles of a workspace."""
-    statement = select(tool_profiles).where(tool_profiles.c.workspace_id == workspace_id)
+    statement = select(config_profiles).where(config_profiles.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page)
 
 

@@ -37,7 +37,7 @@ class NewConnector:
 
 
 _COLUMNS: Final = """c.id, c.workspace_id, c.slug, c.tool_id, t.version, t.category, t.fans_out, t.enabled,
-       c.image, c.digest, c.manifest, c.created_by, c.created_at, c.changed_at"""
+       c.image, c.digest, c.manifest, c.created_by, c.created_at, c.updated_at"""
 
 # Additions of one scope follow each other, so that none is counted twice or forgotten.
 _LOCK: Final = """
@@ -55,11 +55,11 @@ FOR NO KEY UPDATE OF c, t
 """
 
 _TOOL: Final = """
-INSERT INTO tools (id, workspace_id, category, fans_out, toolset, shape, version, wall_s, parallelism,
+INSERT INTO tools (id, workspace_id, category, fans_out, toolset, shape, version, timeout_s, parallelism,
                    max_batch, large_max_batch)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $10)
 ON CONFLICT (id) DO UPDATE SET
-  version = excluded.version, wall_s = excluded.wall_s, parallelism = excluded.parallelism,
+  version = excluded.version, timeout_s = excluded.timeout_s, parallelism = excluded.parallelism,
   max_batch = excluded.max_batch, large_max_batch = excluded.large_max_batch
 WHERE tools.workspace_id IS NOT DISTINCT FROM excluded.workspace_id AND tools.toolset = excluded.toolset
 RETURNING id
@@ -70,7 +70,7 @@ INSERT INTO connectors (workspace_id, slug, tool_id, image, digest, manifest, cr
 VALUES ($1, $2, $3, $4, $5, $6, $7)
 ON CONFLICT (tool_id) DO UPDATE SET
   image = excluded.image, digest = excluded.digest, manifest = excluded.manifest,
-  changed_at = clock_timestamp()
+  updated_at = clock_timestamp()
 """
 
 _VISIBLE: Final = f"""
@@ -129,7 +129,7 @@ async def add_connector(conn: Connection, wanted: NewConnector, act: Act) -> Map
 
 
 async def switch_connector(
-    conn: Connection, workspace_id: UUID | None, slug: str, act: Act, *, is_on: bool
+    conn: Connection, workspace_id: UUID | None, slug: str, act: Act, *, enabled: bool
 ) -> Mapping[str, object]:
     """Switches a connector off or on; one that is so already stays so. Runs that have jobs of it are told.
 
@@ -137,13 +137,13 @@ async def switch_connector(
         NotFound: `connector.not_found`; one of the platform is not one of a workspace.
     """
     found = await _find(conn, workspace_id, slug)
-    if not await conn.fetchval(_SWITCH, found["tool_id"], is_on):
+    if not await conn.fetchval(_SWITCH, found["tool_id"], enabled):
         return {**found, "is_changed": False}
     row = await _find(conn, workspace_id, slug)
     runs = [run["id"] for run in await conn.fetch(_CONCERNED, row["tool_id"], workspace_id)]
     if runs:
         await nudges.nudge_runs(conn, runs)
-    await _say(conn, row, act, Action.CONNECTOR_ENABLE if is_on else Action.CONNECTOR_DISABLE)
+    await _say(conn, row, act, Action.CONNECTOR_ENABLE if enabled else Action.CONNECTOR_DISABLE)
     return {**row, "is_changed": True}
 
 
@@ -204,7 +204,7 @@ async def _write(conn: Connection, wanted: NewConnector, act: Act) -> Record:
         tool.toolset,
         tool.shape,
         tool.version,
-        tool.wall_s,
+        tool.timeout_s,
         tool.parallelism,
         tool.max_batch,
     )

@@ -26,11 +26,12 @@ class Copying:
 # A generation that is there already is a re-run that somebody else has asked for: one is enough.
 _COPY: Final = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
-                  network_id, own_only, subject_id, ordinal, spec, priority, generation, failures_before,
+                  network_id, workspace_workers_only, subject_id, ordinal, spec, priority, generation,
+                  failures_before,
                   retry_of, cause)
 SELECT j.workspace_id, $2, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
        CASE WHEN t.id IS NULL THEN j.network_id ELSE t.network_id END,
-       own_only, subject_id, ordinal, spec, coalesce($4, priority),
+       workspace_workers_only, subject_id, ordinal, spec, coalesce($4, priority),
        CASE WHEN run_id = $2 THEN coalesce($5, generation + 1) ELSE 0 END,
        CASE WHEN $6 THEN failures_before + failures ELSE 0 END, j.id, $3
 FROM jobs j LEFT JOIN targets t ON t.id = j.target_id AND t.deleted_at IS NULL

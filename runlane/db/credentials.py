@@ -1,6 +1,7 @@
 """Rotation of a scan worker's credential: the host gets a new token over its own channel.
 
-`rotation_asked_at` and the age of the token say that a new one is due; the worker hears it in the answer to
+`rotation_requested_at` and the age of the token say that a new one is due;
+the worker hears it in the answer to
 its heartbeat. What it is given is `next_digest` until the host uses it, so an answer that was lost costs
 nothing: the old token is good, and is asked with again. The first call with the new one replaces the old,
 which opens what it had opened for `OVERLAP_S` more and nothing new: no join, no other token.
@@ -25,19 +26,19 @@ OVERLAP_S: Final = 120.0
 """Longer than a poll at the gateway (75 s), so that no open call is cut by a rotation."""
 
 _IS_DUE: Final = """
-(rotation_asked_at IS NOT NULL
+(rotation_requested_at IS NOT NULL
  OR ({days} > 0 AND token_issued_at < clock_timestamp() - make_interval(days => {days})))
 """
 
 _ASK = """
-UPDATE workers SET rotation_asked_at = clock_timestamp()
+UPDATE workers SET rotation_requested_at = clock_timestamp()
 WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND deleted_at IS NULL AND status <> 'revoked'
-  AND rotation_asked_at IS NULL
-RETURNING rotation_asked_at
+  AND rotation_requested_at IS NULL
+RETURNING rotation_requested_at
 """
 
 _FIND = """
-SELECT status, rotation_asked_at FROM workers
+SELECT status, rotation_requested_at FROM workers
 WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND deleted_at IS NULL
 """
 
@@ -53,10 +54,10 @@ _REPLACE = f"""
 WITH changed AS (
   UPDATE workers
   SET token_digest = next_digest, next_digest = NULL, previous_digest = token_digest,
-      previous_until = clock_timestamp() + make_interval(secs => $3),
-      token_issued_at = clock_timestamp(), rotation_asked_at = NULL
+      previous_expires_at = clock_timestamp() + make_interval(secs => $3),
+      token_issued_at = clock_timestamp(), rotation_requested_at = NULL
   WHERE id = $1 AND next_digest = $2 AND status <> 'revoked'
-  RETURNING id, old.rotation_asked_at IS NOT NULL AS was_asked, token_issued_at
+  RETURNING id, old.rotation_requested_at IS NOT NULL AS was_asked, token_issued_at
 )
 SELECT was_asked, token_issued_at, pg_notify('{names.WORKERS_CHANNEL}', id::text) FROM changed
 """
@@ -71,20 +72,20 @@ async def ask_rotation(conn: Connection, workspace_id: UUID | None, worker_id: U
         NotFound: `worker.not_found`.
         Conflict: `worker.revoked`, it has no credential any more.
     """
-    asked_at: datetime | None = await conn.fetchval(_ASK, worker_id, workspace_id)
-    if asked_at is not None:
+    requested_at: datetime | None = await conn.fetchval(_ASK, worker_id, workspace_id)
+    if requested_at is not None:
         if workspace_id is not None:  # what belongs to no workspace is not on the bus
             deed = Deed(
-                Action.WORKER_ROTATE, workspace_id, names.worker_subject(worker_id), asked_at.isoformat()
+                Action.WORKER_ROTATE, workspace_id, names.worker_subject(worker_id), requested_at.isoformat()
             )
             await outbox.insert(conn, [acted(act, deed)])
-        return asked_at
+        return requested_at
     row = await conn.fetchrow(_FIND, worker_id, workspace_id)
     if row is None:
         raise NotFound("no such worker", code="worker.not_found")
     if row["status"] == WorkerStatus.REVOKED:
         raise Conflict("the worker was revoked", code="worker.revoked")
-    since: datetime = row["rotation_asked_at"]
+    since: datetime = row["rotation_requested_at"]
     return since
 
 

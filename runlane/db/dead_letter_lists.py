@@ -37,7 +37,7 @@ WITH chosen AS (
 
 _ASK: Final = f"""
 {_CHOOSE}
-UPDATE dead_letters d SET status = '{LetterStatus.ASKED}', asked_at = clock_timestamp(), asked_by = $7
+UPDATE dead_letters d SET status = '{LetterStatus.ASKED}', requested_at = clock_timestamp(), requested_by = $7
 FROM chosen WHERE d.id = chosen.id
 RETURNING d.id
 """

@@ -70,7 +70,7 @@ class Asked:
     sequence: int
     type: str
     fields: dict[str, str]
-    asked_by: str | None
+    requested_by: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ ON CONFLICT (entry_id) WHERE workspace_id IS NULL DO NOTHING
 """
 
 _NEXT_ASKED: Final = f"""
-SELECT id, workspace_id, event_id, bus_seq, type, fields, asked_by FROM dead_letters
+SELECT id, workspace_id, event_id, bus_seq, type, fields, requested_by FROM dead_letters
 WHERE lane = $1 AND status = '{LetterStatus.ASKED}'
 ORDER BY bus_seq LIMIT 1 FOR UPDATE SKIP LOCKED
 """
@@ -181,7 +181,7 @@ async def write_entry(
 
 
 async def next_asked(conn: Connection, lane: str) -> Asked | None:
-    """Locks the oldest letter of a lane that is to be handled once more. Index: dead_letters_asked."""
+    """Locks the oldest letter of a lane that is to be handled once more. Index: dead_letters_by_status."""
     row = await conn.fetchrow(_NEXT_ASKED, lane)
     return None if row is None else Asked(*row.values())
 
@@ -206,7 +206,7 @@ async def finish(conn: Connection, lane: str, letter: Asked, error: str | None) 
         workspace_id=letter.workspace_id,
         subject=names.dead_letter_subject(letter.id),
         ordinal=redrives,
-        actor=Actor(letter.asked_by, "api_key") if letter.asked_by else None,
+        actor=Actor(letter.requested_by, "api_key") if letter.requested_by else None,
     )
     await outbox.insert(conn, [made])
 

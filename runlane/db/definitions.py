@@ -62,7 +62,7 @@ INSERT INTO definition_versions (workspace_id, definition_id, version, body, sav
 VALUES ($1, $2, $3, $4, $5)
 """
 
-_FORGET: Final = "DELETE FROM gathered_targets WHERE workspace_id = $1 AND definition_id = $2"
+_FORGET: Final = "DELETE FROM pending_triggers WHERE workspace_id = $1 AND definition_id = $2"
 
 _FIND: Final = "SELECT * FROM workflow_definitions WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL"
 

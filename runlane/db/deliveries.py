@@ -62,7 +62,7 @@ class _Row:
     event: Outgoing
     loudest: Outgoing
     digest: str | None = None
-    began_at: datetime | None = None
+    started_at: datetime | None = None
     events: int = 1
 
     def take_in(self, event: Outgoing) -> None:
@@ -73,21 +73,22 @@ class _Row:
 
 
 _ENDPOINTS: Final = """
-SELECT id, workspace_id, kind, events, least_severity, status, version FROM integrations
+SELECT id, workspace_id, kind, events, min_severity, status, version FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
 ORDER BY id FOR NO KEY UPDATE
 """
 
 _COUNT: Final = """
-INSERT INTO delivery_windows AS w (workspace_id, type, run_id, began_at, events)
+INSERT INTO delivery_windows AS w (workspace_id, type, run_id, started_at, events)
 SELECT g.workspace_id, g.type, g.run_id, clock_timestamp(), g.events
 FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::int[]) AS g (workspace_id, type, run_id, events)
 ORDER BY g.workspace_id, g.type, g.run_id
 ON CONFLICT (workspace_id, type, run_id) DO UPDATE SET
-  began_at = CASE WHEN w.began_at > excluded.began_at - $5::interval THEN w.began_at
-                  ELSE excluded.began_at END,
-  events = excluded.events + CASE WHEN w.began_at > excluded.began_at - $5::interval THEN w.events ELSE 0 END
-RETURNING workspace_id, type, run_id, began_at, events
+  started_at = CASE WHEN w.started_at > excluded.started_at - $5::interval THEN w.started_at
+                  ELSE excluded.started_at END,
+  events = excluded.events + CASE WHEN w.started_at > excluded.started_at - $5::interval THEN
+  w.events ELSE 0 END
+RETURNING workspace_id, type, run_id, started_at, events
 """
 
 KNOWN: Final = """
@@ -106,12 +107,12 @@ INSERT INTO deliveries
    state, ended_at, error)
 SELECT r.workspace_id, r.integration_id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body::jsonb,
   r.digest, r.events, coalesce(r.due_at, clock_timestamp()),
-  CASE WHEN r.is_on THEN 'pending' ELSE 'skipped' END,
-  CASE WHEN NOT r.is_on THEN clock_timestamp() END, CASE WHEN NOT r.is_on THEN $13::text END
+  CASE WHEN r.enabled THEN 'pending' ELSE 'skipped' END,
+  CASE WHEN NOT r.enabled THEN clock_timestamp() END, CASE WHEN NOT r.enabled THEN $13::text END
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[], $8::text[],
             $9::text[], $10::int[], $11::timestamptz[], $12::boolean[])
   AS r (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events,
-        due_at, is_on)
+        due_at, enabled)
 """
 
 _WRITE_EACH: Final = f"{_WRITE} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
@@ -157,7 +158,7 @@ async def write(conn: Connection, events: Sequence[Outgoing]) -> int:
 class _Window:
     """How many events of a group came before those of this turn, and since when."""
 
-    began_at: datetime
+    started_at: datetime
     before: int
 
 
@@ -166,7 +167,7 @@ async def _count(conn: Connection, events: Sequence[Outgoing]) -> dict[_Group, _
     columns = [list(column) for column in zip(*came, strict=True)]
     rows = await conn.fetch(_COUNT, *columns, list(came.values()), DIGEST_WINDOW)
     found = {(row["workspace_id"], row["type"], row["run_id"]): row for row in rows}
-    return {group: _Window(row["began_at"], row["events"] - came[group]) for group, row in found.items()}
+    return {group: _Window(row["started_at"], row["events"] - came[group]) for group, row in found.items()}
 
 
 def _crowded(events: Sequence[Outgoing], windows: Mapping[_Group, _Window]) -> dict[UUID, datetime]:
@@ -176,7 +177,7 @@ def _crowded(events: Sequence[Outgoing], windows: Mapping[_Group, _Window]) -> d
         window = windows[_group(event)]
         window.before += 1
         if event.is_caused or window.before > DIGEST_ABOVE:
-            found[event.event_id] = window.began_at
+            found[event.event_id] = window.started_at
     return found
 
 
@@ -199,19 +200,19 @@ def _rows(
     rows: list[_Row] = []
     digests: dict[tuple[UUID, str], _Row] = {}
     for event in events:
-        began_at = crowded.get(event.event_id)
+        started_at = crowded.get(event.event_id)
         for endpoint in endpoints:
             if not _wants(endpoint, event):
                 continue
-            if began_at is None or Kind(endpoint["kind"]) in TICKETS:  # a ticket is about one finding
+            if started_at is None or Kind(endpoint["kind"]) in TICKETS:  # a ticket is about one finding
                 rows.append(_Row(endpoint, event, event))
             elif (endpoint["id"], event.event_id) not in had:
                 # what was skipped while the endpoint was off takes in nothing that comes when it is on again
-                name = f"{event.type}/{event.run_id}/{began_at.isoformat()}/{endpoint['version']}"
+                name = f"{event.type}/{event.run_id}/{started_at.isoformat()}/{endpoint['version']}"
                 if known := digests.get((endpoint["id"], name)):
                     known.take_in(event)
                 else:
-                    digests[endpoint["id"], name] = row = _Row(endpoint, event, event, name, began_at)
+                    digests[endpoint["id"], name] = row = _Row(endpoint, event, event, name, started_at)
                     rows.append(row)
     return rows
 
@@ -219,7 +220,7 @@ def _rows(
 def _wants(endpoint: Record, event: Outgoing) -> bool:
     if endpoint["workspace_id"] != event.workspace_id or not is_for(Kind(endpoint["kind"]), event.type):
         return False
-    if event.severity not in severities_from(endpoint["least_severity"]):
+    if event.severity not in severities_from(endpoint["min_severity"]):
         return False
     return not endpoint["events"] or any(fits(entry, event.type) for entry in endpoint["events"])
 
@@ -241,6 +242,6 @@ def _columns(rows: Sequence[_Row]) -> tuple[list[object], ...]:
         [encode_json(row.loudest.body) for row in rows],
         [row.digest for row in rows],
         [row.events for row in rows],
-        [row.began_at + after if row.began_at else None for row in rows],
+        [row.started_at + after if row.started_at else None for row in rows],
         [row.endpoint["status"] == "active" for row in rows],
     )

@@ -55,14 +55,14 @@ class Replayed:
 _FIND: Final = f"SELECT {_COLUMNS}, body FROM deliveries WHERE workspace_id = $1 AND id = $2"
 
 _ATTEMPTS: Final = """
-SELECT attempt, answer, status, excerpt, error, duration_ms, ended_at FROM delivery_attempts
+SELECT attempt, outcome, status, excerpt, error, duration_ms, ended_at FROM delivery_attempts
 WHERE workspace_id = $1 AND delivery_id = $2 ORDER BY attempt
 """
 
 _IS_KNOWN: Final = "SELECT EXISTS (SELECT FROM integrations WHERE workspace_id = $1 AND id = $2)"
 
 _HOLD: Final = """
-SELECT id, kind, name, status, events, least_severity, created_at FROM integrations
+SELECT id, kind, name, status, events, min_severity, created_at FROM integrations
 WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL FOR NO KEY UPDATE
 """
 
@@ -100,7 +100,7 @@ VALUES ($1, $2, $3, '{TEST}', $4, 0, $5)
 RETURNING {_COLUMNS}
 """
 
-_UNPAUSE: Final = "UPDATE integrations SET paused_until = NULL, called_for = NULL WHERE id = $1"
+_UNPAUSE: Final = "UPDATE integrations SET paused_until = NULL, wakeup_at = NULL WHERE id = $1"
 
 
 async def list_deliveries(conn: AsyncConnection, of: Place, page: PageRequest) -> Page:

@@ -53,7 +53,7 @@ class Dispatch:
     task_queue: str
     priority: int
     size: int
-    wall_s: float
+    timeout_s: float
     """Limit of one job."""
     parallelism: int
     """Jobs of the batch that are worked on at once."""
@@ -78,7 +78,7 @@ class Batches:
 _SHARE_CALLS = f"SELECT pg_advisory_xact_lock_shared(hashtextextended({CALLS_LOCK}, 0))"
 
 _REPEATED = """
-SELECT d.id, d.step_id, s.tool_id, d.task_queue, d.priority, d.size, t.wall_s, t.parallelism
+SELECT d.id, d.step_id, s.tool_id, d.task_queue, d.priority, d.size, t.timeout_s, t.parallelism
 FROM dispatches d
 JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
 JOIN tools t ON t.id = s.tool_id
@@ -87,7 +87,8 @@ ORDER BY d.id
 """
 
 _STEP = f"""
-SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.wall_s, t.parallelism, t.max_batch, t.large_max_batch,
+SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
+  t.large_max_batch,
        w.allow_shared, h.blocked_reason, h.priority,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
@@ -96,7 +97,7 @@ SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.wall_s, t.parallelism, t
        {rates.apply_in("s.workspace_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id
-                 AND j.completed_at IS NULL AND j.own_only) AS has_own_only,
+                 AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_own_only,
        EXISTS (SELECT FROM jobs j WHERE j.workspace_id = s.workspace_id AND j.toolset = t.toolset
                  AND j.completed_at IS NULL AND j.{SUSPECT}) AS has_suspects,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = s.workspace_id) AS has_windows,
@@ -213,7 +214,7 @@ async def _write(
             task_queue=group.task_queue,
             priority=group.rows[0]["priority"],
             size=len(group.rows),
-            wall_s=step["wall_s"],
+            timeout_s=step["timeout_s"],
             parallelism=step["parallelism"],
         )
         for i, group in zip(ids, groups, strict=True)

@@ -42,7 +42,7 @@ ORDER BY sequence DESC LIMIT $7
 
 
 LIST: Final = _list("workspace_id = $1")
-"""Indexes: outbox_of_workspace, audit_events_bus."""
+"""Indexes: outbox_by_workspace, audit_events_bus."""
 
 LIST_ALL: Final = _list("$1::uuid IS NULL")
 """Of all workspaces. Indexes: outbox_bus_seq, audit_events_all."""

@@ -38,7 +38,7 @@ class Fire:
     schedule_id: UUID
     due_at: datetime
     workflow_id: str
-    asked_by: str | None = None
+    requested_by: str | None = None
     """Who wants it now; None: the clock."""
 
 
@@ -60,7 +60,7 @@ FOR NO KEY UPDATE OF s
 """
 
 _ENTRY: Final = """
-SELECT outcome, run_id, reason, asked_by FROM schedule_fires WHERE schedule_id = $1 AND due_at = $2
+SELECT outcome, run_id, reason, requested_by FROM schedule_firings WHERE schedule_id = $1 AND due_at = $2
 """
 
 _OPEN: Final = """
@@ -69,11 +69,12 @@ ORDER BY id FOR NO KEY UPDATE
 """
 
 _WAITING: Final = """
-SELECT count(*)::int FROM schedule_fires WHERE schedule_id = $1 AND outcome = 'buffered' AND due_at <> $2
+SELECT count(*)::int FROM schedule_firings WHERE schedule_id = $1 AND outcome = 'buffered' AND due_at <> $2
 """
 
 _RECORD: Final = """
-INSERT INTO schedule_fires (schedule_id, workspace_id, due_at, outcome, reason, run_id, workflow_id, asked_by)
+INSERT INTO schedule_firings (schedule_id, workspace_id, due_at, outcome, reason, run_id,
+  workflow_id, requested_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
 ON CONFLICT (schedule_id, due_at) DO UPDATE SET
   outcome = excluded.outcome, reason = excluded.reason, run_id = excluded.run_id,
@@ -84,7 +85,7 @@ RETURNING *
 _EXPECT: Final = "UPDATE schedules SET expected_at = $2 WHERE id = $1"
 
 _DROP_WAITING: Final = """
-UPDATE schedule_fires SET outcome = 'skipped', reason = 'the schedule was deleted'
+UPDATE schedule_firings SET outcome = 'skipped', reason = 'the schedule was deleted'
 WHERE schedule_id = $1 AND due_at = $2 AND outcome = 'buffered'
 """
 
@@ -110,7 +111,7 @@ ORDER BY id FOR NO KEY UPDATE
 """
 
 _MISSED: Final = """
-INSERT INTO schedule_fires (schedule_id, workspace_id, due_at, outcome, reason)
+INSERT INTO schedule_firings (schedule_id, workspace_id, due_at, outcome, reason)
 SELECT $1, $2, u.due_at, 'missed', $4 FROM unnest($3::timestamptz[]) u (due_at)
 ON CONFLICT (schedule_id, due_at) DO NOTHING
 RETURNING due_at
@@ -146,7 +147,7 @@ async def fire(conn: Connection, asked: Fire) -> Fired:
         return Fired(FireOutcome(entry["outcome"]), entry["run_id"], entry["reason"])
     timing = timing_of(schedule["spec"], asked.schedule_id)
     if entry is not None:
-        asked = replace(asked, asked_by=entry["asked_by"])
+        asked = replace(asked, requested_by=entry["requested_by"])
     fired = await _decide(conn, schedule, timing, asked)
     await _record(conn, schedule, asked, fired)
     if (
@@ -220,7 +221,7 @@ async def _decide(conn: Connection, schedule: Record, timing: Timing, asked: Fir
     open_runs = [row["id"] for row in await conn.fetch(_OPEN, schedule["workspace_id"], asked.schedule_id)]
     verdict = decide(
         timing.overlap,
-        is_paused=schedule["paused_at"] is not None and asked.asked_by is None,
+        is_paused=schedule["paused_at"] is not None and asked.requested_by is None,
         open_runs=len(open_runs),
         waiting=await conn.fetchval(_WAITING, asked.schedule_id, asked.due_at),
     )
@@ -254,7 +255,7 @@ async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequen
         source=selected(selection),
         name=schedule["name"],
         priority=Priority(run["priority"]),
-        created_by=asked.asked_by or schedule["created_by"],
+        created_by=asked.requested_by or schedule["created_by"],
         trigger=TRIGGER,
         schedule_id=schedule["id"],
         definition_id=found.definition_id,
@@ -273,7 +274,7 @@ async def _record(conn: Connection, schedule: Record, asked: Fire, fired: Fired)
         fired.reason,
         fired.run_id,
         asked.workflow_id,
-        asked.asked_by,
+        asked.requested_by,
     )
     if (event := _event(schedule, asked, fired)) is not None:
         await outbox.insert(conn, [event])

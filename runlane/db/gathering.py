@@ -35,7 +35,7 @@ WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
 _GATHER: Final = f"""
-INSERT INTO gathered_targets (workspace_id, definition_id, hops, event, rule, run_id, target_id)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
 SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $3::int) + 1, {TOO_FAR}), e.event, o.rule, h.id,
        t.id
 FROM unnest($4::text[], $5::uuid[], $6::uuid[], $7::uuid[], $8::text[])
@@ -51,7 +51,7 @@ WHERE {EVENT} = e.event AND {fits("tools", "$9::text")} AND {fits("severity", "e
 """
 
 _GATHER_RUN: Final = f"""
-INSERT INTO gathered_targets (workspace_id, definition_id, hops, event, rule, run_id, target_id)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
 SELECT d.workspace_id, d.id, least(h.hops + 1, {TOO_FAR}), $2, o.rule, h.id, t.id
 FROM job_histories h
 JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'

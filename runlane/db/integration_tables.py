@@ -13,7 +13,7 @@ integrations = Table(
     text("name"),
     json("config"),
     texts("events"),
-    text("least_severity"),
+    text("min_severity"),
     flag("is_ordered"),
     text("status"),
     text("disabled_reason", null=True),
@@ -27,7 +27,7 @@ integrations = Table(
     flag("is_probing"),
     time("paused_until", null=True),
     time("held_until", null=True),
-    time("called_for", null=True),
+    time("wakeup_at", null=True),
 )
 
 deliveries = Table(
@@ -49,7 +49,7 @@ deliveries = Table(
     integer("attempts"),
     integer("refusals"),
     integer("losses"),
-    time("taken_at", null=True),
+    time("claimed_at", null=True),
     time("due_at"),
     integer("status", null=True),
     text("error", null=True),

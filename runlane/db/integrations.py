@@ -32,7 +32,7 @@ MAX_INTEGRATIONS: Final = 100
 ORDERS: Final[Orders] = {"created_at": (integrations.c.id,), "name": (integrations.c.name, integrations.c.id)}
 
 _SHOWN: Final = (
-    "id", "workspace_id", "kind", "name", "config", "events", "least_severity", "is_ordered", "status",
+    "id", "workspace_id", "kind", "name", "config", "events", "min_severity", "is_ordered", "status",
     "disabled_reason", "version", "created_by", "created_at", "failures", "failing_since", "delivered_at",
     "is_probing", "paused_until", "held_until",
 )  # fmt: skip
@@ -49,7 +49,7 @@ class NewIntegration:
     config: Mapping[str, object]
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     events: Sequence[str] = ()
-    least_severity: Severity = Severity.INFO
+    min_severity: Severity = Severity.INFO
     is_ordered: bool = False
     signing_key: str | None = field(default=None, repr=False)
     """Of a kind whose deliveries are signed."""
@@ -64,7 +64,7 @@ class Edit:
     config: Mapping[str, object] | None = None
     secrets: Mapping[str, str] | None = field(default=None, repr=False)
     events: Sequence[str] | None = None
-    least_severity: Severity | None = None
+    min_severity: Severity | None = None
     is_ordered: bool | None = None
 
 
@@ -78,7 +78,7 @@ SELECT EXISTS (SELECT FROM integrations
 """
 
 _INSERT: Final = f"""
-INSERT INTO integrations (workspace_id, kind, name, config, events, least_severity, is_ordered, created_by)
+INSERT INTO integrations (workspace_id, kind, name, config, events, min_severity, is_ordered, created_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
 RETURNING {_COLUMNS}
 """
@@ -91,7 +91,7 @@ _HOLD: Final = f"{_FIND} FOR NO KEY UPDATE"
 
 _EDIT: Final = f"""
 UPDATE integrations
-SET name = $3, config = $4, events = $5, least_severity = $6, is_ordered = $7, version = version + 1
+SET name = $3, config = $4, events = $5, min_severity = $6, is_ordered = $7, version = version + 1
 WHERE workspace_id = $1 AND id = $2
 RETURNING {_COLUMNS}
 """
@@ -149,7 +149,7 @@ async def connect(conn: Connection, wanted: NewIntegration, keyring: Keyring, ac
         wanted.name,
         dict(wanted.config),
         list(wanted.events),
-        wanted.least_severity,
+        wanted.min_severity,
         wanted.is_ordered,
         act.name,
     )
@@ -179,7 +179,7 @@ async def edit(conn: Connection, of: Place, wanted: Edit, keyring: Keyring, act:
         "name": name,
         "config": row["config"] if wanted.config is None else dict(wanted.config),
         "events": list(events),
-        "least_severity": wanted.least_severity or row["least_severity"],
+        "min_severity": wanted.min_severity or row["min_severity"],
         "is_ordered": row["is_ordered"] if wanted.is_ordered is None else wanted.is_ordered,
     }
     _check_events(Kind(row["kind"]), events)

@@ -88,7 +88,7 @@ async def interrupt(conn: Connection, workspace_id: UUID) -> int:
 
     With them goes what one program does together with them, so it may be more. Answers how many: less than
     1,000 means that none is left. Harmless to repeat, and beside another that does the same. Indexes:
-    `job_histories_open_of`, `dispatches_open`, `jobs_dispatched`.
+    `job_histories_open_by_workspace`, `dispatches_open`, `jobs_dispatched`.
     """
     given_back = 0
     for window in await keep_windows(conn, workspace_id):

@@ -91,7 +91,7 @@ vulnerabilities = Table(
     texts("reference_urls"),
     texts("cwe"),
     text("status"),
-    json("judged", null=True),
+    json("triage", null=True),
     *seen("resolved_at"),
 )
 

@@ -47,11 +47,11 @@ WITH wanted AS MATERIALIZED (
   UPDATE vulnerabilities v SET status = $3, missed = 0,
     resolved_at = CASE WHEN $3 = '{FindingStatus.RESOLVED}'
                        THEN coalesce(v.resolved_at, clock_timestamp()) END,
-    judged = jsonb_build_object('by', $4::text, 'reason', $5::text, 'at', clock_timestamp())
+    triage = jsonb_build_object('by', $4::text, 'reason', $5::text, 'at', clock_timestamp())
   FROM wanted w
   WHERE v.workspace_id = $1 AND v.id = w.id
-    AND (v.status <> $3 OR v.judged ->> 'reason' IS DISTINCT FROM $5)
-  RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.judged ->> 'at' AS judged_at
+    AND (v.status <> $3 OR v.triage ->> 'reason' IS DISTINCT FROM $5)
+  RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.triage ->> 'at' AS judged_at
 )
 SELECT (SELECT count(*) FROM wanted) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
 """

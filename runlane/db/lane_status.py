@@ -20,7 +20,7 @@ FAILING_FOR_S: Final = 60
 COUNTED: Final = ("acked", "skipped", "failed", "dead", "unknown")
 """What a lane counts of the events that it meets, as columns of its report."""
 
-TURNS: Final = ("turns_refused", "turns_lost")
+TURNS: Final = ("lock_conflicts", "locks_lost")
 """Turns that an instance did not get, as another drove the lane, or that were taken away in the middle."""
 
 _COUNTS: Final = (*COUNTED, *TURNS)
@@ -45,23 +45,24 @@ SELECT b.last_seq, b.published_seq, b.epoch,
     (SELECT created_at FROM outbox WHERE bus_seq > b.published_seq ORDER BY bus_seq LIMIT 1),
     (SELECT created_at FROM outbox WHERE bus_seq IS NULL ORDER BY id LIMIT 1))), 0)::float8
     AS oldest_unpublished_s,
-  (SELECT count(*) FROM commands WHERE done_at IS NULL AND aside_at IS NOT NULL) AS commands_aside
+  (SELECT count(*) FROM commands WHERE done_at IS NULL AND parked_at IS NOT NULL) AS commands_aside
 FROM bus_state b
 """
 
 _LANES: Final = f"""
-SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.live_at,
+SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.heartbeat_at,
   greatest(b.last_seq - c.last_seq, 0) AS lag_events, coalesce(oldest.age_s, 0)::float8 AS lag_s,
   r.pending, r.oldest_pending_s, coalesce(r.acked, 0) AS acked, coalesce(r.skipped, 0) AS skipped,
   coalesce(r.failed, 0) AS failed, coalesce(r.dead, 0) AS dead, coalesce(r.unknown, 0) AS unknown,
-  coalesce(r.turns_refused, 0) AS turns_refused, coalesce(r.turns_lost, 0) AS turns_lost,
+  coalesce(r.lock_conflicts, 0) AS lock_conflicts, coalesce(r.locks_lost, 0) AS locks_lost,
   r.last_error, r.last_error_at,
   (SELECT count(*) FROM dead_letters d
    WHERE d.lane = c.lane AND d.status = '{LetterStatus.OPEN}' AND d.workspace_id IS NOT NULL) AS dead_letters,
   c.paused_at, c.paused_by, c.pause_reason,
   CASE
     WHEN c.paused_at IS NOT NULL THEN 'paused'
-    WHEN c.live_at IS NULL OR c.live_at < clock_timestamp() - interval '{DOWN_AFTER_S} s' THEN 'down'
+    WHEN c.heartbeat_at IS NULL OR c.heartbeat_at < clock_timestamp() - interval '{DOWN_AFTER_S} s'
+    THEN 'down'
     WHEN r.last_error_at > clock_timestamp() - interval '{FAILING_FOR_S} s' THEN 'failing'
     WHEN oldest.age_s > {LAGGING_AFTER_S} THEN 'lagging'
     ELSE 'ok'
@@ -96,7 +97,7 @@ class LaneStatus:
     last_seq: int
     read_seq: int
     lost: int
-    live_at: datetime | None
+    heartbeat_at: datetime | None
     lag_events: int
     lag_s: float
     pending: int | None
@@ -106,8 +107,8 @@ class LaneStatus:
     failed: int
     dead: int
     unknown: int
-    turns_refused: int
-    turns_lost: int
+    lock_conflicts: int
+    locks_lost: int
     last_error: str | None
     last_error_at: datetime | None
     dead_letters: int
@@ -137,6 +138,6 @@ async def report(conn: Connection, said: LaneReport) -> None:
 
 
 async def read_bus(conn: Connection) -> BusStatus:
-    """Reads how bus and lanes are. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_asked."""
+    """Reads how bus and lanes are. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_by_status."""
     (bus,) = await conn.fetch(_BUS)
     return BusStatus([LaneStatus(*row.values()) for row in await conn.fetch(_LANES)], *bus.values())

@@ -13,7 +13,7 @@ INBOX_RETENTION: Final = timedelta(days=8)
 """A day more than the outbox is kept: what cannot be read again cannot come twice."""
 
 _ENSURE: Final = """
-INSERT INTO lane_checkpoints (lane, last_seq, read_seq, start_seq, live_at)
+INSERT INTO lane_checkpoints (lane, last_seq, read_seq, start_seq, heartbeat_at)
 SELECT $1, start.seq, start.seq, start.seq, clock_timestamp()
 FROM (SELECT coalesce((SELECT min(bus_seq) - 1 FROM outbox WHERE bus_seq IS NOT NULL AND $2),
                       (SELECT last_seq FROM bus_state)) AS seq) AS start
@@ -34,7 +34,7 @@ _ADVANCE: Final = """
 UPDATE lane_checkpoints SET
   last_seq = greatest(last_seq, $2), read_seq = greatest(last_seq, $2, $5),
   last_entry_id = coalesce($3, last_entry_id), lost = lost + $4,
-  live_at = clock_timestamp(), updated_at = clock_timestamp()
+  heartbeat_at = clock_timestamp(), updated_at = clock_timestamp()
 WHERE lane = $1
 """
 

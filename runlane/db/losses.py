@@ -34,7 +34,7 @@ _NOTE = f"""
 WITH expired AS (
   DELETE FROM worker_losses WHERE lost_at < clock_timestamp() - interval '{_KEPT_DAYS} days'
 )
-INSERT INTO worker_losses (worker_id, live)
+INSERT INTO worker_losses (worker_id, live_workers)
 SELECT w.id, 1 + (
   SELECT count(*) FROM workers o
   WHERE o.id <> w.id AND o.status IN ('online', 'draining') AND o.deleted_at IS NULL
@@ -59,7 +59,7 @@ FROM loss
 JOIN workers w ON w.id = loss.worker_id
 WHERE NOT EXISTS (
     SELECT FROM outages u
-    WHERE u.began_at <= loss.lost_at + interval '{NEAR_S} seconds'
+    WHERE u.started_at <= loss.lost_at + interval '{NEAR_S} seconds'
       AND coalesce(u.ended_at, 'infinity') >= loss.lost_at - interval '{NEAR_S} seconds')
   AND NOT EXISTS (
     SELECT FROM worker_losses l
@@ -67,12 +67,12 @@ WHERE NOT EXISTS (
     WHERE l.lost_at BETWEEN loss.lost_at - interval '{NEAR_S} seconds'
                         AND loss.lost_at + interval '{NEAR_S} seconds'
       AND l.worker_id NOT IN (SELECT mine.worker_id FROM loss mine WHERE mine.job_id = loss.job_id)
-    HAVING count(*) > 0 AND 1 + count(DISTINCT l.worker_id) > {FLEET_SHARE} * max(l.live))
+    HAVING count(*) > 0 AND 1 + count(DISTINCT l.worker_id) > {FLEET_SHARE} * max(l.live_workers))
 GROUP BY loss.job_id
 """
 
 _BEGIN_OUTAGE = """
-INSERT INTO outages (server, began_at)
+INSERT INTO outages (server, started_at)
 SELECT $1, clock_timestamp() - make_interval(secs => $2)
 WHERE NOT EXISTS (SELECT FROM outages WHERE server = $1 AND ended_at IS NULL)
 """

@@ -104,7 +104,7 @@ GROUP BY a.id
 """
 
 NEXT_DUE: Final = """
-SELECT id, workspace_id, name, changed_at, looked_up_to FROM projects
+SELECT id, workspace_id, name, updated_at, evaluation_cursor FROM projects
 WHERE deleted_at IS NULL AND due_at <= statement_timestamp()
 ORDER BY due_at
 LIMIT 1
@@ -123,18 +123,19 @@ ORDER BY a.id
 
 _LOOKED: Final = f"""
 UPDATE projects
-SET looked_up_to = $2,
+SET evaluation_cursor = $2,
     due_at = CASE WHEN $2::uuid IS NOT NULL THEN due_at
-                  WHEN is_asked_again THEN clock_timestamp()
+                  WHEN needs_reevaluation THEN clock_timestamp()
                   ELSE clock_timestamp() + interval '{LOOK_AGAIN_H} hours' END,
-    is_asked_again = is_asked_again AND $2::uuid IS NOT NULL
+    needs_reevaluation = needs_reevaluation AND $2::uuid IS NOT NULL
 WHERE id = $1
 """
 
 # What is under way goes on to its end first: begun anew each time, it would not come to the last assets while
 # something changes again and again.
 _LOOK_AGAIN: Final = """
-UPDATE projects p SET due_at = least(due_at, clock_timestamp()), is_asked_again = looked_up_to IS NOT NULL
+UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
+  needs_reevaluation = evaluation_cursor IS NOT NULL
 WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
   AND (p.id = ANY($2::uuid[])
        OR EXISTS (SELECT FROM project_scopes s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
@@ -181,8 +182,8 @@ async def evaluate_next(conn: Connection) -> bool:
     project = await conn.fetchrow(NEXT_DUE)
     if project is None:
         return False
-    workspace_id, after = project["workspace_id"], project["looked_up_to"]
-    rows = await conn.fetch(NEXT_ASSETS, workspace_id, after, project["changed_at"], PORTION)
+    workspace_id, after = project["workspace_id"], project["evaluation_cursor"]
+    rows = await conn.fetch(NEXT_ASSETS, workspace_id, after, project["updated_at"], PORTION)
     await _settle(conn, workspace_id, {project["id"]: project["name"]}, rows)
     reached = rows[-1]["asset_id"] if len(rows) == PORTION else None
     await conn.execute(_LOOKED, project["id"], reached)

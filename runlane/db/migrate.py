@@ -11,13 +11,13 @@ from runlane.db.pool import Pool
 from runlane.tools import TOOLS
 
 _SEED_TOOLS = """
-INSERT INTO tools (id, category, fans_out, toolset, shape, version, wall_s, parallelism, max_batch,
+INSERT INTO tools (id, category, fans_out, toolset, shape, version, timeout_s, parallelism, max_batch,
                    large_max_batch)
 SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::text[], $7::float8[],
                      $8::int[], $9::int[], $10::int[])
 ON CONFLICT (id) DO UPDATE SET
   category = excluded.category, fans_out = excluded.fans_out, toolset = excluded.toolset,
-  shape = excluded.shape, version = excluded.version, wall_s = excluded.wall_s,
+  shape = excluded.shape, version = excluded.version, timeout_s = excluded.timeout_s,
   parallelism = excluded.parallelism, max_batch = excluded.max_batch,
   large_max_batch = excluded.large_max_batch
 WHERE tools.workspace_id IS NULL
@@ -47,7 +47,7 @@ async def seed_tools(pool: Pool) -> None:
         [t.toolset for t in tools],
         [t.shape for t in tools],
         [t.version for t in tools],
-        [t.wall_s for t in tools],
+        [t.timeout_s for t in tools],
         [t.parallelism for t in tools],
         [t.max_batch for t in tools],
         [t.large_max_batch for t in tools],

@@ -37,7 +37,7 @@ class NewRule:
     group: str | None = None
     """Name or id."""
     recipients: Sequence[str] = ()
-    is_on: bool = True
+    enabled: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class NewMute:
     length: timedelta
 
 
-_RULE_COLUMNS: Final = """id, name, event_types, least_severity, target_id, group_id, recipients, is_on,
+_RULE_COLUMNS: Final = """id, name, event_types, min_severity, target_id, group_id, recipients, enabled,
   created_by, created_at, updated_at"""
 
 _MUTE_COLUMNS: Final = "id, rule, event_type, target_id, until, reason, created_by, created_at"
@@ -82,13 +82,13 @@ SELECT workspace_id, count(*)::int AS size FROM ({_EVERYBODY}) everybody GROUP B
 """
 
 _SAVE: Final = f"""
-INSERT INTO notification_rules (workspace_id, name, event_types, least_severity, target_id, group_id,
-                                recipients, is_on, created_by)
+INSERT INTO notification_rules (workspace_id, name, event_types, min_severity, target_id, group_id,
+                                recipients, enabled, created_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
 ON CONFLICT (workspace_id, name) DO UPDATE SET
-  event_types = excluded.event_types, least_severity = excluded.least_severity,
+  event_types = excluded.event_types, min_severity = excluded.min_severity,
   target_id = excluded.target_id, group_id = excluded.group_id, recipients = excluded.recipients,
-  is_on = excluded.is_on, updated_at = clock_timestamp()
+  enabled = excluded.enabled, updated_at = clock_timestamp()
 RETURNING {_RULE_COLUMNS}
 """
 
@@ -143,8 +143,8 @@ async def list_rules(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[s
         return rows
     built_in = Rule(DEFAULT)
     shown: dict[str, object] = {
-        "id": None, "name": DEFAULT, "event_types": [], "least_severity": built_in.least, "target_id": None,
-        "group_id": None, "recipients": [], "is_on": True, "created_by": None, "created_at": None,
+        "id": None, "name": DEFAULT, "event_types": [], "min_severity": built_in.least, "target_id": None,
+        "group_id": None, "recipients": [], "enabled": True, "created_by": None, "created_at": None,
         "updated_at": None,
     }  # fmt: skip
     return [shown, *rows]
@@ -176,7 +176,7 @@ async def save_rule(conn: Connection, wanted: NewRule, act: Act) -> Mapping[str,
         raise Conflict(f"there are {MAX_RULES} rules already", code="notification.too_many_rules")
     (row,) = await conn.fetch(
         _SAVE, workspace_id, wanted.name, sorted(set(wanted.types)), wanted.least, wanted.target_id,
-        groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.is_on, act.name,
+        groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.enabled, act.name,
     )  # fmt: skip
     await _say(conn, workspace_id, row, act, Action.NOTIFICATION_RULE)
     return dict(row)
@@ -241,11 +241,11 @@ def _rule(row: Record) -> Rule:
     return Rule(
         row["name"],
         tuple(row["event_types"]),
-        Severity(row["least_severity"]),
+        Severity(row["min_severity"]),
         row["target_id"],
         row["group_id"],
         tuple(row["recipients"]),
-        row["is_on"],
+        row["enabled"],
     )
 
 

@@ -236,7 +236,7 @@ async def _groups(conn: Connection, targets: set[UUID], found: dict[UUID, Audien
 
 
 async def _arrange(conn: Connection, inboxes: dict[_Inbox, list[_Told]]) -> _Plan:
-    """Decides what comes one by one and what goes into a digest. Index: notifications_alike."""
+    """Decides what comes one by one and what goes into a digest. Index: notifications_by_digest_key."""
     rows = await conn.fetch(
         _PLACES,
         [inbox.workspace_id for inbox in inboxes],

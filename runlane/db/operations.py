@@ -49,7 +49,7 @@ class Which:
 
 
 _NEXT: Final = """
-SELECT * FROM operations WHERE finished_at IS NULL ORDER BY moved_at LIMIT 1 FOR UPDATE SKIP LOCKED
+SELECT * FROM operations WHERE finished_at IS NULL ORDER BY progressed_at LIMIT 1 FOR UPDATE SKIP LOCKED
 """
 
 # Live jobs are in open runs only. In no order: to sort what is left for every chunk costs more than all else.
@@ -76,7 +76,7 @@ LIMIT $3
 
 _MOVE: Final = """
 UPDATE operations
-SET matched = matched + $2, changed = changed + $3, moved_at = clock_timestamp(),
+SET matched = matched + $2, changed = changed + $3, progressed_at = clock_timestamp(),
   finished_at = CASE WHEN $4 THEN clock_timestamp() END
 WHERE id = $1
 RETURNING *

@@ -189,7 +189,7 @@ _COLUMNS: Final = "bus_seq, event_id, type, workspace_id, subject, data, attribu
 _BUS: Final = """
 SELECT b.last_seq,
   (SELECT min(c.last_seq) FROM lane_checkpoints c
-   WHERE c.live_at > clock_timestamp() - $2::interval AND c.paused_at IS NULL
+   WHERE c.heartbeat_at > clock_timestamp() - $2::interval AND c.paused_at IS NULL
      AND c.last_seq >= b.last_seq - $3::bigint) AS slowest,
   (SELECT min(c.read_seq) FROM lane_checkpoints c
    WHERE c.updated_at > clock_timestamp() - $4::interval AND c.paused_at IS NULL

@@ -48,7 +48,7 @@ class Paused:
 def covers(workspace: str, run: str, toolset: str) -> str:
     """SQL: an active pause `p` covers what is of this workspace, run and tool set (expressions)."""
     return (
-        f"p.lifted_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
+        f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
         f" AND (p.run_id IS NULL OR p.run_id = {run}) AND (p.toolset IS NULL OR p.toolset = {toolset})"
     )
 
@@ -61,30 +61,30 @@ def is_paused(workspace: str, run: str, toolset: str) -> str:
 def any_in(workspace: str) -> str:
     """SQL: whether a workspace (an expression) has active pauses, those of the platform included."""
     return (
-        "EXISTS (SELECT FROM pauses p WHERE p.lifted_at IS NULL"
+        "EXISTS (SELECT FROM pauses p WHERE p.resumed_at IS NULL"
         f" AND (p.workspace_id IS NULL OR p.workspace_id = {workspace}))"
     )
 
 
 _COLUMNS: Final = (
-    "id, scope, workspace_id, run_id, toolset, reason, created_by, created_at, lifted_at, lifted_by"
+    "id, scope, workspace_id, run_id, toolset, reason, created_by, created_at, resumed_at, resumed_by"
 )
 
 _INSERT: Final = f"""
 INSERT INTO pauses (scope, workspace_id, run_id, toolset, reason, created_by) VALUES ($1, $2, $3, $4, $5, $6)
-ON CONFLICT (workspace_id, run_id, toolset) WHERE lifted_at IS NULL DO NOTHING
+ON CONFLICT (workspace_id, run_id, toolset) WHERE resumed_at IS NULL DO NOTHING
 RETURNING {_COLUMNS}
 """
 
 _ACTIVE: Final = f"""
 SELECT {_COLUMNS} FROM pauses
 WHERE workspace_id IS NOT DISTINCT FROM $1 AND run_id IS NOT DISTINCT FROM $2
-  AND toolset IS NOT DISTINCT FROM $3 AND lifted_at IS NULL
+  AND toolset IS NOT DISTINCT FROM $3 AND resumed_at IS NULL
 """
 
 _LIFT: Final = f"""
-UPDATE pauses SET lifted_at = clock_timestamp(), lifted_by = $3
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND lifted_at IS NULL
+UPDATE pauses SET resumed_at = clock_timestamp(), resumed_by = $3
+WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND resumed_at IS NULL
 RETURNING {_COLUMNS}
 """
 
@@ -92,7 +92,7 @@ _FIND: Final = f"SELECT {_COLUMNS} FROM pauses WHERE id = $1 AND workspace_id IS
 
 _LIST: Final = f"""
 SELECT {_COLUMNS} FROM pauses
-WHERE lifted_at IS NULL AND (workspace_id = $1 OR workspace_id IS NULL)
+WHERE resumed_at IS NULL AND (workspace_id = $1 OR workspace_id IS NULL)
 ORDER BY id
 """
 

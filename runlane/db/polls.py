@@ -32,9 +32,9 @@ WHERE w.id = $1 AND w.not_polling <> '{}' AND NOT EXISTS (
 """
 
 _NOTE_REPLICA: Final = """
-INSERT INTO gateway_replicas (replica, steady_since)
+INSERT INTO gateway_replicas (replica, healthy_since)
 VALUES ($1, clock_timestamp() - make_interval(secs => $2))
-ON CONFLICT (replica) DO UPDATE SET steady_since = excluded.steady_since, seen_at = clock_timestamp()
+ON CONFLICT (replica) DO UPDATE SET healthy_since = excluded.healthy_since, seen_at = clock_timestamp()
 """
 
 _FORGET: Final = "DELETE FROM worker_polls WHERE worker_id = $1"

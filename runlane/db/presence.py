@@ -21,7 +21,7 @@ _BACK = "CASE WHEN drained_at IS NULL THEN 'online' ELSE 'draining' END"
 _OPEN_STREAM = f"""
 WITH changed AS (
   UPDATE workers
-  SET stream_seen_at = clock_timestamp(), beat_at = clock_timestamp(), stream_replica = $3,
+  SET stream_seen_at = clock_timestamp(), heartbeat_at = clock_timestamp(), stream_replica = $3,
       status = CASE WHEN status = 'offline' AND not_polling = '{{}}' THEN {_BACK} ELSE status END
   WHERE id = $1 AND incarnation = $2 AND status <> 'revoked' AND deleted_at IS NULL
   RETURNING id
@@ -56,7 +56,8 @@ RETURNING *, clock_timestamp() AS gone_at
 _SILENT = """
 UPDATE workers SET status = 'offline', stream_seen_at = NULL
 WHERE status IN ('online', 'draining') AND deleted_at IS NULL
-  AND coalesce(stream_seen_at, greatest(beat_at, joined_at)) < clock_timestamp() - make_interval(secs => $1)
+  AND coalesce(stream_seen_at, greatest(heartbeat_at, joined_at)) < clock_timestamp() -
+  make_interval(secs => $1)
 RETURNING *, clock_timestamp() AS gone_at
 """
 

@@ -13,10 +13,10 @@ projects = Table(
     integer("version"),
     text("created_by", null=True),
     time("created_at"),
-    time("changed_at"),
+    time("updated_at"),
     time("due_at"),
-    ref("looked_up_to"),
-    flag("is_asked_again"),
+    ref("evaluation_cursor"),
+    flag("needs_reevaluation"),
     time("deleted_at", null=True),
 )
 

@@ -23,7 +23,7 @@ class Cause:
 
 def _note(members: str, more: str = "") -> str:
     return f"""
-INSERT INTO gathered_targets (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
 SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {TOO_FAR}), $2::text, o.rule, m.run_id, t.id, p.id
 FROM {members}
 JOIN projects p ON p.id = m.project_id

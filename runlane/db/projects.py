@@ -67,7 +67,8 @@ UPDATE projects SET name = $3, version = version + 1 WHERE workspace_id = $1 AND
 
 _BEGIN_ANEW: Final = """
 UPDATE projects
-SET changed_at = clock_timestamp(), due_at = clock_timestamp(), looked_up_to = NULL, is_asked_again = false
+SET updated_at = clock_timestamp(), due_at = clock_timestamp(), evaluation_cursor = NULL,
+  needs_reevaluation = false
 WHERE workspace_id = $1 AND id = $2
 RETURNING *
 """
@@ -80,7 +81,7 @@ RETURNING *
 _FORGET: Final = (
     "DELETE FROM project_scopes WHERE workspace_id = $1 AND project_id = $2",
     "DELETE FROM project_assets WHERE workspace_id = $1 AND project_id = $2",
-    "DELETE FROM gathered_targets WHERE workspace_id = $1 AND project_id = $2",
+    "DELETE FROM pending_triggers WHERE workspace_id = $1 AND project_id = $2",
 )
 
 _DROP_RULES: Final = _FORGET[0]

@@ -265,7 +265,7 @@ INVARIANTS: Final = (
         "a shared worker takes no job at an address that only own workers may contact",
         """
         SELECT a.job_id AS offender FROM job_attempts a
-        JOIN jobs j ON j.id = a.job_id AND j.own_only
+        JOIN jobs j ON j.id = a.job_id AND j.workspace_workers_only
         JOIN workers w ON w.id = a.worker_id
         WHERE w.scope = 'shared'
         """,
@@ -284,7 +284,7 @@ INVARIANTS: Final = (
         """
         SELECT used.offender FROM (
           SELECT workspace_id, tool_id, run_id || '/' || step_id AS offender FROM run_steps
-          UNION ALL SELECT workspace_id, tool_id, id::text FROM tool_profiles
+          UNION ALL SELECT workspace_id, tool_id, id::text FROM config_profiles
           UNION ALL SELECT workspace_id, tool_id, id::text FROM connectors
         ) AS used
         JOIN tools t ON t.id = used.tool_id

@@ -122,7 +122,7 @@ class Attempted:
 
 
 _BEGIN: Final = """
-UPDATE integrations SET called_for = NULL WHERE id = $1
+UPDATE integrations SET wakeup_at = NULL WHERE id = $1
 RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS now,
   is_probing OR failures >= $2 AS is_half_open,
   status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true) AS is_open,
@@ -132,7 +132,7 @@ RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS
 _TAKE: Final = """
 UPDATE deliveries d
 SET attempts = attempts + 1, due_at = clock_timestamp() + $3::interval,
-    losses = losses + (taken_at IS NOT NULL)::int, taken_at = clock_timestamp()
+    losses = losses + (claimed_at IS NOT NULL)::int, claimed_at = clock_timestamp()
 FROM ({chosen}) AS c
 WHERE d.id = c.id
 RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.attempts, d.refusals,
@@ -164,7 +164,7 @@ _TAKE_TEST: Final = _TAKE.format(
 _SETTLE: Final = """
 UPDATE deliveries d
 SET state = u.state, refusals = u.refusals, status = u.status, error = u.error, duration_ms = u.duration_ms,
-    taken_at = NULL, ticket = coalesce(u.ticket, d.ticket),
+    claimed_at = NULL, ticket = coalesce(u.ticket, d.ticket),
     due_at = CASE WHEN u.state = 'pending' THEN clock_timestamp() + u.pause ELSE d.due_at END,
     ended_at = CASE WHEN u.state <> 'pending' THEN clock_timestamp() END
 FROM unnest($1::uuid[], $2::int[], $3::text[], $4::int[], $5::int[], $6::text[], $7::int[], $8::text[],
@@ -176,10 +176,10 @@ RETURNING d.id
 
 _NOTE: Final = """
 INSERT INTO delivery_attempts
-  (workspace_id, delivery_id, attempt, answer, status, excerpt, error, duration_ms)
-SELECT d.workspace_id, d.id, u.attempt, u.answer, u.status, u.excerpt, u.error, u.duration_ms
+  (workspace_id, delivery_id, attempt, outcome, status, excerpt, error, duration_ms)
+SELECT d.workspace_id, d.id, u.attempt, u.outcome, u.status, u.excerpt, u.error, u.duration_ms
 FROM unnest($1::uuid[], $2::int[], $3::text[], $4::int[], $5::text[], $6::text[], $7::int[])
-  AS u (id, attempt, answer, status, excerpt, error, duration_ms)
+  AS u (id, attempt, outcome, status, excerpt, error, duration_ms)
 JOIN deliveries d ON d.id = u.id
 ON CONFLICT DO NOTHING
 """

@@ -67,9 +67,9 @@ _ERROR_COLUMNS: Final = (
     job_error_logs.c.outcome,
     job_error_logs.c.message,
     job_error_logs.c.partial,
-    job_error_logs.c.times,
+    job_error_logs.c.occurrences,
     job_error_logs.c.created_at,
-    job_error_logs.c.last_at,
+    job_error_logs.c.last_occurred_at,
 )
 _WORKER_COLUMNS: Final = (
     workers.c.id,
@@ -83,8 +83,8 @@ _WORKER_COLUMNS: Final = (
     workers.c.version,
     workers.c.protocol,
     workers.c.token_issued_at,
-    workers.c.rotation_asked_at,
-    workers.c.beat_at,
+    workers.c.rotation_requested_at,
+    workers.c.heartbeat_at,
     workers.c.stream_seen_at,
     workers.c.joined_at,
     workers.c.left_at,

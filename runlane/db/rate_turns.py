@@ -52,8 +52,8 @@ _TURN: Final = f"""
 WITH due AS MATERIALIZED (
   SELECT w.run_id, w.step_id, w.key, w.since, {_PRIORITY.format(run="w.run_id", step="w.step_id")} AS priority
   FROM rate_waiters w
-  WHERE w.workspace_id = $1 AND w.passed >= {PASSES}
-    AND w.looked_at > clock_timestamp() - make_interval(secs => {LAPSE_S})
+  WHERE w.workspace_id = $1 AND w.times_bypassed >= {PASSES}
+    AND w.checked_at > clock_timestamp() - make_interval(secs => {LAPSE_S})
 ), first AS (
   SELECT run_id, step_id, priority FROM due WHERE priority IS NOT NULL
   ORDER BY priority, since, run_id, step_id LIMIT 1
@@ -70,7 +70,7 @@ WITH over AS (
 )
 INSERT INTO rate_waiters (workspace_id, run_id, step_id, key)
 SELECT $1, $2, $3, key FROM unnest($4::uuid[]) AS k (key)
-ON CONFLICT (workspace_id, run_id, step_id, key) DO UPDATE SET looked_at = clock_timestamp()
+ON CONFLICT (workspace_id, run_id, step_id, key) DO UPDATE SET checked_at = clock_timestamp()
 """
 
 # Nobody waits here: a claim holds limits, and a step that puts itself in line may ask for them.
@@ -82,7 +82,7 @@ WITH given AS (
   WHERE w.workspace_id = $1
   FOR UPDATE OF w SKIP LOCKED
 ), passed AS (
-  UPDATE rate_waiters w SET passed = w.passed + l.shares FROM locked l
+  UPDATE rate_waiters w SET times_bypassed = w.times_bypassed + l.shares FROM locked l
   WHERE w.workspace_id = $1 AND (w.run_id, w.step_id, w.key) = (l.run_id, l.step_id, l.key)
     AND (l.run_id, l.step_id) <> ($2, $3)
 ), served AS (

@@ -15,9 +15,9 @@ SILENT_S: Final = 15.0
 _PRESENT = (WorkerStatus.ONLINE, WorkerStatus.DRAINING)
 
 _LOOK = """
-SELECT w.*, CASE WHEN w.previous_until > clock_timestamp() THEN w.previous_digest END AS old_digest,
+SELECT w.*, CASE WHEN w.previous_expires_at > clock_timestamp() THEN w.previous_digest END AS old_digest,
   w.stream_seen_at IS NOT NULL AND w.status = ANY($2) AND w.drained_at IS NULL
-            AND w.beat_at > clock_timestamp() - make_interval(secs => $3) AS is_present
+            AND w.heartbeat_at > clock_timestamp() - make_interval(secs => $3) AS is_present
 FROM workers w
 WHERE w.id = ANY($1) AND w.deleted_at IS NULL
 """

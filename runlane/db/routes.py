@@ -1,7 +1,8 @@
 """Routes: which task queue serves the jobs of a step, and what to do when nobody serves it any more.
 
 A class is a workspace's own workers, those of one of its internal networks, or the shared ones. It is live
-while a worker of it is on line. Jobs at addresses inside (`jobs.own_only`) are for own workers only: a shared
+while a worker of it is on line.
+Jobs at addresses inside (`jobs.workspace_workers_only`) are for own workers only: a shared
 one stands in the platform's network and could but refuse them. Jobs already on the queue of a dead class are
 taken back in their rows first; the activity is forgotten only then, when nothing of the batch is left in it.
 """
@@ -23,7 +24,8 @@ NO_NETWORK: Final = UUID(int=0)
 OWN_ONLY: Final = UUID(int=1)
 """Stands in such a list for targets in no network that shared workers may not contact."""
 
-PLACE: Final = f"""coalesce(network_id, CASE WHEN own_only THEN '{OWN_ONLY}' ELSE '{NO_NETWORK}' END::uuid)"""
+PLACE: Final = f"""coalesce(network_id, CASE WHEN workspace_workers_only THEN '{OWN_ONLY}' ELSE
+  '{NO_NETWORK}' END::uuid)"""
 """Where a job's target is, as such a list names it: a network, or one of the two above."""
 
 _SLOTS = """

@@ -21,7 +21,7 @@ from runlane.db.definitions import find_definition
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.selections import keep_groups, missing_targets
-from runlane.db.tables import schedule_fires, schedules
+from runlane.db.tables import schedule_firings, schedules
 from runlane.errors import Conflict, Invalid, NotFound, Stale
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import ScheduleCreated, ScheduleDeleted, ScheduleUpdated
@@ -32,7 +32,7 @@ NEXT_FIRES: Final = 5
 """Coming fires that an answer lists."""
 
 ORDERS: Final[Orders] = {"created_at": (schedules.c.id,), "name": (schedules.c.name, schedules.c.id)}
-FIRE_ORDERS: Final[Orders] = {"due_at": (schedule_fires.c.due_at,)}
+FIRE_ORDERS: Final[Orders] = {"due_at": (schedule_firings.c.due_at,)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,9 +264,9 @@ async def get_schedule(conn: Connection, workspace_id: UUID, schedule_id: UUID) 
 
 
 async def list_fires(conn: AsyncConnection, workspace_id: UUID, schedule_id: UUID, page: PageRequest) -> Page:
-    """The ledger of a schedule, the newest fire first. Index: the primary key of `schedule_fires`."""
-    statement = select(schedule_fires).where(
-        schedule_fires.c.workspace_id == workspace_id, schedule_fires.c.schedule_id == schedule_id
+    """The ledger of a schedule, the newest fire first. Index: the primary key of `schedule_firings`."""
+    statement = select(schedule_firings).where(
+        schedule_firings.c.workspace_id == workspace_id, schedule_firings.c.schedule_id == schedule_id
     )
     return await fetch_page(conn, statement, FIRE_ORDERS, page)
 

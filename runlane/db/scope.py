@@ -27,8 +27,8 @@ def covers(job: str) -> str:
   AND (x.network_id IS NULL OR x.network_id = {job}.network_id)
   AND CASE x.kind
         WHEN '{ExclusionKind.PORT}' THEN {job}.spec ->> 'port' = x.value
-        WHEN '{ExclusionKind.NETWORK}' THEN runlane_is_inside({host}, x.value)
-                                            OR runlane_is_inside({address}, x.value)
+        WHEN '{ExclusionKind.NETWORK}' THEN runlane_is_in_network({host}, x.value)
+                                            OR runlane_is_in_network({address}, x.value)
         WHEN '{ExclusionKind.HOST}' THEN {host} = x.value
         ELSE {host} = x.value OR right({host}, length(x.value) + 1) = '.' || x.value END"""
 

@@ -147,7 +147,7 @@ SET status = v.status,
     failures = jobs.failures + v.charged::int,
     free_attempts = jobs.free_attempts + v.free::int,
     losses = jobs.losses + v.lost::int,
-    alone = jobs.alone OR v.lost,
+    isolated = jobs.isolated OR v.lost,
     quarantined = v.reason = '{QUARANTINED}',
     retryable = v.retryable,
     reason = nullif(v.reason, ''),
@@ -171,7 +171,8 @@ _WRITE_ERRORS = """
 INSERT INTO job_error_logs (workspace_id, job_id, attempt, outcome, message, partial, digest)
 SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::text[], $5::text[], $6::text[], $7::bytea[])
 ON CONFLICT (workspace_id, job_id, digest) DO UPDATE
-SET times = job_error_logs.times + 1, attempt = excluded.attempt, last_at = clock_timestamp(),
+SET occurrences = job_error_logs.occurrences + 1, attempt = excluded.attempt,
+  last_occurred_at = clock_timestamp(),
     partial = coalesce(excluded.partial, job_error_logs.partial)
 """
 
@@ -183,7 +184,8 @@ WHERE (job_id, attempt) IN (SELECT * FROM unnest($1::uuid[], $2::int[]))
 _KEEP_RESULTS = "UPDATE job_results SET kept = true WHERE id = ANY($1::uuid[])"
 
 _FREE_REST = f"""
-UPDATE jobs SET dispatch_id = NULL, alone = alone OR $2, due_at = greatest(due_at, clock_timestamp() + $3)
+UPDATE jobs SET dispatch_id = NULL, isolated = isolated OR $2,
+  due_at = greatest(due_at, clock_timestamp() + $3)
 WHERE dispatch_id = ANY($1::uuid[]) AND completed_at IS NULL AND status = {PENDING}
 """
 

@@ -27,7 +27,7 @@ SELECT workspace_id, target_id FROM (
 ) AS touched
 ORDER BY workspace_id, target_id
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET
-  stale_since = coalesce(s.stale_since, excluded.stale_since), marks = s.marks + 1
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
 """
 
 _REBUILD: Final = """
@@ -41,11 +41,11 @@ WHERE t.deleted_at IS NULL
 ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC
 ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   last_run_id = excluded.last_run_id, last_run_at = excluded.last_run_at, scanned_at = excluded.scanned_at,
-  stale_since = coalesce(s.stale_since, excluded.stale_since), marks = s.marks + 1
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
 """
 
 _STALE: Final = """
-SELECT workspace_id, target_id, marks FROM target_summaries
+SELECT workspace_id, target_id, invalidations FROM target_summaries
 WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
 """
 
@@ -53,8 +53,8 @@ WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
 # passed over; they stay stale. What was marked meanwhile goes to the end of the queue.
 _COUNT: Final = f"""
 WITH counted AS MATERIALIZED (
-  SELECT g.workspace_id, g.target_id, g.marks, live.*, open.*
-  FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, marks)
+  SELECT g.workspace_id, g.target_id, g.invalidations, live.*, open.*
+  FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, invalidations)
   CROSS JOIN LATERAL (
     SELECT count(*) AS assets,
            coalesce(sum((SELECT count(*) FROM ports p WHERE p.workspace_id = a.workspace_id
@@ -75,7 +75,7 @@ WITH counted AS MATERIALIZED (
     WHERE a.workspace_id = g.workspace_id AND a.target_id = g.target_id AND v.{IS_OPEN}
   ) AS open
 ), held AS MATERIALIZED (
-  SELECT s.workspace_id, s.target_id, s.marks = c.marks AS is_current
+  SELECT s.workspace_id, s.target_id, s.invalidations = c.invalidations AS is_current
   FROM counted c
   JOIN target_summaries s ON s.workspace_id = c.workspace_id AND s.target_id = c.target_id
   ORDER BY s.workspace_id, s.target_id
@@ -157,7 +157,7 @@ async def refresh(conn: Connection, limit: int) -> int:
         _COUNT,
         [row["workspace_id"] for row in stale],
         [row["target_id"] for row in stale],
-        [row["marks"] for row in stale],
+        [row["invalidations"] for row in stale],
     )
     return int(status.rpartition(" ")[2])
 
@@ -175,7 +175,7 @@ async def of_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> Re
 
 
 async def of_workspace(conn: Connection, workspace_id: UUID) -> Record:
-    """The sum of the summaries of a workspace. Indexes: the primary keys, job_histories_open_of."""
+    """The sum of the summaries of a workspace. Indexes: the primary keys, job_histories_open_by_workspace."""
     (row,) = await conn.fetch(_OF_WORKSPACE, workspace_id)
     return row
 

@@ -18,7 +18,7 @@ TARGETS: Final = 200
 
 # A run that changed meanwhile is told of from its beginning.
 _ASK: Final = """
-INSERT INTO summary_runs AS s (workspace_id, run_id)
+INSERT INTO pending_summary_runs AS s (workspace_id, run_id)
 SELECT h.workspace_id, h.id FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
 JOIN job_histories h ON h.workspace_id = e.workspace_id AND h.id = e.id
 ORDER BY h.workspace_id, h.id
@@ -28,7 +28,8 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 # What the lane is asking for just now is passed over: neither waits for the other.
 _TAKE: Final = """
 WITH taken AS MATERIALIZED (
-  SELECT workspace_id, run_id, after_id FROM summary_runs ORDER BY due_at LIMIT $1 FOR UPDATE SKIP LOCKED
+  SELECT workspace_id, run_id, after_id FROM pending_summary_runs
+  ORDER BY due_at LIMIT $1 FOR UPDATE SKIP LOCKED
 )
 SELECT q.workspace_id, q.run_id, r.target_ids
 FROM taken q CROSS JOIN LATERAL (
@@ -43,7 +44,8 @@ FROM taken q CROSS JOIN LATERAL (
 # What is greatest stays, so the order in which runs come does not matter. The end of a run marks its targets:
 # some of what it changed, the severity of a finding for instance, has no event of its own.
 _NOTE: Final = """
-INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at, marks)
+INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
+  invalidations)
 SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.id, h.created_at,
        max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY e.workspace_id, e.target_id),
        max((h.closed_at IS NOT NULL)::int) OVER (PARTITION BY e.workspace_id, e.target_id)
@@ -55,19 +57,19 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
                      THEN s.last_run_id ELSE excluded.last_run_id END,
   last_run_at = greatest(s.last_run_at, excluded.last_run_at),
   scanned_at = greatest(s.scanned_at, excluded.scanned_at),
-  stale_since = CASE WHEN excluded.marks = 0 THEN s.stale_since
+  stale_since = CASE WHEN excluded.invalidations = 0 THEN s.stale_since
                      ELSE coalesce(s.stale_since, excluded.stale_since) END,
-  marks = s.marks + excluded.marks
+  invalidations = s.invalidations + excluded.invalidations
 """
 
 _GO_ON: Final = """
-UPDATE summary_runs s SET after_id = e.after_id, due_at = clock_timestamp()
+UPDATE pending_summary_runs s SET after_id = e.after_id, due_at = clock_timestamp()
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, after_id)
 WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 """
 
 _END: Final = """
-DELETE FROM summary_runs s USING unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, run_id)
+DELETE FROM pending_summary_runs s USING unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, run_id)
 WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 """
 
@@ -81,7 +83,7 @@ async def tell(conn: Connection) -> int:
     """Tells summaries of the newest run and the last scan of their targets; returns how many, 0 at the end.
 
     A portion of at most `RUNS` times `TARGETS`, those first that wait for longest. Repeated after a rollback
-    it does the same. Indexes: summary_runs_due and primary keys.
+    it does the same. Indexes: pending_summary_runs_due and primary keys.
     """
     taken = await conn.fetch(_TAKE, RUNS, TARGETS)
     pairs = [

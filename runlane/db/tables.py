@@ -34,8 +34,8 @@ workers = Table(
     time("token_issued_at"),
     digest("next_digest", null=True),
     digest("previous_digest", null=True),
-    time("previous_until", null=True),
-    time("rotation_asked_at", null=True),
+    time("previous_expires_at", null=True),
+    time("rotation_requested_at", null=True),
     time("drained_at", null=True),
     ref("incarnation"),
     text("status"),
@@ -45,7 +45,7 @@ workers = Table(
     flag("container_mode"),
     text("version", null=True),
     integer("protocol", null=True),
-    time("beat_at", null=True),
+    time("heartbeat_at", null=True),
     time("stream_seen_at", null=True),
     text("stream_replica", null=True),
     time("joined_at"),
@@ -80,8 +80,8 @@ targets = Table(
     time("deleted_at", null=True),
 )
 
-tool_profiles = Table(
-    "tool_profiles",
+config_profiles = Table(
+    "config_profiles",
     metadata,
     key(),
     key("workspace_id"),
@@ -147,8 +147,8 @@ schedules = Table(
     time("deleted_at", null=True),
 )
 
-schedule_fires = Table(
-    "schedule_fires",
+schedule_firings = Table(
+    "schedule_firings",
     metadata,
     key("schedule_id"),
     key("workspace_id"),
@@ -157,7 +157,7 @@ schedule_fires = Table(
     text("reason", null=True),
     ref("run_id"),
     text("workflow_id", null=True),
-    text("asked_by", null=True),
+    text("requested_by", null=True),
     time("recorded_at"),
 )
 
@@ -231,7 +231,7 @@ jobs = Table(
     ref("asset_id"),
     ref("service_id"),
     ref("network_id"),
-    flag("own_only"),
+    flag("workspace_workers_only"),
     key("subject_id"),
     integer("ordinal"),
     integer("generation"),
@@ -240,7 +240,7 @@ jobs = Table(
     small("priority"),
     time("due_at"),
     ref("dispatch_id"),
-    flag("alone"),
+    flag("isolated"),
     integer("attempt"),
     integer("failures"),
     integer("failures_before"),
@@ -299,9 +299,9 @@ job_error_logs = Table(
     text("message"),
     text("partial", null=True),
     digest("digest"),
-    integer("times"),
+    integer("occurrences"),
     time("created_at"),
-    time("last_at"),
+    time("last_occurred_at"),
 )
 
 pauses = Table(
@@ -315,8 +315,8 @@ pauses = Table(
     text("reason", null=True),
     text("created_by", null=True),
     time("created_at"),
-    time("lifted_at", null=True),
-    text("lifted_by", null=True),
+    time("resumed_at", null=True),
+    text("resumed_by", null=True),
 )
 
 operations = Table(
@@ -333,7 +333,7 @@ operations = Table(
     integer("matched"),
     integer("changed"),
     flag("is_aborted"),
-    time("moved_at"),
+    time("progressed_at"),
     time("finished_at", null=True),
 )
 
@@ -354,8 +354,8 @@ dead_letters = Table(
     text("status"),
     time("first_failed_at"),
     time("created_at"),
-    time("asked_at", null=True),
-    text("asked_by", null=True),
+    time("requested_at", null=True),
+    text("requested_by", null=True),
     integer("redrives"),
     time("redriven_at", null=True),
     text("redrive_error", null=True),

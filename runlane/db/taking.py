@@ -49,7 +49,7 @@ SELECT count(*) FROM (
 """
 
 _TAKE = f"""
-SELECT id, priority, {PLACE} AS place, alone, target_id, network_id FROM jobs
+SELECT id, priority, {PLACE} AS place, isolated, target_id, network_id FROM jobs
 WHERE {_OPEN} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT $6
@@ -77,7 +77,7 @@ SELECT EXISTS (SELECT 1 FROM jobs o
 """
 
 _TAKE_SUSPECT = f"""
-SELECT id, priority, {PLACE} AS place, alone FROM jobs
+SELECT id, priority, {PLACE} AS place, isolated FROM jobs
 WHERE {_OPEN} AND {SUSPECT} AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT 1
@@ -346,8 +346,8 @@ def _grouped(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
     for row in rows:
         fits = (
             batch
-            and not row["alone"]
-            and not batch[0]["alone"]
+            and not row["isolated"]
+            and not batch[0]["isolated"]
             and len(batch) < size
             and batch[0]["priority"] == row["priority"]
             and batch[0]["place"] == row["place"]

@@ -45,7 +45,7 @@ FOR UPDATE NOWAIT
 
 _MOVE: Final = """
 UPDATE targets SET network_id = $2 WHERE id = $1
-RETURNING id, kind, value, network_id, tags, created_at, clock_timestamp() AS moved_at
+RETURNING id, kind, value, network_id, tags, created_at, clock_timestamp() AS progressed_at
 """
 
 _MOVE_JOBS: Final = "UPDATE jobs SET network_id = $2, dispatch_id = NULL WHERE id = ANY($1::uuid[])"
@@ -85,7 +85,7 @@ async def move_target(
         Action.TARGET_NETWORK,
         workspace_id,
         names.target_subject(target_id),
-        ordinal=moved["moved_at"].isoformat(),
+        ordinal=moved["progressed_at"].isoformat(),
         value=str(reach.network_id) if reach.network_id else None,
         jobs=len(jobs),
     )

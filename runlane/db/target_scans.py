@@ -21,13 +21,14 @@ TARGETS: Final = 2_000
 """Targets of one portion: each reads the jobs of the run once."""
 
 _NOTE: Final = """
-INSERT INTO untold_scans (workspace_id, run_id) SELECT workspace_id, id FROM job_histories WHERE id = $1
+INSERT INTO pending_scan_events (workspace_id, run_id) SELECT workspace_id, id FROM job_histories
+  WHERE id = $1
 ON CONFLICT DO NOTHING
 """
 
 _TAKE: Final = """
 SELECT u.workspace_id, u.run_id, u.after_id, h.hops
-FROM untold_scans u JOIN job_histories h ON h.id = u.run_id
+FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
 """
 
@@ -50,9 +51,9 @@ GROUP BY r.target_id
 ORDER BY r.target_id
 """
 
-_GO_ON: Final = "UPDATE untold_scans SET after_id = $2, due_at = clock_timestamp() WHERE run_id = $1"
+_GO_ON: Final = "UPDATE pending_scan_events SET after_id = $2, due_at = clock_timestamp() WHERE run_id = $1"
 
-_END: Final = "DELETE FROM untold_scans WHERE run_id = $1"
+_END: Final = "DELETE FROM pending_scan_events WHERE run_id = $1"
 
 
 async def note(conn: Connection, run_id: UUID) -> None:
@@ -63,7 +64,8 @@ async def note(conn: Connection, run_id: UUID) -> None:
 async def tell(conn: Connection) -> bool:
     """Tells of a portion of the targets of the run that waits for longest; False: none waits.
 
-    Repeated after a rollback it tells the same. Indexes: untold_scans_due, jobs_ended and primary keys.
+    Repeated after a rollback it tells the same. Indexes: pending_scan_events_due,
+    jobs_ended and primary keys.
     """
     run = await conn.fetchrow(_TAKE)
     if run is None:

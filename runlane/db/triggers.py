@@ -37,11 +37,11 @@ INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
        jsonb_build_object('definition', d.id, 'hops', n.hops),
        '{names.TRIGGER_PREFIX}' || d.id || '/' || n.hops,
-       first.gathered_at + interval '{GATHER_S} seconds'
+       first.queued_at + interval '{GATHER_S} seconds'
 FROM workflow_definitions d CROSS JOIN generate_series(1, {TOO_FAR}) AS n (hops)
 CROSS JOIN LATERAL (
-  SELECT g.gathered_at FROM gathered_targets g
-  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL ORDER BY g.gathered_at LIMIT 1
+  SELECT g.queued_at FROM pending_triggers g
+  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL ORDER BY g.queued_at LIMIT 1
 ) AS first
 WHERE d.body ? 'on'
   AND NOT EXISTS (SELECT FROM commands c
@@ -57,10 +57,10 @@ INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
        jsonb_build_object('definition', d.id, 'hops', g.hops, 'project', g.project_id),
        {_OF_PROJECT},
-       (SELECT min(o.gathered_at) FROM gathered_targets o
+       (SELECT min(o.queued_at) FROM pending_triggers o
         WHERE o.definition_id = g.definition_id AND o.hops = g.hops AND o.project_id = g.project_id)
          + interval '{GATHER_S} seconds'
-FROM (SELECT DISTINCT definition_id, hops, project_id FROM gathered_targets WHERE project_id IS NOT NULL) g
+FROM (SELECT DISTINCT definition_id, hops, project_id FROM pending_triggers WHERE project_id IS NOT NULL) g
 JOIN workflow_definitions d ON d.id = g.definition_id
 WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = {_OF_PROJECT})
 ON CONFLICT (request_id) DO NOTHING
@@ -71,12 +71,12 @@ SELECT id, workspace_id, name, body, version FROM workflow_definitions WHERE id 
 """
 
 _CAUSE: Final = """
-SELECT event FROM gathered_targets
+SELECT event FROM pending_triggers
 WHERE definition_id = $1 AND hops = $2 AND project_id IS NOT DISTINCT FROM $3::uuid ORDER BY id LIMIT 1
 """
 
 _TAKE: Final = """
-DELETE FROM gathered_targets
+DELETE FROM pending_triggers
 WHERE definition_id = {definition} AND hops = {hops} AND project_id IS NOT DISTINCT FROM {project}
 RETURNING target_id, event, rule, run_id, project_id, workspace_id
 """
@@ -104,7 +104,7 @@ WHERE {EVENT} = taken.event
 async def call_gathered(conn: Connection) -> None:
     """Writes the commands that will take what was gathered. Harmless to repeat.
 
-    Indexes: `workflow_definitions_triggered`, `gathered_targets_of`, `gathered_targets_project`.
+    Indexes: `workflow_definitions_triggered`, `pending_triggers_by_definition`, `pending_triggers_project`.
     """
     await conn.execute(_CALL)
     await conn.execute(CALL_PROJECTS)

@@ -13,7 +13,7 @@ def _call(which: str) -> str:
 WITH written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
   SELECT f.workspace_id, '{CommandKind.NUDGE}', f.workflow_id
-  FROM schedule_fires f
+  FROM schedule_firings f
   WHERE f.outcome = 'buffered' AND f.workflow_id IS NOT NULL AND f.schedule_id = {which}
   RETURNING 1
 )
@@ -30,7 +30,7 @@ async def call_after(conn: Connection, run_id: UUID) -> None:
 
     The caller holds the run's row, and so does a fire that is being decided while it is open: no wait is
     written unseen.
-    Index: `schedule_fires_waiting`.
+    Index: `schedule_firings_waiting`.
     """
     await conn.execute(_AFTER_RUN, run_id)
 

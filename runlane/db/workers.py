@@ -139,7 +139,7 @@ _LAST_JOIN = "SELECT max(joined_at) FROM workers WHERE workspace_id = $1"
 
 _FIND = """
 SELECT id, workspace_id, network_id, name, toolsets, slots, incarnation, status, token_digest, next_digest,
-  CASE WHEN previous_until > clock_timestamp() THEN previous_digest END AS previous_digest
+  CASE WHEN previous_expires_at > clock_timestamp() THEN previous_digest END AS previous_digest
 FROM workers
 WHERE id = $1 AND deleted_at IS NULL
 """
@@ -154,7 +154,7 @@ WHERE d.id = $1
 
 _ENROL = """
 INSERT INTO workers (id, scope, workspace_id, name, token_digest, incarnation, status, toolsets, slots,
-                     version, protocol, tools, beat_at, network_id)
+                     version, protocol, tools, heartbeat_at, network_id)
 VALUES ($1, $2, $3, $4, $5, $6, 'online', $7, $8, $9, $10, $11, clock_timestamp(), $12)
 RETURNING *
 """
@@ -163,17 +163,18 @@ _REJOIN = """
 UPDATE workers
 SET incarnation = $2, status = CASE WHEN drained_at IS NULL THEN 'online' ELSE 'draining' END,
     name = $4, toolsets = $5, slots = $6, version = $7, protocol = $8,
-    tools = $9, joined_at = clock_timestamp(), left_at = NULL, beat_at = clock_timestamp(),
+    tools = $9, joined_at = clock_timestamp(), left_at = NULL, heartbeat_at = clock_timestamp(),
     stream_seen_at = NULL, stream_replica = NULL, not_polling = '{}', not_polling_since = NULL
 WHERE id = $1 AND deleted_at IS NULL AND status <> 'revoked'
   AND (incarnation IS NULL OR incarnation = $2 OR status = 'offline' OR stream_seen_at IS NULL
-       OR greatest(stream_seen_at, beat_at) < clock_timestamp() - make_interval(secs => $3))
+       OR greatest(stream_seen_at, heartbeat_at) < clock_timestamp() - make_interval(secs => $3))
 RETURNING *
 """
 
 _BEAT = """
 UPDATE workers
-SET beat_at = clock_timestamp(), status = CASE WHEN $3 AND status = 'online' THEN 'draining' ELSE status END
+SET heartbeat_at = clock_timestamp(), status = CASE WHEN $3
+  AND status = 'online' THEN 'draining' ELSE status END
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
 

@@ -41,17 +41,18 @@ class Reach:
         """Makes it of settings: CIDRs apart by commas or blanks, and where our servers are, apart by blanks.
 
         Raises:
-            Invalid: something is no network, or one that is never contacted (`settings.outbound_networks`).
+            Invalid: something is no network,
+            or one that is never contacted (`settings.outbound_allowed_networks`).
         """
         texts = tuple(networks.replace(",", " ").split())
         try:
             parsed = parse_networks(texts)
         except ValueError as error:
-            detail = "RUNLANE_OUTBOUND_NETWORKS: one of them is no network"
-            raise Invalid(detail, code="settings.outbound_networks") from error
+            detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS: one of them is no network"
+            raise Invalid(detail, code="settings.outbound_allowed_networks") from error
         if any(is_never_contacted(network) for network in parsed):
-            detail = "RUNLANE_OUTBOUND_NETWORKS: metadata and multicast addresses are never contacted"
-            raise Invalid(detail, code="settings.outbound_networks")
+            detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS: metadata and multicast addresses are never contacted"
+            raise Invalid(detail, code="settings.outbound_allowed_networks")
         places = (_place(url) for url in own_urls.split())
         return cls(texts, frozenset(place for place in places if place is not None))
 

@@ -87,7 +87,7 @@ class _Stream:
     async def _work(self, job_id: str, fields: Mapping[str, JsonValue]) -> None:
         async with self._slots:
             try:
-                job = parse_job(job_id, fields, self._tool.wall_s)
+                job = parse_job(job_id, fields, self._tool.timeout_s)
             except BadInput as error:
                 done = Done(DoneOutcome.FATAL, str(error), complete=False)
             else:

@@ -51,12 +51,12 @@ class BatchSpec:
     """The options as they may be written down: secrets by their names. None: there are none."""
 
     @property
-    def wall_s(self) -> float:
+    def timeout_s(self) -> float:
         """Limit of one job: the tool's, or less if the options say so."""
         limit = self.options.get("timeout_s")
         if isinstance(limit, int | float) and not isinstance(limit, bool) and limit > 0:
-            return min(float(limit), self.tool.wall_s)
-        return self.tool.wall_s
+            return min(float(limit), self.tool.timeout_s)
+        return self.tool.timeout_s
 
 
 class Batch(Protocol):
@@ -96,7 +96,7 @@ class StreamBatch:
         self._spec = spec
         self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
-        limits = JobLimits(spec.wall_s, spec.limits.job_output_bytes, spec.tool.parallelism)
+        limits = JobLimits(spec.timeout_s, spec.limits.job_output_bytes, spec.tool.parallelism)
         self._ledger = Ledger(spec.jobs, limits)
         self._argv = ProbeArgv(spec.tool.name, spec.options if spec.told is None else spec.told)
         self._jobs = {job.job_id: job for job in spec.jobs}
@@ -179,7 +179,7 @@ class StreamBatch:
         rounds = -(-len(self._ledger.open_jobs()) // tool.parallelism)
         return ChildSpec(
             attempt=self._spec.mark,
-            wall_s=rounds * (self._spec.wall_s + 10.0) + 60.0,  # behind all finer limits
+            timeout_s=rounds * (self._spec.timeout_s + 10.0) + 60.0,  # behind all finer limits
             probe=tool.name,
             output_cap_bytes=self._spec.limits.batch_output_bytes,
             limits=Limits(address_space_bytes=self._spec.limits.memory_bytes),

@@ -79,7 +79,7 @@ def _connector(containers: ContainerHost | None, claimed: Claimed) -> Carried | 
         raise Defect("a connector has one container for each job")
 
     def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
-        runner = ContainerRunner(containers, manifest, spec.wall_s, claimed.run_id)
+        runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)
         return EachBatch(runner, spec, adapter, way, ended)
 
     return Carried(manifest.tool(), manifest.version, begin)

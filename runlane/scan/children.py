@@ -34,7 +34,7 @@ class ChildSpec:
 
     attempt: str
     """Text that marks the process and its descendants (variable RUNLANE_ATTEMPT); at most 199 bytes."""
-    wall_s: float
+    timeout_s: float
     """SIGTERM after this long, SIGKILL two seconds later."""
     probe: str | None = None
     argv: Sequence[str] = ()
@@ -309,7 +309,7 @@ def _request(number: int, spec: ChildSpec) -> dict[str, object]:
     return {
         "id": number,
         "attempt": spec.attempt,
-        "wall_s": spec.wall_s,
+        "timeout_s": spec.timeout_s,
         "probe": spec.probe,
         "argv": list(spec.argv),
         "env": dict(spec.env),

@@ -44,7 +44,7 @@ class ContainerRunner:
 
     host: ContainerHost
     manifest: Manifest
-    wall_s: float
+    timeout_s: float
     """Limit of one job. It begins with its container: the job may have waited for a place before."""
     run_id: str
 
@@ -52,14 +52,14 @@ class ContainerRunner:
         """See `Runner`. Each container has a `/tmp` of its own."""
         return _workplace()
 
-    def child(self, job: ClaimedJob, wall_s: float) -> "ContainerRun":
-        """See `Runner`. The seconds that are left are not looked at: see `wall_s` of the runner."""
+    def child(self, job: ClaimedJob, timeout_s: float) -> "ContainerRun":
+        """See `Runner`. The seconds that are left are not looked at: see `timeout_s` of the runner."""
         own = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
             names.CONTAINER_ATTEMPT: str(job.attempt),
         }
-        return ContainerRun(self.host, self.manifest, self.wall_s, {**self.host.labels, **own})
+        return ContainerRun(self.host, self.manifest, self.timeout_s, {**self.host.labels, **own})
 
 
 @asynccontextmanager
@@ -71,11 +71,11 @@ class ContainerRun:
     """One container; see `Running`."""
 
     def __init__(
-        self, host: ContainerHost, manifest: Manifest, wall_s: float, labels: Mapping[str, str]
+        self, host: ContainerHost, manifest: Manifest, timeout_s: float, labels: Mapping[str, str]
     ) -> None:
         self._host = host
         self._manifest = manifest
-        self._wall_s = wall_s
+        self._timeout_s = timeout_s
         self._labels = labels
         self._loop = asyncio.get_running_loop()
         self._killed = asyncio.Event()
@@ -221,8 +221,8 @@ class ContainerRun:
         now, stderr = self._loop.time(), self._said
         if self._output.is_over:
             return RunEnd(How.FAILED, "the tool wrote too much", stderr=stderr)
-        if self._started_at is not None and now - self._started_at > self._wall_s:
-            return RunEnd(How.TIMED_OUT, f"over the limit of {self._wall_s:g} s", stderr=stderr)
+        if self._started_at is not None and now - self._started_at > self._timeout_s:
+            return RunEnd(How.TIMED_OUT, f"over the limit of {self._timeout_s:g} s", stderr=stderr)
         if now - self._alive_at > self._manifest.limits.silence_s:
             return RunEnd(How.TIMED_OUT, "the tool gave no life sign", stderr=stderr)
         return None

@@ -99,7 +99,7 @@ class EachBatch(BookedBatch):
         if isinstance(pinned, Refusal):
             refuse(self._book, job.job_id, pinned)
             return False
-        turn = _Turn(job, pinned, options_of(options, job), self._loop.time() + self._spec.wall_s)
+        turn = _Turn(job, pinned, options_of(options, job), self._loop.time() + self._spec.timeout_s)
         found: list[Raw] = []
         for stage in self._way.stages:
             if not self._is_wanted(job):

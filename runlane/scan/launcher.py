@@ -5,7 +5,7 @@ cheap. The launcher has one thread and has imported the probes, so a batch of pr
 of an interpreter. When the worker dies, however it dies, the socket ends and every process group is killed.
 
 Worker and launcher speak JSON Lines over a socket pair. To the launcher, with three descriptors (stdin,
-stdout, stderr) attached: `{"id", "probe" | "argv", "attempt", "env", "cwd", "wall_s", "limits"}`; and
+stdout, stderr) attached: `{"id", "probe" | "argv", "attempt", "env", "cwd", "timeout_s", "limits"}`; and
 `{"kill": id}`. From it: `{"id", "pid"}` or `{"id", "error"}`, then once `{"id", "exit", "wall_exceeded"}`,
 exit being -n for signal n.
 """
@@ -47,7 +47,7 @@ class LaunchRequest:
 
     id: int
     attempt: str
-    wall_s: float
+    timeout_s: float
     probe: str | None = None
     argv: Sequence[str] = ()
     env: Mapping[str, str] = field(default_factory=dict)
@@ -149,7 +149,7 @@ class LauncherLoop:
             id=request.id,
             pid=pid,
             attempt=request.attempt,
-            deadline=time.monotonic() + request.wall_s,
+            deadline=time.monotonic() + request.timeout_s,
         )
         self._say({"id": request.id, "pid": pid})
 

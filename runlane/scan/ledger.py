@@ -21,7 +21,7 @@ WALL_MARGIN_S: Final = 5.0
 class JobLimits:
     """What one job of a batch may take."""
 
-    wall_s: float
+    timeout_s: float
     output_bytes: int
     parallelism: int
     """Jobs of a child at once."""
@@ -115,7 +115,7 @@ class Ledger:
 
     def expire(self, now: float) -> list[str]:
         """Ends jobs that are over their limit and returns them; what they found is kept."""
-        limit = self._limits.wall_s
+        limit = self._limits.timeout_s
         late = [e for e in self._at_work.values() if now - e.started_at > limit + WALL_MARGIN_S]
         for entry in late:
             self._finish(entry.end(Outcome.TIMED_OUT, f"over the limit of {limit:g} s"), now)

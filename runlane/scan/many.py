@@ -69,7 +69,7 @@ class ManyBatch(BookedBatch):
     async def _work_off(self, options: Options) -> None:
         self._members = await self._pin_all(options)
         rounds = -(-len(self._spec.jobs) // self._spec.tool.parallelism)
-        deadline = self._loop.time() + rounds * self._spec.wall_s
+        deadline = self._loop.time() + rounds * self._spec.timeout_s
         groups = deque(self._of_one_scope())
         while groups and not self._is_stopped and self._losses < _MOST_LOSSES:
             members = [job for job in groups.popleft() if self._book.is_open(job.job_id)]
@@ -144,7 +144,7 @@ class ManyBatch(BookedBatch):
         for job in members:
             by_key[self._way.key_of(job)].append(job.job_id)
         bounds = Bounds(
-            wall_s=max(1.0, deadline - self._loop.time()),
+            timeout_s=max(1.0, deadline - self._loop.time()),
             silence_s=self._adapter.silence_s,
             output_bytes=self._spec.limits.batch_output_bytes,
             address_space_bytes=self._adapter.address_space_bytes,

@@ -50,7 +50,7 @@ class ProgramHost:
 class Bounds:
     """What one child may take."""
 
-    wall_s: float
+    timeout_s: float
     silence_s: float
     output_bytes: int
     address_space_bytes: int | None
@@ -91,9 +91,11 @@ class ProgramRunner:
         """See `Runner`."""
         return private_folder(self.host.folder)
 
-    def child(self, job: ClaimedJob, wall_s: float) -> "Run":
+    def child(self, job: ClaimedJob, timeout_s: float) -> "Run":
         """See `Runner`."""
-        bounds = Bounds(wall_s, self.adapter.silence_s, self.output_bytes, self.adapter.address_space_bytes)
+        bounds = Bounds(
+            timeout_s, self.adapter.silence_s, self.output_bytes, self.adapter.address_space_bytes
+        )
         return Run(self.host, self.adapter, bounds, f"{self.mark}/{job.job_id}")
 
 
@@ -145,7 +147,7 @@ class Run:
         home = Path.home() if self._adapter.needs_home else folder
         return ChildSpec(
             attempt=self._mark,
-            wall_s=self._bounds.wall_s,
+            timeout_s=self._bounds.timeout_s,
             argv=[self._host.paths.get(name, name), *arguments],
             env={"HOME": str(home), "TMPDIR": str(folder)},
             cwd=str(folder),
@@ -213,7 +215,7 @@ class Run:
         if self._is_silent:
             return RunEnd(How.TIMED_OUT, "the tool gave no life sign", stderr=stderr)
         if info.wall_exceeded:
-            return RunEnd(How.TIMED_OUT, f"over the limit of {self._bounds.wall_s:g} s", stderr=stderr)
+            return RunEnd(How.TIMED_OUT, f"over the limit of {self._bounds.timeout_s:g} s", stderr=stderr)
         if info.code == NOT_FOUND_CODE:
             return RunEnd(How.ABSENT, f"the host cannot start the tool: {stderr[-200:]}", stderr=stderr)
         if info.code < 0:

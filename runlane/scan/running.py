@@ -58,6 +58,6 @@ class Runner(Protocol):
         """A folder that one child may use, as the child knows it."""
         ...
 
-    def child(self, job: ClaimedJob, wall_s: float) -> Running:
+    def child(self, job: ClaimedJob, timeout_s: float) -> Running:
         """A child for a job that has so many seconds left; it is not started yet."""
         ...

@@ -77,7 +77,7 @@ async def _find(program: Program, launcher: Launcher) -> tuple[str, str] | None:
 async def _version_of(program: Program, path: str, launcher: Launcher) -> str | None:
     spec = ChildSpec(
         attempt=f"version/{uuid4()}",
-        wall_s=VERSION_S,
+        timeout_s=VERSION_S,
         argv=[path, *program.version_argv[1:]],
         output_cap_bytes=65_536,
         limits=_LIMITS,

@@ -79,7 +79,7 @@ class Tool:
     name: str
     category: Category
     fans_out: FansOut
-    wall_s: float
+    timeout_s: float
     """Limit of one job; the batch's limit follows from it and from `parallelism`."""
     parallelism: int
     """Jobs of a batch that are worked on at once."""
@@ -103,13 +103,13 @@ class Parsed:
     """Up to five reasons, in order of appearance."""
 
 
-def _many(name: str, category: Category, fans_out: FansOut, wall_s: float) -> Tool:
+def _many(name: str, category: Category, fans_out: FansOut, timeout_s: float) -> Tool:
     """A foreign program that takes a list; large batches would make one bad member cost many."""
     return Tool(
         name,
         category,
         fans_out,
-        wall_s=wall_s,
+        timeout_s=timeout_s,
         parallelism=10,
         toolset=Toolset.PROJECTDISCOVERY,
         shape=Shape.MANY,
@@ -117,13 +117,13 @@ def _many(name: str, category: Category, fans_out: FansOut, wall_s: float) -> To
     )
 
 
-def _each(name: str, category: Category, fans_out: FansOut, toolset: Toolset, wall_s: float) -> Tool:
+def _each(name: str, category: Category, fans_out: FansOut, toolset: Toolset, timeout_s: float) -> Tool:
     """A foreign program with a process for each job."""
     return Tool(
         name,
         category,
         fans_out,
-        wall_s=wall_s,
+        timeout_s=timeout_s,
         parallelism=3,
         toolset=toolset,
         shape=Shape.EACH,
@@ -133,19 +133,19 @@ def _each(name: str, category: Category, fans_out: FansOut, toolset: Toolset, wa
 
 
 _ALL: Final = (
-    Tool("dnsprobe", Category.SUBDOMAINS, FansOut.TARGETS, wall_s=120, parallelism=5),
-    Tool("portprobe", Category.PORTS_SCANNER, FansOut.ASSETS, wall_s=300, parallelism=25),
-    Tool("webprobe", Category.HTTP_PROBE, FansOut.SERVICES, wall_s=60, parallelism=10),
-    Tool("webcrawl", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, wall_s=300, parallelism=5),
-    Tool("webcheck", Category.VULNERABILITIES, FansOut.WEB_SERVICES, wall_s=120, parallelism=5),
-    Tool("noop", Category.BENCH, FansOut.TARGETS, wall_s=25_200, parallelism=100),
-    _many("naabu", Category.PORTS_SCANNER, FansOut.ASSETS, wall_s=300),
-    _many("httpx", Category.HTTP_PROBE, FansOut.SERVICES, wall_s=60),
-    _many("nuclei", Category.VULNERABILITIES, FansOut.WEB_SERVICES, wall_s=900),
-    _many("katana", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, wall_s=300),
-    _each("subfinder", Category.SUBDOMAINS, FansOut.TARGETS, Toolset.PROJECTDISCOVERY, wall_s=900),
-    _each("nmap", Category.PORTS_SCANNER, FansOut.ASSETS, Toolset.NMAP, wall_s=300),
-    _each("screenshot", Category.SCREENSHOT, FansOut.WEB_SERVICES, Toolset.BROWSER, wall_s=60),
+    Tool("dnsprobe", Category.SUBDOMAINS, FansOut.TARGETS, timeout_s=120, parallelism=5),
+    Tool("portprobe", Category.PORTS_SCANNER, FansOut.ASSETS, timeout_s=300, parallelism=25),
+    Tool("webprobe", Category.HTTP_PROBE, FansOut.SERVICES, timeout_s=60, parallelism=10),
+    Tool("webcrawl", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, timeout_s=300, parallelism=5),
+    Tool("webcheck", Category.VULNERABILITIES, FansOut.WEB_SERVICES, timeout_s=120, parallelism=5),
+    Tool("noop", Category.BENCH, FansOut.TARGETS, timeout_s=25_200, parallelism=100),
+    _many("naabu", Category.PORTS_SCANNER, FansOut.ASSETS, timeout_s=300),
+    _many("httpx", Category.HTTP_PROBE, FansOut.SERVICES, timeout_s=60),
+    _many("nuclei", Category.VULNERABILITIES, FansOut.WEB_SERVICES, timeout_s=900),
+    _many("katana", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, timeout_s=300),
+    _each("subfinder", Category.SUBDOMAINS, FansOut.TARGETS, Toolset.PROJECTDISCOVERY, timeout_s=900),
+    _each("nmap", Category.PORTS_SCANNER, FansOut.ASSETS, Toolset.NMAP, timeout_s=300),
+    _each("screenshot", Category.SCREENSHOT, FansOut.WEB_SERVICES, Toolset.BROWSER, timeout_s=60),
 )
 
 TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})

@@ -45,8 +45,8 @@ def limit_s(tool_id: str, config: Mapping[str, object]) -> float:
     """How long a job may take: nmap also has a limit of its own, for a host."""
     host_s = config.get("host_s")
     if tool_id != "nmap":
-        return TOOLS[tool_id].wall_s
-    return min(TOOLS[tool_id].wall_s, host_s if isinstance(host_s, int) else NMAP_HOST_S)
+        return TOOLS[tool_id].timeout_s
+    return min(TOOLS[tool_id].timeout_s, host_s if isinstance(host_s, int) else NMAP_HOST_S)
 
 
 def goes_alone(tool_id: str) -> bool:

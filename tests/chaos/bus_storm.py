@@ -60,7 +60,7 @@ SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < 
      + (SELECT last_seq - published_seq FROM bus_state)
      + (SELECT count(*) FROM outbox WHERE bus_seq IS NULL)
      + (SELECT count(*) FROM commands WHERE done_at IS NULL)
-     + (SELECT count(*) FROM gathered_targets)
+     + (SELECT count(*) FROM pending_triggers)
      + (SELECT count(*) FROM target_summaries WHERE stale_since IS NOT NULL)
      + (SELECT count(*) FROM deliveries WHERE state = 'pending' AND ($1 OR digest IS NULL))
 """
@@ -83,8 +83,8 @@ class BusPlan:
     @property
     def settings(self) -> dict[str, str]:
         """With an odd seed the stream is a small window."""
-        cap = {"RUNLANE_STREAM_CAP": str(SMALL_CAP)} if self.seed % 2 else {}
-        return {"RUNLANE_OUTBOUND_NETWORKS": NETWORKS, **cap}
+        cap = {"RUNLANE_STREAM_MAX_LENGTH": str(SMALL_CAP)} if self.seed % 2 else {}
+        return {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": NETWORKS, **cap}
 
     @property
     def rate(self) -> float:
@@ -241,7 +241,7 @@ class BusStorm:
 
     async def _judge(self, tenants: Sequence[Tenant]) -> None:
         strikes = sum(times for name, times in self._striker.counts.items() if name.split()[0] in SENDERS)
-        cap = self._platform.settings.stream_cap
+        cap = self._platform.settings.stream_max_length
         books = Books(self._ledger, tenants, self._post, strikes, self._plan.is_patient, cap)
         self._outcome.faults += await lasting(lambda: self._faults(books), JUDGE_LIMIT_S)
 

@@ -82,9 +82,9 @@ class Containers:
     def settings(self) -> dict[str, str]:
         """What brings the scan workers of an installation into container mode."""
         return {
-            "RUNLANE_SCAN_ENGINE": self.url,
-            "RUNLANE_SCAN_IMAGES": ",".join(self.images.values()),
-            "RUNLANE_SCAN_NETWORK": self.lab.network,
+            "RUNLANE_CONTAINER_ENGINE_URL": self.url,
+            "RUNLANE_CONTAINER_ALLOWED_IMAGES": ",".join(self.images.values()),
+            "RUNLANE_CONTAINER_NETWORK": self.lab.network,
         }
 
     def manifests(self) -> list[dict[str, object]]:

@@ -26,7 +26,7 @@ WHERE name = $1 AND status = 'online' AND stream_seen_at IS NOT NULL AND joined_
 """
 
 _IS_SEEN: Final = (
-    "SELECT 1 FROM workers WHERE id = $1 AND status = 'online' AND least(stream_seen_at, beat_at) > $2"
+    "SELECT 1 FROM workers WHERE id = $1 AND status = 'online' AND least(stream_seen_at, heartbeat_at) > $2"
 )
 
 
@@ -128,7 +128,7 @@ async def _wired(
     gateway = await wires.enter_async_context(_to(platform.settings.gateway_address))
     own = {
         "RUNLANE_API_URL": f"http://127.0.0.1:{api.port}",
-        "RUNLANE_SCAN_TEMPORAL_ADDRESS": f"127.0.0.1:{gateway.port}",
+        "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateway.port}",
         "RUNLANE_WORKER_NAME": name,
         "RUNLANE_WORKER_ENROLMENT_KEY": platform.profile.enrolment_key,
         "RUNLANE_STATE_DIR": str(platform.settings.state_dir / name),

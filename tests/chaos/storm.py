@@ -30,8 +30,8 @@ from tests.e2e.leftovers import missing_objects
 
 log = structlog.get_logger(__name__)
 
-_SETTINGS: Final = {"RUNLANE_WORKER_HEARTBEAT_S": "3", "RUNLANE_WORKER_TOOLSETS": "probe=6"}
-_DRAINING: Final = {"RUNLANE_WORKER_DRAIN_S": "2"}
+_SETTINGS: Final = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "3", "RUNLANE_WORKER_TOOLSETS": "probe=6"}
+_DRAINING: Final = {"RUNLANE_WORKER_DRAIN_TIMEOUT_S": "2"}
 CHECK_EVERY_S: Final = 3.0
 CALM_LIMIT_S: Final = 240.0
 """Longest time from the last blow until every run has closed."""
@@ -71,7 +71,7 @@ class Plan:
         """
         settings = dict(_SETTINGS)
         if self.seed % 2 == 0:
-            settings["RUNLANE_STAGE_INLINE_BYTES"] = "0"
+            settings["RUNLANE_MAX_INLINE_RESULT_BYTES"] = "0"
         if self.seed // 2 % 2:
             settings |= _DRAINING
         if engine.containers is not None:

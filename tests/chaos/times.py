@@ -25,9 +25,9 @@ SAMPLES: Final = 20
 NAP_S: Final = 0.01
 
 _SETTINGS: Final = {
-    "RUNLANE_WORKER_HEARTBEAT_S": str(HEARTBEAT_S),
+    "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
     "RUNLANE_WORKER_TOOLSETS": "probe=16",
-    "RUNLANE_DISPATCH_LEAST_BATCH": "4",
+    "RUNLANE_DISPATCH_MIN_BATCH_SIZE": "4",
 }
 """Room for every job at any two workers; batches of several, so that a cancelled job has siblings."""
 

@@ -71,7 +71,7 @@ class Host:
         self, manifest: Manifest, *jobs: str, target: Mapping[str, object] | None = None, **options: object
     ) -> EachBatch:
         """A batch of jobs about made-up hosts, or about one target."""
-        runner = ContainerRunner(self.containers, manifest, manifest.limits.wall_s, "run-1")
+        runner = ContainerRunner(self.containers, manifest, manifest.limits.timeout_s, "run-1")
         claimed = tuple(ClaimedJob(job, 1, target or {"host": f"{job}.lab.test"}) for job in jobs or ("j0",))
         spec = BatchSpec(manifest.tool(), claimed, options, f"test/{self.home}", ScanLimits())
         adapter = manifest.adapter()

@@ -92,7 +92,7 @@ def mode_of(engine_url: str, image: str) -> dict[str, str]:
     """Settings of a process in container mode."""
     return {
         "DOCKER_HOST": engine_url,
-        "RUNLANE_SCAN_IMAGES": image,
+        "RUNLANE_CONTAINER_ALLOWED_IMAGES": image,
         "RUNLANE_WORKER_TOOLSETS": "container=2",
     }
 

@@ -207,12 +207,16 @@ async def test_doctor_names_the_engine_and_what_is_missing(
     listed = tmp_path / "images"
     listed.write_text(f"{busybox}  # the test connector\n")
     settings = Settings.load().model_copy(
-        update={"scan_engine": engine_url, "scan_network": "none", "scan_images": f"@{listed}"}
+        update={
+            "container_engine_url": engine_url,
+            "container_network": "none",
+            "container_allowed_images": f"@{listed}",
+        }
     )
 
     good, absent, away = [
         await check_containers(settings.model_copy(update=changes))
-        for changes in ({}, {"scan_images": ABSENT}, {"scan_engine": "unix:///nowhere"})
+        for changes in ({}, {"container_allowed_images": ABSENT}, {"container_engine_url": "unix:///nowhere"})
     ]
 
     assert [check.level for check in good] == [Level.OK, Level.OK]

@@ -106,7 +106,7 @@ async def test_container_out_of_memory_is_reported_as_such(host: Host, busybox: 
 async def test_timeout_keeps_what_was_found_before_it(host: Host, busybox: str) -> None:
     """The end of a scan by its limit threw away what it had streamed."""
     slow = f"echo '{RECORD}'; echo '{RECORD}'; while sleep 0.2; do echo '{{\"tick\":1}}'; done"
-    members = await run(host.batch(script(busybox, slow, wall_s=2)))
+    members = await run(host.batch(script(busybox, slow, timeout_s=2)))
 
     assert (members["j0"].outcome, members["j0"].error) == (Outcome.TIMED_OUT, "over the limit of 2 s")
     assert len(members["j0"].records) == 2

@@ -17,7 +17,7 @@ LISTENERS = {"runlane-api-system", "runlane-commands", "runlane-gateway"}
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
     """One for all tests here: an installation that was killed before must take it as well as a fresh one."""
-    settings = {"RUNLANE_WORKER_HEARTBEAT_S": "5"}
+    settings = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "5"}
     async with open_installation(tmp_path_factory.mktemp("kills"), settings) as opened:
         yield opened
 

@@ -21,7 +21,10 @@ MISSED_WITHIN_S = 45.0
 
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
-    settings = {"RUNLANE_WORKER_HEARTBEAT_S": str(HEARTBEAT_S), "RUNLANE_STAGE_INLINE_BYTES": "0"}
+    settings = {
+        "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
+        "RUNLANE_MAX_INLINE_RESULT_BYTES": "0",
+    }
     async with open_installation(tmp_path_factory.mktemp("lost"), settings) as opened:
         yield opened
 

@@ -76,7 +76,7 @@ async def work_goes_on(installation: Installation) -> None:
 async def test_every_process_is_replaced_under_load_and_nothing_is_lost_or_charged(tmp_path: Path) -> None:
     gateways, apis, next_gateway, next_api = (free_port() for _ in range(4))
     settings = {
-        "RUNLANE_SCAN_TEMPORAL_ADDRESS": f"127.0.0.1:{gateways}",
+        "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateways}",
         "RUNLANE_WORKER_TOOLSETS": "probe=6",
     }
     async with open_installation(tmp_path / "state", settings) as installation:

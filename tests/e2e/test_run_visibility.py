@@ -25,7 +25,7 @@ SUMMARISED = {
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
     """With so small a budget that large steps are handed to children."""
-    settings = {"RUNLANE_DISPATCH_BUDGET": "8"}
+    settings = {"RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "8"}
     async with open_installation(tmp_path_factory.mktemp("visible"), settings, slow_ms=0) as opened:
         yield opened
 

@@ -90,7 +90,7 @@ class DeliveryWorld:
         return await self._connect(
             NewIntegration(
                 workspace_id or self.workspace_id, Kind.WEBHOOK, f"hook {uuid4()}", {"url": url},
-                events=events, least_severity=least, is_ordered=is_ordered, signing_key=new_key(),
+                events=events, min_severity=least, is_ordered=is_ordered, signing_key=new_key(),
             )
         )  # fmt: skip
 

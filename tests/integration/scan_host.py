@@ -110,7 +110,7 @@ async def enrol(
     incarnation = uuid4()
     worker_id = await pool.fetchval(
         """INSERT INTO workers (scope, workspace_id, network_id, name, token_digest, incarnation, status,
-                                toolsets, slots, beat_at, stream_seen_at)
+                                toolsets, slots, heartbeat_at, stream_seen_at)
            VALUES ($5, $1, $6, 'test host', $2, $3, 'online', ARRAY[$7], $4, clock_timestamp(),
                    clock_timestamp())
            RETURNING id""",

@@ -293,7 +293,7 @@ async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
         ("run", "test", "the customer called"), ("toolset", "test", None), ("workspace", "test", None),
         ("platform", "platform", "upgrade"),
     ]  # fmt: skip
-    assert lifted["lifted_by"] == "platform"
+    assert lifted["resumed_by"] == "platform"
     assert resumed.status_code == 202
     assert (await caller.http.get("/v1/pauses")).json() == {"items": []}
     assert await acts(pool) == ["pause.set"] * 4 + ["pause.lift"] * 2 + ["run.resume"] + ["pause.lift"] * 2

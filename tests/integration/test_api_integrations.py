@@ -136,7 +136,7 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
         ({"config": {}}, "integration.config"),
         ({"events": ["no.such"]}, "integration.events"),
         ({"events": ["notification.*"]}, "integration.events"),
-        ({"least_severity": "none"}, "request.invalid"),
+        ({"min_severity": "none"}, "request.invalid"),
         ({"kind": "pigeon"}, "request.invalid"),
         ({"secrets": {"header.Host": "x"}}, "integration.config"),
         ({"secrets": {"signing": "x"}}, "integration.config"),
@@ -330,7 +330,7 @@ async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
     settings: Settings, pool: Pool, tmp_path: Path
 ) -> None:
     """Outbox, relay, lane, command, workflow, transport: and a second event while the workflow has ended."""
-    inside = settings.model_copy(update={"outbound_networks": "127.0.0.0/8"})
+    inside = settings.model_copy(update={"outbound_allowed_networks": "127.0.0.0/8"})
     temporal = await Client.connect(settings.temporal_address)
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
     async with open_api(inside, pool) as world, world.caller("ours") as caller, served(world.app) as url:
@@ -371,7 +371,7 @@ async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
 
 
 async def _has_lane(pool: Pool) -> bool:
-    query = "SELECT live_at IS NOT NULL FROM lane_checkpoints WHERE lane = 'integrations'"
+    query = "SELECT heartbeat_at IS NOT NULL FROM lane_checkpoints WHERE lane = 'integrations'"
     return bool(await pool.fetchval(query))
 
 

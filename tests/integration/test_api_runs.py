@@ -291,4 +291,4 @@ async def test_job_shows_attempts_and_errors(world: ApiWorld, caller: Caller, po
     assert [(a["attempt"], a["outcome"], a["charged"], a["argv"]) for a in job["attempts"]] == [
         (1, "tool_failed", True, ["dig", "-x"])
     ]
-    assert [(e["message"], e["times"]) for e in job["errors"]] == [("no answer", 1)]
+    assert [(e["message"], e["occurrences"]) for e in job["errors"]] == [("no answer", 1)]

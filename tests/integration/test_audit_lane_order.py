@@ -210,9 +210,9 @@ async def test_an_idle_lane_shows_that_it_lives(
 
     async with running(lane(settings)):
         await lane_reaches(pool, 1)
-        seen = await pool.fetchval("SELECT live_at FROM lane_checkpoints")
+        seen = await pool.fetchval("SELECT heartbeat_at FROM lane_checkpoints")
 
         async def beats() -> bool:
-            return bool(await pool.fetchval("SELECT live_at > $1 FROM lane_checkpoints", seen))
+            return bool(await pool.fetchval("SELECT heartbeat_at > $1 FROM lane_checkpoints", seen))
 
         await until(beats)

@@ -174,7 +174,7 @@ async def test_turns_that_another_instance_had_or_that_were_taken_away_are_count
     async with running(lambda stop: run_lane(robbed, first, stop)):
         await robbed.is_paused.wait()
         async with running(lambda stop: run_lane(AuditSink(), second, stop)):
-            await until(lambda: other_tallies.of("audit").counts["turns_refused"] > 1)
+            await until(lambda: other_tallies.of("audit").counts["lock_conflicts"] > 1)
             await pool.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_locks"
                 " WHERE locktype = 'advisory' AND granted AND database ="
@@ -182,15 +182,15 @@ async def test_turns_that_another_instance_had_or_that_were_taken_away_are_count
             )
             robbed.go_on.set()
             await lane_reaches(pool, 5)
-            await until(lambda: robbed_tallies.of("audit").counts["turns_lost"])
+            await until(lambda: robbed_tallies.of("audit").counts["locks_lost"])
 
     reporter = Reporter(pool, Overlook(redis))
     for tallies in (robbed_tallies, other_tallies):
         await reporter.report(tallies)
     async with pool.acquire() as conn:
         (status,) = (await lane_status.read_bus(conn)).lanes
-    assert status.turns_refused > 1
-    assert status.turns_lost == 1
+    assert status.lock_conflicts > 1
+    assert status.locks_lost == 1
 
 
 async def test_sink_that_takes_longer_than_entries_rest_is_started_once(

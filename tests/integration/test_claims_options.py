@@ -31,7 +31,7 @@ async def test_a_definition_widens_neither_egress_nor_time(pool: Pool, workspace
         "allow": ["127.0.0.0/8"],
         "bound": False,
         "deny": [],
-        "timeout_s": TOOLS["noop"].wall_s,
+        "timeout_s": TOOLS["noop"].timeout_s,
         "ports": "1-10",
     }
 

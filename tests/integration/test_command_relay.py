@@ -71,11 +71,13 @@ async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
 
     assert [(each.done, each.failed) for each in rounds] == [(1, 1), (0, 0), (0, 1)]
     assert [line["command"] for line in lines if line["event"] == "command_put_aside"] == [poisonous] * 2
-    row = await pool.fetchrow("SELECT tries, error, aside_at, done_at FROM commands WHERE id = $1", poisonous)
+    row = await pool.fetchrow(
+        "SELECT attempts, error, parked_at, done_at FROM commands WHERE id = $1", poisonous
+    )
     assert row is not None
-    assert (row["tries"], row["done_at"]) == (2, None)
+    assert (row["attempts"], row["done_at"]) == (2, None)
     assert row["error"].startswith("KeyError")
-    assert row["aside_at"] is not None
+    assert row["parked_at"] is not None
     assert await pool.fetchval("SELECT done_at IS NOT NULL FROM commands WHERE id = $1", good)
     async with pool.acquire() as conn:
         assert (await read_bus(conn)).commands_aside == 1

@@ -41,9 +41,9 @@ ECHO: dict[str, object] = {
     "output": "records",
     "network": "none",
     "options": {"times": {"type": "whole", "low": 1, "high": 9, "default": 1}},
-    "limits": {"wall_s": 90, "parallelism": 2, "max_batch": 2},
+    "limits": {"timeout_s": 90, "parallelism": 2, "max_batch": 2},
 }
-RUNNING = "SELECT tool_id, toolset, category, own_only, status FROM jobs"
+RUNNING = "SELECT tool_id, toolset, category, workspace_workers_only, status FROM jobs"
 
 
 def manifest(**changes: object) -> Manifest:
@@ -57,9 +57,11 @@ async def add(pool: Pool, workspace_id: UUID | None, **changes: object) -> str:
     return str(row["tool_id"])
 
 
-async def switch(pool: Pool, workspace_id: UUID | None, *, is_on: bool) -> bool:
+async def switch(pool: Pool, workspace_id: UUID | None, *, enabled: bool) -> bool:
     async with pool.acquire() as conn, conn.transaction():
-        row = await switch_connector(conn, workspace_id, "echo", Act(name="me", reason="broken"), is_on=is_on)
+        row = await switch_connector(
+            conn, workspace_id, "echo", Act(name="me", reason="broken"), enabled=enabled
+        )
     return bool(row["is_changed"])
 
 
@@ -174,7 +176,7 @@ async def test_new_manifest_is_what_later_claims_are_given(pool: Pool, workspace
     host = await enrol(pool, workspace_id, toolset="container")
     run = await dispatched_run(pool, workspace_id, Shape("echo"))
 
-    await add(pool, workspace_id, version="3", digest=f"sha256:{'ff' * 32}", limits={"wall_s": 30})
+    await add(pool, workspace_id, version="3", digest=f"sha256:{'ff' * 32}", limits={"timeout_s": 30})
     answer = await host.claim(run.dispatches[0], "key", 1)
 
     told = read_manifest(answer.connector)
@@ -218,8 +220,8 @@ async def test_what_was_dispatched_before_a_connector_was_switched_off_is_given_
     running = await host.claim(run.dispatches[0], "first", 1)
 
     changed, again = (
-        await switch(pool, workspace_id, is_on=False),
-        await switch(pool, workspace_id, is_on=False),
+        await switch(pool, workspace_id, enabled=False),
+        await switch(pool, workspace_id, enabled=False),
     )
     answer = await host.claim(run.dispatches[1], "second", 1)
 

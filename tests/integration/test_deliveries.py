@@ -85,7 +85,7 @@ async def test_deliveries_are_signed_logged_and_settled_once(ways: DeliveryWorld
     assert Webhook(signing[0]).verify(request.body, dict(request.headers))["type"] == "job.cancelled"
     assert request.headers["webhook-id"] == str(event.id)
     assert await ways.states(hook) == ["delivered/1/200"]
-    tried = await pool.fetch("SELECT attempt, answer, status, excerpt FROM delivery_attempts")
+    tried = await pool.fetch("SELECT attempt, outcome, status, excerpt FROM delivery_attempts")
     assert [tuple(row) for row in tried] == [(1, "accepted", 200, "said so")]
 
 
@@ -256,7 +256,7 @@ async def test_a_transport_that_breaks_costs_its_delivery_an_attempt_and_no_more
 
     assert await ways.states(hook) == ["pending/1/-"]
     assert (
-        await pool.fetchval("SELECT answer || ' ' || error FROM delivery_attempts") == "troubled ValueError"
+        await pool.fetchval("SELECT outcome || ' ' || error FROM delivery_attempts") == "troubled ValueError"
     )
     assert [line["event"] for line in lines] == ["delivery_broke"]
 
@@ -284,7 +284,7 @@ async def test_deliveries_that_nobody_makes_are_called_for_again(
     assert (await sweeps.sweep(Part.LATE_DELIVERIES)).changed == 0
     await pool.execute("DELETE FROM commands")
     await pool.execute("UPDATE deliveries SET due_at = due_at - interval '2 minutes'")
-    await pool.execute("UPDATE integrations SET called_for = called_for - interval '2 minutes'")
+    await pool.execute("UPDATE integrations SET wakeup_at = wakeup_at - interval '2 minutes'")
 
     assert (await sweeps.sweep(Part.LATE_DELIVERIES)).changed == 1
 

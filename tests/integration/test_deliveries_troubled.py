@@ -70,7 +70,7 @@ async def test_senders_that_end_before_they_have_an_answer_cost_a_delivery_no_at
         statuses.append(200)
         await ways.deliver(hook)
 
-    row = await pool.fetchrow("SELECT state, attempts, losses, taken_at FROM deliveries")
+    row = await pool.fetchrow("SELECT state, attempts, losses, claimed_at FROM deliveries")
     assert row is not None
     assert tuple(row) == ("delivered", 2 * (len(PAUSES) + 1), len(PAUSES) + 1, None)
 
@@ -91,7 +91,7 @@ async def test_a_delivery_that_ends_each_of_its_senders_is_given_up_unsent(
     assert row is not None
     assert (row["state"], row["losses"]) == ("failed", MAX_LOSSES)
     assert "their senders ended" in row["error"]
-    assert await pool.fetchval("SELECT answer FROM delivery_attempts") == "lost"
+    assert await pool.fetchval("SELECT outcome FROM delivery_attempts") == "lost"
     assert (await ways.told())[-1] == "integration.delivery.failed"
     assert (await ways.endpoint(hook))["failures"] == 0
 

@@ -39,7 +39,9 @@ async def old_day(database: Database, pool: Pool) -> str:
 
 
 async def test_day_of_the_outbox_that_everybody_has_handled_is_dropped(pool: Pool, old_day: str) -> None:
-    await pool.execute("INSERT INTO lane_checkpoints (lane, last_seq, live_at) VALUES ('audit', 7, now())")
+    await pool.execute(
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 7, now())"
+    )
 
     assert await pool.fetchval(DROP)
 
@@ -50,7 +52,7 @@ async def test_day_of_the_outbox_that_everybody_has_handled_is_dropped(pool: Poo
 @pytest.mark.parametrize(
     "reason",
     [
-        "INSERT INTO lane_checkpoints (lane, last_seq, live_at) VALUES ('audit', 6, now())",
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 6, now())",
         "UPDATE bus_state SET published_seq = 6",
         "UPDATE outbox SET bus_seq = NULL",
     ],
@@ -66,7 +68,8 @@ async def test_day_of_the_outbox_stays_while_somebody_needs_it(pool: Pool, old_d
 
 async def test_lane_that_is_dead_for_long_does_not_keep_the_outbox(pool: Pool, old_day: str) -> None:
     await pool.execute(
-        "INSERT INTO lane_checkpoints (lane, last_seq, live_at) VALUES ('audit', 1, now() - interval '1 h')"
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES "
+        "('audit', 1, now() - interval '1 h')"
     )
 
     assert await pool.fetchval(DROP)

@@ -309,7 +309,7 @@ class TestPresence:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
 
-            await world.pool.execute("UPDATE workers SET beat_at = beat_at - interval '1 minute'")
+            await world.pool.execute("UPDATE workers SET heartbeat_at = heartbeat_at - interval '1 minute'")
 
             async with refused(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
                 await poll

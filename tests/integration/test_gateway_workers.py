@@ -59,7 +59,7 @@ async def test_run_goes_on_when_the_gateway_is_back(world: World) -> None:
 async def test_scan_worker_reaches_a_gateway_behind_tls(world: World) -> None:
     async with core_of(world.settings), tls_in_front_of(world.settings.gateway_port, world.folder) as front:
         worker = await world.spawn_scan_worker(
-            RUNLANE_SCAN_TEMPORAL_ADDRESS=front.address, SSL_CERT_FILE=str(front.authority)
+            RUNLANE_GATEWAY_PUBLIC_ADDRESS=front.address, SSL_CERT_FILE=str(front.authority)
         )
         run_id = await world.start_run(1)
         assert await world.closed(run_id) == "completed"
@@ -69,7 +69,7 @@ async def test_scan_worker_reaches_a_gateway_behind_tls(world: World) -> None:
 
 async def test_doctor_tells_the_gateway_from_temporal_itself(world: World) -> None:
     async def level(address: str) -> Level:
-        settings = world.settings.model_copy(update={"scan_temporal_address": address})
+        settings = world.settings.model_copy(update={"gateway_public_address": address})
         (check,) = await check_gateway(settings)
         return check.level
 

@@ -341,7 +341,7 @@ async def test_groups_schedules_and_windows_from_the_command_line(
     assert [each["value"] for each in inside["items"]] == ["a.test", "b.test"]
     assert retagged["changed"] == 2
     assert (edited["name"], edited["spec"]["every_s"], edited["spec"]["cron"]) == ("often", 7200, None)
-    assert (fired["outcome"], fired["asked_by"]) == ("ran", "test")
+    assert (fired["outcome"], fired["requested_by"]) == ("ran", "test")
     assert (window["group_id"], window["policy"]) == (renamed["id"], "cancel")
     assert (renamed["name"], renamed["targets"]) == ("stores", 1)
     assert plan["steps"][0]["jobs"] == 2

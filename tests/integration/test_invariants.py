@@ -133,7 +133,7 @@ BREACHES = {
         """,
     "I9.shared": "UPDATE workers SET scope = 'shared', workspace_id = NULL",
     "I9.inside": """
-        UPDATE jobs SET own_only = true;
+        UPDATE jobs SET workspace_workers_only = true;
         UPDATE workers SET scope = 'shared', workspace_id = NULL;
         UPDATE workspaces SET allow_shared = true
         """,

@@ -71,9 +71,9 @@ async def test_word_of_a_person_is_told_once_and_stays_when_a_scan_sees_the_find
 
     assert [answer.json() for answer in answers] == [{"changed": 1}, {"changed": 0}]
     now = await shown(caller, one)
-    judged = now["judged"]
-    assert isinstance(judged, dict)
-    assert (now["status"], judged["by"], judged["reason"]) == (status, "test", "looked at it by hand")
+    triage = now["triage"]
+    assert isinstance(triage, dict)
+    assert (now["status"], triage["by"], triage["reason"]) == (status, "test", "looked at it by hand")
     assert told_by_scan == []
     (told,) = await pool.fetch(TOLD)
     assert (told["type"], told["subject"]) == ("vulnerability.status.updated", f"vulnerability/{one}")
@@ -93,7 +93,7 @@ async def test_finding_that_was_said_to_be_resolved_is_open_again_when_a_later_s
     again = await shown(caller, one)
 
     assert (still["status"], still["resolved_at"] is not None) == ("resolved", True)
-    assert (again["status"], again["resolved_at"], again["judged"]) == ("open", None, None)
+    assert (again["status"], again["resolved_at"], again["triage"]) == ("open", None, None)
 
 
 async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
@@ -116,7 +116,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
         await scene.merge(FINDINGS, job)
 
     assert [(await shown(caller, each))["status"] for each in (one, other)] == ["resolved", "false_positive"]
-    assert (await shown(caller, one))["judged"] is None
+    assert (await shown(caller, one))["triage"] is None
 
 
 async def test_many_are_judged_together_or_not_at_all_and_told_each_with_its_cause(
@@ -185,7 +185,7 @@ async def test_credential_in_a_reason_is_masked_in_row_and_event(
     reason = "the key is AKIAIOSFODNN7EXAMPLE"
     await caller.http.post(f"/v1/findings/{one}/status", json={"status": "accepted", "reason": reason})
 
-    kept = await pool.fetchval("SELECT judged ->> 'reason' FROM vulnerabilities WHERE id = $1", UUID(one))
+    kept = await pool.fetchval("SELECT triage ->> 'reason' FROM vulnerabilities WHERE id = $1", UUID(one))
     (told,) = await pool.fetch(TOLD)
     assert kept == told["data"]["reason"] == "the key is ***"
     assert scene.workspace_id == caller.workspace_id

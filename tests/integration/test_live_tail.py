@@ -92,7 +92,7 @@ async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(world: Wo
 async def test_workspace_that_looks_at_too_many_jobs_is_refused(
     settings: Settings, pool: Pool, tmp_path: Path
 ) -> None:
-    async with world_of(settings.model_copy(update={"tail_share": 1}), pool, tmp_path) as world:
+    async with world_of(settings.model_copy(update={"max_tails_per_workspace": 1}), pool, tmp_path) as world:
         run_id = await world.start_run(1)
         job_id = await world.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         seen: list[Event] = []

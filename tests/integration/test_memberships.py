@@ -289,7 +289,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
            SELECT $1, 'idle' || n, now() + interval '1 day' FROM generate_series(1, 2000) n""",
         workspace_id,
     )
-    await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, gathered_targets")
+    await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, pending_triggers")
 
     portion = await plan(pool, memberships.NEXT_ASSETS, workspace_id, None, START, 1_000)
     settle = await plan(pool, memberships.SETTLE, workspace_id, projects[:1], projects)
@@ -302,7 +302,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
         assert "Seq Scan on assets" not in text
         assert "Seq Scan on project_assets" not in text
     assert "projects_due" in due
-    assert "gathered_targets" in called
+    assert "pending_triggers" in called
 
 
 def _discovered(workspace_id: UUID, asset_id: UUID) -> Envelope:

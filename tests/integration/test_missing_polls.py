@@ -57,7 +57,7 @@ async def world(
 
 @pytest_asyncio.fixture
 async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
-    async with sweep_world(settings.model_copy(update={"worker_poll_s": LOOK_S}), pool) as sweeps:
+    async with sweep_world(settings.model_copy(update={"worker_poll_timeout_s": LOOK_S}), pool) as sweeps:
         yield sweeps
 
 
@@ -122,7 +122,7 @@ class TestWhoIsTold:
             await came_long_ago(world, host)
             await world.pool.execute(
                 """UPDATE gateway_replicas
-                   SET seen_at = now() - $1::interval, steady_since = now() - $2::interval""",
+                   SET seen_at = now() - $1::interval, healthy_since = now() - $2::interval""",
                 seen,
                 steady,
             )

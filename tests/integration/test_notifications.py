@@ -246,7 +246,7 @@ async def test_rules_of_targets_and_groups_find_the_target_of_a_job_and_of_an_as
     await pool.execute(
         "INSERT INTO target_groups (workspace_id, name, tags) VALUES ($1, 'shops', '{shop}')", workspace_id
     )
-    await save(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, is_on=False))
+    await save(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, enabled=False))
     of_target = NewRule(workspace_id, "one", ["vulnerability"], Severity.LOW, target, recipients=["ann"])
     await save(pool, of_target)
     of_group = NewRule(workspace_id, "shops", [], Severity.HIGH, group="shops", recipients=["ben"])
@@ -328,7 +328,7 @@ async def test_what_is_alike_is_found_by_its_index_among_many_that_are_not(
     )  # fmt: skip
 
     plan = "\n".join(row[0] for row in rows)
-    assert "notifications_alike" in plan
+    assert "notifications_by_digest_key" in plan
     assert "Seq Scan on notifications" not in plan
 
 

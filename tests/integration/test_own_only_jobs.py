@@ -31,7 +31,7 @@ NAME = """
 INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
 SELECT workspace_id, id, $2, ARRAY[$3::inet], now(), now() FROM targets WHERE id = $1
 """
-ASKED = "SELECT spec ->> 'address' AS address, own_only FROM jobs"
+ASKED = "SELECT spec ->> 'address' AS address, workspace_workers_only FROM jobs"
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ async def test_private_target_waits_for_an_own_worker_instead_of_failing_on_a_sh
 
     assert [each.task_queue for each in given.dispatches] == [SHARED_QUEUE]
     assert await scene.blocked_reason() == NO_OWN
-    job_id = await scene.pool.fetchval("SELECT id FROM jobs WHERE own_only")
+    job_id = await scene.pool.fetchval("SELECT id FROM jobs WHERE workspace_workers_only")
     async with scene.pool.acquire() as conn:
         why = await why_job(conn, scene.workspace_id, job_id)
     assert why.text == f"{NO_OWN} (1 shared, which may not take it)"
@@ -143,7 +143,7 @@ async def test_shared_worker_is_never_granted_a_private_job(scene: Scene) -> Non
 async def test_addresses_of_names_count_as_far_as_they_are_known_and_allowed(scene: Scene) -> None:
     await scene.begin(("domain", "corp.test"))
 
-    rows = {row["address"]: row["own_only"] for row in await scene.pool.fetch(ASKED)}
+    rows = {row["address"]: row["workspace_workers_only"] for row in await scene.pool.fetch(ASKED)}
 
     assert rows == {None: False, INSIDE: True, "192.168.7.7": False}
 
@@ -175,6 +175,7 @@ async def test_private_and_public_jobs_are_not_of_one_batch(scene: Scene) -> Non
 
     assert {each.task_queue for each in given} == {scene.own_queue}
     mixed = (
-        "SELECT count(*) FROM (SELECT FROM jobs GROUP BY dispatch_id HAVING count(DISTINCT own_only) > 1) m"
+        "SELECT count(*) FROM (SELECT FROM jobs GROUP BY dispatch_id HAVING "
+        "count(DISTINCT workspace_workers_only) > 1) m"
     )
     assert await scene.pool.fetchval(mixed) == 0

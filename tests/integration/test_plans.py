@@ -172,17 +172,17 @@ async def test_close_of_a_run_and_the_sweep_of_fires_read_what_waits_and_is_over
         workspace_id,
     )
     await pool.execute(
-        """INSERT INTO schedule_fires (schedule_id, workspace_id, due_at, outcome)
+        """INSERT INTO schedule_firings (schedule_id, workspace_id, due_at, outcome)
            SELECT id, workspace_id, to_timestamp(n * 3600), 'skipped'
            FROM schedules, generate_series(1, 5) n"""
     )
     await pool.execute("VACUUM ANALYZE schedules")
-    await pool.execute("VACUUM ANALYZE schedule_fires")
+    await pool.execute("VACUUM ANALYZE schedule_firings")
 
     closing = await plan(pool, waiting_fires._AFTER_RUN, uuid4())
     overdue = await plan(pool, fires._OVERDUE, uuid4(), 1000)
 
-    assert "schedule_fires_waiting" in closing
+    assert "schedule_firings_waiting" in closing
     assert "Seq Scan on schedule" not in closing
     assert "schedules_expected" in overdue
     assert "Seq Scan" not in overdue
@@ -219,17 +219,17 @@ async def test_relay_finds_gathered_targets_and_admit_unprepared_ones_without_re
            FROM job_histories, generate_series(1, 9) n"""
     )
     await pool.execute(
-        """INSERT INTO gathered_targets (workspace_id, definition_id, hops, event, rule, target_id)
+        """INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, target_id)
            SELECT t.workspace_id, (SELECT min(id::text)::uuid FROM workflow_definitions), 1, 'x', 1, t.id
            FROM targets t"""
     )
-    await pool.execute("VACUUM ANALYZE gathered_targets, workflow_definitions, run_targets, targets")
+    await pool.execute("VACUUM ANALYZE pending_triggers, workflow_definitions, run_targets, targets")
 
     called = await plan(pool, triggers._CALL)
     unprepared = await plan(pool, f"SELECT {preparing.is_unprepared('$1::uuid')}", many_finished)
     taken = await plan(pool, preparing._TAKE_SOME, many_finished, 1_000)
 
-    assert "gathered_targets_of" in called
-    assert "Seq Scan on gathered_targets" not in called
+    assert "pending_triggers_by_definition" in called
+    assert "Seq Scan on pending_triggers" not in called
     assert "run_targets_new" in unprepared
     assert "Seq Scan" not in unprepared + taken

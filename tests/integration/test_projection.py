@@ -206,7 +206,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
     assert portions == [21, 20, 10, 0]  # a small run does not wait for the end of a large one
     told = await pool.fetch("SELECT last_run_id, count(*)::int AS n FROM target_summaries GROUP BY 1")
     assert {row["last_run_id"]: row["n"] for row in told} == {world.run_id: 50, other: 1}
-    assert await pool.fetchval("SELECT count(*) FROM summary_runs") == 0
+    assert await pool.fetchval("SELECT count(*) FROM pending_summary_runs") == 0
 
 
 async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(pool: Pool) -> None:
@@ -219,7 +219,7 @@ async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(po
     )
     await hand(pool, await scans(world))
     await settle(pool)
-    kept = "SELECT to_jsonb(s) - 'marks' - 'refreshed_at' FROM target_summaries s"
+    kept = "SELECT to_jsonb(s) - 'invalidations' - 'refreshed_at' FROM target_summaries s"
     before = await pool.fetchval(kept)
 
     await pool.execute("DELETE FROM target_summaries")
@@ -292,7 +292,7 @@ async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> 
         world.target_id,
     )
     async with pool.acquire() as other, other.transaction():
-        await other.execute("UPDATE target_summaries SET marks = marks + 1")
+        await other.execute("UPDATE target_summaries SET invalidations = invalidations + 1")
         assert await summaries.turn(pool) == 0
 
     assert await summaries.turn(pool) == 1

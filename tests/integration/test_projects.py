@@ -267,7 +267,7 @@ async def test_change_of_rules_by_a_person_starts_runs_on_what_runs_far_away_hav
     await pool.execute("UPDATE projects SET due_at = clock_timestamp()")
     await evaluate_all(pool)
 
-    rows = await pool.fetch("SELECT DISTINCT hops FROM gathered_targets ORDER BY hops")
+    rows = await pool.fetch("SELECT DISTINCT hops FROM pending_triggers ORDER BY hops")
     assert [row["hops"] for row in rows] == [1, 4]
 
 
@@ -286,7 +286,7 @@ async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_othe
         finder = Finder(caller.workspace_id, uuid4(), "webcheck")
         merged = [sent(caller, event, vulnerability_id=findings[0], asset_id=assets[0], severity="high")]
         await gathering.gather_found(conn, finder, merged)
-    assert await pool.fetchval("SELECT count(*) FROM gathered_targets") == 0  # that is the lane's
+    assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0  # that is the lane's
     await hand(
         pool,
         [
@@ -324,7 +324,7 @@ async def test_project_that_is_deleted_starts_nothing_any_more(
     await relay(world, settings)
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 0
-    assert await pool.fetchval("SELECT count(*) FROM gathered_targets") == 0
+    assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_project_is_made_listed_changed_and_deleted_from_the_command_line(

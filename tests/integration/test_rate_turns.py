@@ -103,7 +103,7 @@ async def test_job_that_needs_much_of_a_rate_gets_its_turn_though_small_ones_nev
 async def test_turn_of_what_does_not_look_any_more_lapses(scene: Scene) -> None:
     await scene.pass_by(3 * rate_turns.PASSES - 2)
     kept = await scene.next_small()
-    await scene.pool.execute("UPDATE rate_waiters SET looked_at = looked_at - interval '151 s'")
+    await scene.pool.execute("UPDATE rate_waiters SET checked_at = checked_at - interval '151 s'")
 
     assert (kept, await scene.next_small()) == (False, True)
 
@@ -130,7 +130,7 @@ async def test_one_step_of_a_workspace_has_its_turn_at_a_time(scene: Scene, work
     other = await scene.pool.fetchval("SELECT id FROM job_histories WHERE id <> $1", scene.large)
     target_id = await scene.pool.fetchval("SELECT target_id FROM jobs WHERE run_id = $1", scene.large)
     await scene.pool.execute(
-        """INSERT INTO rate_waiters (workspace_id, run_id, step_id, key, passed)
+        """INSERT INTO rate_waiters (workspace_id, run_id, step_id, key, times_bypassed)
            SELECT $1, run_id, 'only', key, $4
            FROM (VALUES ($2::uuid, $1::uuid), ($3::uuid, $5::uuid)) w (run_id, key)""",
         workspace_id,
@@ -159,7 +159,7 @@ async def test_who_waits_for_a_rate_no_more_leaves_the_line_and_what_is_forgotte
     await scene.look()
     left = await scene.pool.fetchval(WAITERS)
     await scene.pool.execute(
-        """INSERT INTO rate_waiters (workspace_id, run_id, step_id, key, looked_at)
+        """INSERT INTO rate_waiters (workspace_id, run_id, step_id, key, checked_at)
            SELECT workspace_id, id, 'only', id, clock_timestamp() - interval '2 days' FROM job_histories"""
     )
     (rule,) = (rule for rule in pruning.rules(Retention()) if rule.table == "rate_waiters")

@@ -34,9 +34,10 @@ async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int
 async def place_lane(pool: Pool, last_seq: int, *, seconds_ago: int = 0, lane: str = "audit") -> None:
     """Says that a lane came that far and was alive so long ago."""
     await pool.execute(
-        "INSERT INTO lane_checkpoints (lane, last_seq, live_at)"
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at)"
         " VALUES ($1, $2, clock_timestamp() - make_interval(secs => $3))"
-        " ON CONFLICT (lane) DO UPDATE SET last_seq = excluded.last_seq, live_at = excluded.live_at",
+        " ON CONFLICT (lane) DO UPDATE SET last_seq = excluded.last_seq, "
+        "heartbeat_at = excluded.heartbeat_at",
         lane,
         last_seq,
         seconds_ago,

@@ -46,7 +46,7 @@ class Paced:
 
     async def lane_is_at(self, last_seq: int, *, seconds_ago: float = 0, read_seq: int | None = None) -> None:
         await self._conn.execute(
-            "INSERT INTO lane_checkpoints (lane, last_seq, read_seq, live_at, updated_at)"
+            "INSERT INTO lane_checkpoints (lane, last_seq, read_seq, heartbeat_at, updated_at)"
             " VALUES ('audit', $1, $2, clock_timestamp(), clock_timestamp() - make_interval(secs => $3))"
             " ON CONFLICT (lane) DO UPDATE SET last_seq = excluded.last_seq, read_seq = excluded.read_seq,"
             "   updated_at = excluded.updated_at",

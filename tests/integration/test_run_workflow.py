@@ -97,7 +97,7 @@ async def test_lost_job_is_released_and_done_again_uncharged(world: RunWorld) ->
     assert status == "completed"
     rows = await world.pool.fetch("SELECT outcome, charged FROM job_attempts ORDER BY attempt, job_id")
     assert [tuple(row) for row in rows] == [("lost", False)] * 3 + [("completed", False)] * 3
-    assert await world.value("SELECT bool_and(alone) FROM jobs")
+    assert await world.value("SELECT bool_and(isolated) FROM jobs")
 
 
 async def test_run_cancelled_while_its_jobs_wait_for_a_worker(world: RunWorld) -> None:
@@ -169,7 +169,7 @@ async def test_failing_tool_is_retried_until_its_budget_is_spent(world: RunWorld
     assert job == ("failed", "budget", 4, False)
     attempts = await world.row("SELECT count(*), bool_and(charged), min(outcome) FROM job_attempts")
     assert attempts == (4, True, "tool_failed")
-    error = await world.row("SELECT message, times, attempt, partial FROM job_error_logs")
+    error = await world.row("SELECT message, occurrences, attempt, partial FROM job_error_logs")
     assert error == ("exit status 1", 4, 4, '[{"seen":4}]')
 
 

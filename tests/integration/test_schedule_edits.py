@@ -77,7 +77,7 @@ async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(wo
         foreign = await theirs.http.post(path)
 
     assert fired == again
-    assert (fired["outcome"], fired["asked_by"]) == ("ran", "test")
+    assert (fired["outcome"], fired["requested_by"]) == ("ran", "test")
     assert (open_one["outcome"], open_one["run_id"]) == ("skipped", None)
     assert_problem(foreign, 404, "schedule.not_found")
     ledger = await world.ledger(schedule)
@@ -106,7 +106,7 @@ async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(w
         await until(lambda: is_found(outcomes, ["ran", "ran"]))
 
     assert second["outcome"] == "buffered"
-    assert [entry["asked_by"] for entry in await world.ledger(schedule)] == ["test", "test"]
+    assert [entry["requested_by"] for entry in await world.ledger(schedule)] == ["test", "test"]
 
 
 async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(world: ScheduleWorld, pool: Pool) -> None:

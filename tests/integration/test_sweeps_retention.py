@@ -262,7 +262,9 @@ async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
     for seq, (day, month) in enumerate(((1, 1), (2, 1), (1, 3)), start=1):
         await pool.execute(OLD_EVENT, datetime(2020, month, day, 12, tzinfo=UTC), seq)
     await pool.execute("UPDATE bus_state SET last_seq = 3, published_seq = 3")
-    await pool.execute("INSERT INTO lane_checkpoints (lane, last_seq, live_at) VALUES ('audit', 1, now())")
+    await pool.execute(
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 1, now())"
+    )
 
     behind = await sweeps.sweep(Part.OUTBOX_DAYS)
     await pool.execute("UPDATE lane_checkpoints SET last_seq = 3")

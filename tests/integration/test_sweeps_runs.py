@@ -49,7 +49,7 @@ async def silence(pool: Pool, host: ScanHost) -> None:
     """Nobody has heard of a worker for more than a minute."""
     await pool.execute(
         """UPDATE workers SET stream_seen_at = stream_seen_at - interval '70 s',
-                              beat_at = beat_at - interval '70 s' WHERE id = $1""",
+                              heartbeat_at = heartbeat_at - interval '70 s' WHERE id = $1""",
         host.worker_id,
     )
 
@@ -120,7 +120,7 @@ async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_th
 
 async def test_replica_of_the_api_says_that_it_hears_workers(sweeps: SweepWorld, settings: Settings) -> None:
     async with open_api(settings, sweeps.pool):
-        await until(lambda: sweeps.pool.fetchval("SELECT seen_at >= steady_since FROM api_replicas"))
+        await until(lambda: sweeps.pool.fetchval("SELECT seen_at >= healthy_since FROM api_replicas"))
 
 
 async def test_open_run_whose_workflow_was_terminated_is_started_again(

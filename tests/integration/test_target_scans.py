@@ -90,7 +90,7 @@ async def test_each_target_of_a_closed_run_is_told_once_by_how_its_own_jobs_ende
         f"target/{targets['excluded.test']}": ("completed", None),
     }
     assert {row["cause"] for row in await pool.fetch(TOLD)} == {"run"}
-    assert await pool.fetchval("SELECT count(*) FROM untold_scans") == 0
+    assert await pool.fetchval("SELECT count(*) FROM pending_scan_events") == 0
 
 
 async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_doubles_nothing(

@@ -52,7 +52,7 @@ async def save(caller: Caller, name: str, **keys: object) -> str:
 
 async def relay(world: ApiWorld, settings: Settings) -> None:
     """One round of both relays once everything gathered is due."""
-    await world.pool.execute("UPDATE gathered_targets SET gathered_at = gathered_at - interval '1 hour'")
+    await world.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
     await world.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
     await start_triggered(world.pool)
     client = await Client.connect(settings.temporal_address)
@@ -139,12 +139,12 @@ async def test_triggered_run_without_room_waits_until_there_is_some(
 
     await relay(world, settings)
     waiting = await world.pool.fetch(
-        "SELECT tries, error FROM commands WHERE kind = 'trigger' AND done_at IS NULL"
+        "SELECT attempts, error FROM commands WHERE kind = 'trigger' AND done_at IS NULL"
     )
     await caller.http.post(f"/v1/runs/{run}/cancel")
     await relay(world, settings)
 
-    assert [(row["tries"], bool(row["error"])) for row in waiting] == [(1, True)]
+    assert [(row["attempts"], bool(row["error"])) for row in waiting] == [(1, True)]
     assert await world.pool.fetchval("SELECT count(*) FROM job_histories WHERE trigger = 'event'") == 1
 
 
@@ -164,7 +164,7 @@ async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_say
     assert [(row["data"]["name"], row["data"]["reason"], row["data"]["targets"]) for row in stopped] == [
         ("scan", "hop_limit", 1)
     ]
-    assert await world.pool.fetchval("SELECT count(*) FROM gathered_targets") == 0
+    assert await world.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_definition_that_starts_itself_stops_at_the_hop_limit_and_says_so(
@@ -211,7 +211,7 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
     await world.pool.execute("UPDATE targets SET tags = '{shop}'")
     run_id = UUID(await world.start_run(caller, target))
     asset_id = await world.pool.fetchval("SELECT id FROM assets")
-    await world.pool.execute("DELETE FROM gathered_targets")
+    await world.pool.execute("DELETE FROM pending_triggers")
 
     finder = Finder(caller.workspace_id, run_id, "webcheck")
     async with world.pool.acquire() as conn, conn.transaction():
@@ -245,7 +245,7 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
     await ActivityEnvironment().run(results.settle_batches, batches)
 
     rows = await pool.fetch(
-        """SELECT d.name, g.event, g.hops, g.run_id, t.value FROM gathered_targets g
+        """SELECT d.name, g.event, g.hops, g.run_id, t.value FROM pending_triggers g
            JOIN workflow_definitions d ON d.id = g.definition_id JOIN targets t ON t.id = g.target_id"""
     )
     assert [tuple(row) for row in rows] == [("ours", "asset.discovered", 1, run.run_id, "a.test")]
@@ -262,7 +262,7 @@ async def test_trigger_that_is_refused_for_good_says_so_and_lets_go(
 
     stopped = await world.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert (stopped["cause"], stopped["reason"]) == ("target.created", "definition.invalid")
-    assert await world.pool.fetchval("SELECT count(*) FROM gathered_targets") == 0
+    assert await world.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds_up_no_other(
@@ -283,8 +283,8 @@ async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
 
     assert await world.pool.fetchval("SELECT array_agg(name) FROM job_histories") == ["good"]
     assert [line["kind"] for line in lines if line["event"] == "command_put_aside"] == ["trigger"] * 3
-    (aside,) = await world.pool.fetch("SELECT tries, error FROM commands WHERE aside_at IS NOT NULL")
-    assert aside["tries"] == 3
+    (aside,) = await world.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
+    assert aside["attempts"] == 3
     assert aside["error"].startswith("ValueError")
     async with world.pool.acquire() as conn:
         assert (await read_bus(conn)).commands_aside == 1

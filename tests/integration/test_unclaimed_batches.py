@@ -70,7 +70,7 @@ async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(wo
     pool, workspace_id = world.pool, world.workspace_id
     async with pool.acquire() as conn, conn.transaction():
         await add_connector(conn, NewConnector(workspace_id, read_manifest(ECHO)), Act())
-        off = await switch_connector(conn, workspace_id, "echo", Act(), is_on=False)
+        off = await switch_connector(conn, workspace_id, "echo", Act(), enabled=False)
         step = {"name": "test", "jobs": {"a": {"run": "echo"}}}
         definition = await read_definition(conn, workspace_id, step)
 
@@ -83,7 +83,7 @@ async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(wo
         )
         dispatched = await world.value("SELECT count(*) FROM dispatches")
         async with pool.acquire() as conn, conn.transaction():
-            await switch_connector(conn, workspace_id, "echo", Act(), is_on=True)
+            await switch_connector(conn, workspace_id, "echo", Act(), enabled=True)
         await world.relay()
         status = await world.end_of(run_id)
 

@@ -36,7 +36,7 @@ async def core(settings: Settings) -> AsyncIterator[Client]:
 async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
     """A work worker in this process."""
     stop = asyncio.Event()
-    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_s": 0.0} | changes
+    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
     running = asyncio.create_task(run_work(settings.model_copy(update=values), stop))
     try:
         yield
@@ -53,7 +53,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
         "RUNLANE_WORK_SLOTS": "2",
         "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
-        "RUNLANE_WORK_DRAIN_S": "0",
+        "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
     }
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "runlane.cli", "worker", "work"), env=os.environ | environment

@@ -22,7 +22,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 @pytest.fixture
 def ageing(settings: Settings) -> Settings:
     """A step a minute."""
-    return settings.model_copy(update={"work_ageing_s": 60})
+    return settings.model_copy(update={"work_ageing_interval_s": 60})
 
 
 async def sweep_after(passed: timedelta, part: Part, settings: Settings, queue: Queue) -> Report:

@@ -25,7 +25,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.integration
 
-OVERLAP_IS_OVER = "UPDATE workers SET previous_until = clock_timestamp()"
+OVERLAP_IS_OVER = "UPDATE workers SET previous_expires_at = clock_timestamp()"
 
 
 @pytest_asyncio.fixture
@@ -65,7 +65,7 @@ async def test_running_worker_takes_a_new_credential_and_goes_on(world: World) -
 
         answer = await ask(world, before.worker_id)
         again = await ask(world, before.worker_id)
-        await until(lambda: world.pool.fetchval("SELECT previous_until IS NOT NULL FROM workers"))
+        await until(lambda: world.pool.fetchval("SELECT previous_expires_at IS NOT NULL FROM workers"))
         await world.pool.execute(OVERLAP_IS_OVER)
 
         assert await world.closed(run_id) == "completed"

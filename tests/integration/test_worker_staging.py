@@ -75,7 +75,7 @@ async def test_result_is_merged_from_where_the_setting_puts_it(
     settings: Settings, pool: Pool, tmp_path: Path, inline_bytes: int, is_object: bool
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
-    changed = settings.model_copy(update={"stage_inline_bytes": inline_bytes})
+    changed = settings.model_copy(update={"max_inline_result_bytes": inline_bytes})
     async with AsyncExitStack() as running:
         world = await running.enter_async_context(world_of(changed, pool, tmp_path))
         await running.enter_async_context(core_without_results(world.settings))

@@ -112,7 +112,8 @@ class TestStream:
         monkeypatch.setattr(control, "SILENT_S", 0.5)
         async with joined_host(world) as host:
             await world.pool.execute(
-                """UPDATE workers SET stream_replica = 'gone', beat_at = beat_at - interval '1 minute',
+                """UPDATE workers SET stream_replica = 'gone',
+                heartbeat_at = heartbeat_at - interval '1 minute',
                                       stream_seen_at = clock_timestamp() - interval '1 minute'"""
             )
             await until(lambda: has(world, host, "status", "offline"), 15)

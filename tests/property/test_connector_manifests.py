@@ -21,7 +21,7 @@ PLACES = st.sampled_from(
         *((key,) for key in MANIFEST),
         *(("options", name) for name in ("ports", "timing", "banners", "order", "new")),
         *(("options", "timing", key) for key in ("type", "low", "high", "default", "new")),
-        *(("limits", name) for name in ("memory_mb", "cpus", "wall_s", "max_batch", "parallelism", "new")),
+        *(("limits", name) for name in ("memory_mb", "cpus", "timeout_s", "max_batch", "parallelism", "new")),
         ("new",),
     ]
 )

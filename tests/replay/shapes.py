@@ -253,7 +253,7 @@ async def _fired(world: RunWorld) -> Played:
         first = await start(FireInput(str(schedule_id), first_at), id=f"schedule/{schedule_id}/fire-1")
         ran = await asyncio.wait_for(first.result(), WAIT_S)
         second = await start(FireInput(str(schedule_id), second_at), id=f"schedule/{schedule_id}/fire-2")
-        await world.until("SELECT EXISTS (SELECT FROM schedule_fires WHERE outcome = 'buffered')")
+        await world.until("SELECT EXISTS (SELECT FROM schedule_firings WHERE outcome = 'buffered')")
         await world.cancel(UUID(ran.run_id))
         answer = await asyncio.wait_for(second.result(), WAIT_S)
     return Played(answer.outcome, {"fire_that_waited": Execution(second.id)})

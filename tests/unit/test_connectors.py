@@ -37,7 +37,7 @@ MANIFEST: dict[str, object] = {
         "banners": {"type": "flag", "default": True, "argv": ["--script", "banner"]},
         "order": {"type": "choice", "of": ["fast", "slow"], "default": "slow"},
     },
-    "limits": {"memory_mb": 128, "wall_s": 60, "parallelism": 3, "max_batch": 6},
+    "limits": {"memory_mb": 128, "timeout_s": 60, "parallelism": 3, "max_batch": 6},
 }
 
 ECHO: dict[str, object] = {
@@ -75,7 +75,7 @@ def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
     tool = manifest.tool()
 
     assert (tool.name, tool.toolset, tool.shape) == ("nmap-image", Toolset.CONTAINER, Shape.EACH)
-    assert (tool.fans_out, tool.wall_s, tool.parallelism) == (FansOut.ASSETS, 60, 3)
+    assert (tool.fans_out, tool.timeout_s, tool.parallelism) == (FansOut.ASSETS, 60, 3)
     assert (tool.max_batch, tool.large_max_batch, tool.version) == (6, 6, "7.93")
     assert read_manifest(orjson.loads(orjson.dumps(manifest.as_json()))) == manifest
 
@@ -161,8 +161,8 @@ def test_host_networking_is_refused_with_its_own_reason() -> None:
         ("cpus", None),
         ("pids", -5),
         ("tmpfs_mb", -1),
-        ("wall_s", 0),
-        ("wall_s", 1e9),
+        ("timeout_s", 0),
+        ("timeout_s", 1e9),
         ("silence_s", float("-inf")),
         ("output_mb", 100_000),
         ("parallelism", 0),
@@ -175,7 +175,7 @@ def test_malformed_limit_is_refused_not_left_out(limit: str, value: object) -> N
 
 
 def test_batch_that_could_take_days_is_refused() -> None:
-    assert "limits.max_batch" in faults_of(limits={"wall_s": 14_400, "parallelism": 1, "max_batch": 7})
+    assert "limits.max_batch" in faults_of(limits={"timeout_s": 14_400, "parallelism": 1, "max_batch": 7})
 
 
 @pytest.mark.parametrize(

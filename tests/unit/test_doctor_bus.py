@@ -7,9 +7,9 @@ from runlane.stack.doctor_bus import judge
 from runlane.stack.findings import Level
 
 LANE = LaneStatus(
-    lane="notifications", last_seq=10, read_seq=10, lost=0, live_at=None, lag_events=90_000, lag_s=600,
-    pending=0, oldest_pending_s=None, acked=0, skipped=0, failed=0, dead=0, unknown=0, turns_refused=0,
-    turns_lost=0, last_error=None, last_error_at=None, dead_letters=0, paused_at=None, paused_by=None,
+    lane="notifications", last_seq=10, read_seq=10, lost=0, heartbeat_at=None, lag_events=90_000, lag_s=600,
+    pending=0, oldest_pending_s=None, acked=0, skipped=0, failed=0, dead=0, unknown=0, lock_conflicts=0,
+    locks_lost=0, last_error=None, last_error_at=None, dead_letters=0, paused_at=None, paused_by=None,
     pause_reason=None, health="lagging",
 )  # fmt: skip
 BUS = BusStatus([LANE], last_seq=90_010, published_seq=90_010, epoch=1, unpublished=0,

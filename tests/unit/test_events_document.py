@@ -73,7 +73,7 @@ def test_each_lane_reads_the_domains_of_the_document_and_no_more_than_is_said() 
 def test_limits_are_those_of_the_document_and_the_design() -> None:
     assert turns.MAX_ATTEMPTS == 5
     assert timedelta(seconds=30) == unordered.IDLE
-    assert Settings.model_fields["stream_cap"].default == 100_000
+    assert Settings.model_fields["stream_max_length"].default == 100_000
     assert timedelta(days=7) == stream.RETENTION
     assert Retention().audit_days == 90
     assert timedelta(minutes=10) == LANE_DEAD_AFTER

@@ -35,8 +35,9 @@ from runlane.scan.children import ChildSpec, Launcher
 async def main():
     launcher = Launcher()
     children = [
-        await launcher.launch(ChildSpec(attempt="orphan", wall_s=600, probe="noop")),
-        await launcher.launch(ChildSpec(attempt="orphan", wall_s=600, argv=["sh", "-c", "sleep 600 & wait"])),
+        await launcher.launch(ChildSpec(attempt="orphan", timeout_s=600, probe="noop")),
+        await launcher.launch(ChildSpec(attempt="orphan", timeout_s=600, argv=["sh", "-c", "sleep
+        600 & wait"])),
     ]
     print(launcher.pid, *(child.pid for child in children), flush=True)
     await asyncio.sleep(600)
@@ -68,11 +69,11 @@ def is_gone(pid: int) -> bool:
 
 
 def program(*argv: str, **changes: Any) -> ChildSpec:
-    return replace(ChildSpec(attempt="attempt-1", wall_s=60, argv=argv), **changes)
+    return replace(ChildSpec(attempt="attempt-1", timeout_s=60, argv=argv), **changes)
 
 
 def probe(**changes: Any) -> ChildSpec:
-    return replace(ChildSpec(attempt="attempt-1", wall_s=60, probe="noop"), **changes)
+    return replace(ChildSpec(attempt="attempt-1", timeout_s=60, probe="noop"), **changes)
 
 
 def job(job_id: str, **options: Any) -> bytes:
@@ -167,14 +168,14 @@ async def test_only_the_three_standard_descriptors_are_open(launcher: Launcher) 
 
 
 async def test_the_wall_limit_ends_a_child_with_sigterm(launcher: Launcher) -> None:
-    _, info, _ = await run(launcher, program("sleep", "600", wall_s=0.1))
+    _, info, _ = await run(launcher, program("sleep", "600", timeout_s=0.1))
 
     assert info == ExitInfo(-signal.SIGTERM, wall_exceeded=True)
 
 
 async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(launcher: Launcher) -> None:
     _, info, _ = await run(
-        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", wall_s=0.1)
+        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", timeout_s=0.1)
     )
 
     assert info == ExitInfo(-signal.SIGKILL, wall_exceeded=True)

@@ -54,7 +54,7 @@ def test_own_rule_called_default_takes_the_place_of_the_built_in_one() -> None:
 
     assert told(about("job.failed", Severity.HIGH), quiet) == set()
     assert told(about("job.failed", Severity.CRITICAL), quiet) == {"ann"}
-    assert told(about("job.failed", Severity.CRITICAL), Rule(DEFAULT, is_on=False)) == set()
+    assert told(about("job.failed", Severity.CRITICAL), Rule(DEFAULT, enabled=False)) == set()
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_own_rule_called_default_takes_the_place_of_the_built_in_one() -> None:
 def test_rule_is_about_types_targets_and_severities(rule: Rule, hears: bool) -> None:
     happened = about("job.failed", Severity.MEDIUM, target=TARGET)
 
-    assert told(happened, Rule(DEFAULT, is_on=False), rule) == (set(EVERYBODY) if hears else set())
+    assert told(happened, Rule(DEFAULT, enabled=False), rule) == (set(EVERYBODY) if hears else set())
 
 
 def test_recipient_whose_keys_are_gone_is_not_told() -> None:

@@ -90,7 +90,7 @@ def test_networks_that_cannot_be_are_refused_at_the_start(networks: str) -> None
     with pytest.raises(Invalid) as refused:
         Reach.of(networks)
 
-    assert refused.value.code == "settings.outbound_networks"
+    assert refused.value.code == "settings.outbound_allowed_networks"
 
 
 async def test_the_address_that_was_judged_is_the_one_that_is_connected_to() -> None:

@@ -119,4 +119,4 @@ def test_only_a_step_of_more_than_five_thousand_jobs_uses_large_batches() -> Non
 
 
 def test_a_batch_may_live_as_long_as_its_rounds_and_a_margin() -> None:
-    assert start_to_close(25, wall_s=60, parallelism=10) == timedelta(minutes=3 + 10)
+    assert start_to_close(25, timeout_s=60, parallelism=10) == timedelta(minutes=3 + 10)

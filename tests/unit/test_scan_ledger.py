@@ -9,9 +9,11 @@ from runlane.scan.lines import DoneLine, RecordLine
 from runlane.scan.wire import ClaimedJob, Member
 
 
-def make_ledger(count: int, *, parallelism: int = 2, wall_s: float = 10, output_bytes: int = 100) -> Ledger:
+def make_ledger(
+    count: int, *, parallelism: int = 2, timeout_s: float = 10, output_bytes: int = 100
+) -> Ledger:
     jobs = [ClaimedJob(f"j{number}", number + 1, {}) for number in range(count)]
-    ledger = Ledger(jobs, JobLimits(wall_s, output_bytes, parallelism))
+    ledger = Ledger(jobs, JobLimits(timeout_s, output_bytes, parallelism))
     ledger.start_child(0.0)
     return ledger
 
@@ -100,7 +102,7 @@ def test_next_child_starts_the_rest_without_what_the_dead_one_found() -> None:
 
 
 def test_clock_of_a_job_runs_only_while_it_may_be_at_work() -> None:
-    ledger = make_ledger(2, parallelism=1, wall_s=10)
+    ledger = make_ledger(2, parallelism=1, timeout_s=10)
 
     assert ledger.expire(10 + WALL_MARGIN_S) == []
     assert ledger.expire(10.1 + WALL_MARGIN_S) == ["j0"]

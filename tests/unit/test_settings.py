@@ -16,7 +16,7 @@ from runlane.stack.findings import Level
 from runlane.work.kinds import MAX_ATTEMPTS, Limits
 
 ATTEMPTS, ATTEMPTS_ALIAS = "RUNLANE_WORK_MAX_ATTEMPTS", "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS"
-TIMEOUT, TIMEOUT_ALIAS = "RUNLANE_WORK_ITEM_TIMEOUT", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
+TIMEOUT, TIMEOUT_ALIAS = "RUNLANE_WORK_ITEM_TIMEOUT_S", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
 
 Load = Callable[..., Settings]
 
@@ -84,7 +84,7 @@ def test_number_of_attempts_that_cannot_be_is_refused_under_either_name(load: Lo
 
 @pytest.mark.parametrize("value", ["0", "-5", "nan", "inf", "604801"])
 def test_limit_of_time_that_cannot_be_is_refused(load: Load, value: str) -> None:
-    with pytest.raises(ValidationError, match="work_item_timeout"):
+    with pytest.raises(ValidationError, match="work_item_timeout_s"):
         load(**{TIMEOUT: value})
 
 

@@ -17,7 +17,7 @@ limits:
   cpus: 0.5
   pids: 8
   tmpfs_mb: 1
-  wall_s: 600
+  timeout_s: 600
   silence_s: 600
   output_mb: 1
   parallelism: 4

@@ -38,7 +38,7 @@ limits:
   cpus: 1
   pids: 32
   tmpfs_mb: 8
-  wall_s: 300
+  timeout_s: 300
   silence_s: 30
   output_mb: 16
   parallelism: 2

@@ -51,7 +51,7 @@ WITH merged AS (
     missed = CASE WHEN excluded.last_seen >= v.last_seen AND v.resolved_at IS NULL
                        OR excluded.last_seen >= v.resolved_at THEN 0 ELSE v.missed END,
     status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
-    judged = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.judged END,
+    triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
     resolved_at = CASE WHEN v.resolved_at > excluded.last_seen THEN v.resolved_at END
   RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
             old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
@@ -74,7 +74,7 @@ WITH missing AS (
   UPDATE vulnerabilities v
   SET missed = v.missed + m.misses,
       status = CASE WHEN v.missed + m.misses >= $8 THEN 'resolved' ELSE v.status END,
-      judged = CASE WHEN v.missed + m.misses >= $8 THEN NULL ELSE v.judged END,
+      triage = CASE WHEN v.missed + m.misses >= $8 THEN NULL ELSE v.triage END,
       resolved_at = CASE WHEN v.missed + m.misses >= $8 THEN m.observed_at END
   FROM missing m
   WHERE v.id = m.id

@@ -23,7 +23,7 @@ ORDER BY 1
 _STRAYS: Final = f"""
 WITH handled AS (
   SELECT least(published_seq, (SELECT min(last_seq) FROM lane_checkpoints
-                               WHERE live_at > clock_timestamp() - $2::interval)) AS seq
+                               WHERE heartbeat_at > clock_timestamp() - $2::interval)) AS seq
   FROM bus_state
 ), gone AS (
   DELETE FROM outbox_default WHERE ctid = ANY(ARRAY(

@@ -43,7 +43,7 @@ ARRAY(
 _IS_HEARD: Final = f"""w.status = 'online' AND w.stream_seen_at IS NOT NULL AND w.deleted_at IS NULL
   AND EXISTS (SELECT FROM gateway_replicas g
               WHERE g.seen_at > clock_timestamp() - interval '{GATEWAY_ALIVE_S} s'
-                AND g.steady_since < {_LONG_AGO})"""
+                AND g.healthy_since < {_LONG_AGO})"""
 
 _FIND: Final = f"""
 SELECT w.id FROM workers w

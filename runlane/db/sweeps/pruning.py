@@ -70,11 +70,11 @@ def rules(keep: Retention) -> tuple[Rule, ...]:
             f"{older('ended_at', keep.deliveries_days)} AND r.state <> 'pending'",
             keep.deliveries_days,
         ),
-        Rule("delivery_windows", older("began_at", 1), 1),
+        Rule("delivery_windows", older("started_at", 1), 1),
         Rule("operations", older("finished_at", keep.jobs_days), keep.jobs_days),
-        Rule("pauses", older("lifted_at", keep.jobs_days), keep.jobs_days),
+        Rule("pauses", older("resumed_at", keep.jobs_days), keep.jobs_days),
         Rule(
-            "schedule_fires",
+            "schedule_firings",
             f"{older('due_at', keep.jobs_days)} AND r.outcome <> 'buffered'",
             keep.jobs_days,
         ),
@@ -89,7 +89,7 @@ def rules(keep: Retention) -> tuple[Rule, ...]:
         Rule("daily_statistics", older("day", keep.statistics_days), keep.statistics_days),
         Rule("notification_mutes", older("until", 1), 1),
         Rule("rate_shares", unshared, 1),
-        Rule("rate_waiters", older("looked_at", 1), 1),
+        Rule("rate_waiters", older("checked_at", 1), 1),
         Rule("api_replicas", older("seen_at", 1), 1),
         Rule("gateway_replicas", older("seen_at", 1), 1),
     )

@@ -20,10 +20,10 @@ REPLICA_ALIVE_S: Final = 10
 
 _SILENT: Final = f"""
 status IN ('online', 'draining') AND deleted_at IS NULL
-AND coalesce(stream_seen_at, greatest(beat_at, joined_at)) < clock_timestamp() - interval '{SILENT_S} s'
+AND coalesce(stream_seen_at, greatest(heartbeat_at, joined_at)) < clock_timestamp() - interval '{SILENT_S} s'
 AND EXISTS (SELECT FROM api_replicas
             WHERE seen_at > clock_timestamp() - interval '{REPLICA_ALIVE_S} s'
-              AND steady_since < clock_timestamp() - interval '{SILENT_S} s')
+              AND healthy_since < clock_timestamp() - interval '{SILENT_S} s')
 """
 
 _FIND: Final = f"SELECT id FROM workers WHERE id > $1 AND {_SILENT} ORDER BY id LIMIT $2"
@@ -35,9 +35,9 @@ RETURNING *, clock_timestamp() AS gone_at
 """
 
 _NOTE: Final = """
-INSERT INTO api_replicas (replica, steady_since)
+INSERT INTO api_replicas (replica, healthy_since)
 VALUES ($1, clock_timestamp() - make_interval(secs => $2))
-ON CONFLICT (replica) DO UPDATE SET steady_since = excluded.steady_since, seen_at = clock_timestamp()
+ON CONFLICT (replica) DO UPDATE SET healthy_since = excluded.healthy_since, seen_at = clock_timestamp()
 """
 
 

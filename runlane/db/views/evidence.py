@@ -22,10 +22,10 @@ ORDER BY a.attempt DESC
 """
 
 _ERRORS: Final = """
-SELECT attempt, outcome, message, partial, times, created_at, last_at
+SELECT attempt, outcome, message, partial, occurrences, created_at, last_occurred_at
 FROM job_error_logs
 WHERE workspace_id = $1 AND job_id = $2
-ORDER BY last_at DESC, id DESC
+ORDER BY last_occurred_at DESC, id DESC
 """
 
 _RESULT: Final = """

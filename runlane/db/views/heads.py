@@ -55,7 +55,7 @@ async def heads(conn: Connection, workspace_id: UUID) -> Sequence[Head]:
     """What has waited longest, by tool set and priority; nothing where nothing waits.
 
     A look for each priority of each open step, and at what is out, however many jobs wait. Indexes:
-    `job_histories_open_of`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
+    `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
     """
     rows = await conn.fetch(_HEADS, workspace_id)
     return [Head(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
