@@ -1,12 +1,13 @@
-"""Fixtures of all tests: one embedded stack per session, a database of its own per test."""
+"""Fixtures of all tests: one embedded stack per session, an empty database per test."""
 
+import gc
 import logging
 import os
+import sys
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
+from contextlib import aclosing
 from pathlib import Path
-from urllib.parse import urlsplit, urlunsplit
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import asyncpg
 import pytest
@@ -16,13 +17,13 @@ from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
 
-from runlane.db import invariants
 from runlane.db.migrate import seed_tools, upgrade
 from runlane.db.pool import Pool, open_pool
 from runlane.observability import QUIET_LOGGERS
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from tests.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
+from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 
 # How fast an example is says nothing: the machine may have other things to do.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -30,6 +31,18 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
+
+
+def pytest_configure() -> None:
+    # Container images often disable the bytecode cache, so every subprocess would compile the product again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    sys.dont_write_bytecode = False
+    gc.set_threshold(50_000)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from rescanning the modules and thousands of collected tests."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -61,34 +74,8 @@ async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack
     """Real PostgreSQL, Valkey, S3 and Temporal for the whole session."""
     folder = tmp_path_factory.mktemp("stack")
     async with Stack.open(folder, os.environ, guarded=True) as running:
-        await _keep_in_memory(running)
+        await tune_for_tests(running)
         yield running
-
-
-async def _keep_in_memory(stack: Stack) -> None:
-    """Lets PostgreSQL not wait for the disk: a test ends servers, never the machine below them.
-
-    To drop the database of a test is a checkpoint, which would wait for what all others have written.
-    """
-    assert stack.database_admin is not None
-    admin = await asyncpg.connect(stack.database_admin)
-    for setting in ("fsync", "full_page_writes"):
-        await admin.execute(f"ALTER SYSTEM SET {setting} = off")
-    await admin.execute("SELECT pg_reload_conf()")
-    await admin.close()
-
-
-@dataclass(frozen=True, slots=True)
-class Database:
-    """A migrated database of one test, by role."""
-
-    owner: str
-    api: str
-    system: str
-
-
-def _named(url: str, name: str) -> str:
-    return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
 
 
 @pytest_asyncio.fixture(scope="session")
@@ -100,35 +87,26 @@ async def template(stack: Stack) -> str:
     # Tests of plans analyse their tables; without the right to, that is passed over with a mere warning.
     await admin.execute("GRANT pg_maintain TO runlane_system")
     await admin.close()
-    await upgrade(_named(stack.urls.database_owner, TEMPLATE))
-    pool = await open_pool(_named(stack.urls.database_system, TEMPLATE), size=1)
+    await upgrade(database_url(stack.urls.database_owner, TEMPLATE))
+    pool = await open_pool(database_url(stack.urls.database_system, TEMPLATE), size=1)
     await seed_tools(pool)
     await pool.close()
     return TEMPLATE
 
 
-@pytest_asyncio.fixture
-async def database(stack: Stack, template: str, request: pytest.FixtureRequest) -> AsyncIterator[Database]:
-    """An empty, migrated database; what must always hold is checked in it when the test has ended.
+@pytest_asyncio.fixture(scope="session")
+async def database_recycler(stack: Stack, template: str) -> AsyncIterator[DatabaseRecycler]:
+    async with aclosing(DatabaseRecycler(stack, template)) as recycler:
+        yield recycler
 
-    A test that breaks an invariant on purpose says so by the mark `breaks_invariants`.
-    """
-    assert stack.database_admin is not None
-    name = f"t_{uuid4().hex[:12]}"
-    admin = await asyncpg.connect(stack.database_admin)
-    await admin.execute(f"CREATE DATABASE {name} TEMPLATE {template} OWNER runlane STRATEGY FILE_COPY")
-    urls = stack.urls
-    made = Database(
-        owner=_named(urls.database_owner, name),
-        api=_named(urls.database_api, name),
-        system=_named(urls.database_system, name),
-    )
-    yield made
-    conn = await asyncpg.connect(made.system)
-    violations = await invariants.check(conn, None, at_rest=False)
-    await conn.close()
-    await admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
-    await admin.close()
+
+@pytest_asyncio.fixture
+async def database(
+    database_recycler: DatabaseRecycler, request: pytest.FixtureRequest
+) -> AsyncIterator[Database]:
+    """An empty, migrated database. Invariants are checked afterwards, unless marked `breaks_invariants`."""
+    yield await database_recycler.acquire()
+    violations = await database_recycler.release()
     assert not violations or request.node.get_closest_marker("breaks_invariants")
 
 

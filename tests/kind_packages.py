@@ -10,8 +10,9 @@ from typing import Final
 import pytest
 
 from runlane.work.packages import ENTRY_POINTS
+from tests.support.paths import ROOT
 
-EXAMPLE: Final = Path(__file__).parents[1] / "examples/kinds"
+EXAMPLE: Final = ROOT / "examples/kinds"
 
 Install = Callable[..., None]
 

@@ -21,6 +21,7 @@ from tests.chaos.containers import engine_at_hand
 from tests.chaos.storm import Outcome, Plan, Storm
 from tests.chaos.times import SAMPLES, measure_times
 from tests.e2e.installation import open_installation
+from tests.support.paths import ROOT
 
 BLOWS: Final = 100
 MODEL_STEPS: Final = 10_000
@@ -93,7 +94,7 @@ def _print_times(samples: int) -> int:
 
 
 def _compare_work(seed: int, steps: int) -> int:
-    model = Path(__file__).parents[1] / "integration" / "test_work_model.py"
+    model = ROOT / "tests/integration/test_work_model.py"
     command = [sys.executable, "-m", "pytest", "-qs", f"--hypothesis-seed={seed}", str(model)]
     done = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
     outcome = "ok  " if done.returncode == 0 else "MISS"

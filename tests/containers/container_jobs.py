@@ -19,9 +19,10 @@ from runlane.scan.container_host import ContainerHost, Places
 from runlane.scan.each import EachBatch
 from runlane.scan.wire import ClaimedJob, Member
 from runlane.tools.adapters.adapter import Each
+from tests.support.paths import ROOT
 from tests.waiting import WAIT_S
 
-CONNECTORS: Final = Path(__file__).parents[2] / "connectors"
+CONNECTORS: Final = ROOT / "connectors"
 BUSYBOX: Final = Path("/usr/bin/busybox")
 
 RECORD = '{"record":{"name":"a.lab.test"}}'

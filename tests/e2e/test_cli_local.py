@@ -14,11 +14,11 @@ import psutil
 import pytest
 
 from runlane.cli.errors import ExitCode
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.e2e
 
 BASE = "127.21.0.0/24"
-ROOT = Path(__file__).parents[2]
 DEMO_KEYS = [
     "run_id", "status", "seconds", "jobs", "assets", "services", "urls", "findings", "pictures", "missing",
     "unexpected", "events",

@@ -20,7 +20,7 @@ from runlane.db.pool import Pool
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.event_bus import cancelled, created, produce
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

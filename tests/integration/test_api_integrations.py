@@ -28,8 +28,8 @@ from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_a
 from tests.integration.delivery_world import NOWHERE, DeliveryWorld, cancelled, delivery_world, detected
 from tests.integration.event_bus import lane, produce, relay, running
 from tests.integration.inboxes import number
-from tests.integration.test_cli_api import Terminal
 from tests.receivers import Received, Receiver, Reply, receiver
+from tests.support.cli import Terminal
 from tests.waiting import until
 from workflows.deliver import DeliverWorkflow
 

@@ -14,7 +14,7 @@ from runlane.definitions import parse_definition
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import enrol
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from runlane.db.columns import metadata
 from runlane.db.engine import driver, open_engine, workspace_transaction
 from runlane.errors import Unavailable
 from runlane.settings import Settings
-from tests.conftest import Database
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

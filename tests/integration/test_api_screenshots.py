@@ -15,7 +15,7 @@ from runlane.storage import Storage, StorageConfig
 from runlane.tools import Category
 from tests.integration.api_world import ApiWorld, assert_problem, served
 from tests.integration.merge_world import World, png
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -10,8 +10,8 @@ from runlane.db.pool import Pool
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.inboxes import failed
-from tests.integration.test_cli_api import Terminal
 from tests.integration.test_projection import hand
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -20,10 +20,10 @@ from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import Actor
 from runlane.jobs import Outcome
 from runlane.settings import Settings
-from tests.conftest import Database
 from tests.integration.dispatched_run import dispatched_run
 from tests.integration.scan_host import enrol
 from tests.integration.test_plans import plan
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

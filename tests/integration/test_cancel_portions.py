@@ -28,11 +28,11 @@ from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
 from runlane.waiting import Reason
-from tests.conftest import Database
 from tests.integration.dispatched_run import OWNER, Shape, dispatched_run
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import enrol
 from tests.integration.test_cancel_many import run_of
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

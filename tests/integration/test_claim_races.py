@@ -10,9 +10,9 @@ from sqlalchemy.exc import DBAPIError
 from runlane.db.cancel import cancel_run
 from runlane.db.engine import is_lost, open_engine
 from runlane.db.pool import Pool
-from tests.conftest import Database
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import enrol
+from tests.support.databases import Database
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration

@@ -1,10 +1,6 @@
 """Commands against a real API: what they print, where, and with which exit code."""
 
-import asyncio
-import json
-import sys
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -12,58 +8,10 @@ import pytest_asyncio
 
 from runlane.cli.errors import ExitCode
 from runlane.db.pool import Pool
-from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, served
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
-
-
-@dataclass(frozen=True, slots=True)
-class Done:
-    """An ended command."""
-
-    code: int
-    out: str
-    err: str
-
-    @property
-    def json(self) -> dict[str, object]:
-        """Its answer for programs."""
-        value: dict[str, object] = json.loads(self.out)
-        return value
-
-
-@dataclass(frozen=True, slots=True)
-class Terminal:
-    """Runs commands of one caller."""
-
-    url: str
-    key: str
-    cwd: Path
-    settings: Settings
-
-    async def run(self, *arguments: str) -> Done:
-        """Runs a command to its end."""
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "runlane.cli",
-            *arguments,
-            cwd=self.cwd,
-            env={
-                "PATH": "",
-                "PYTHONPATH": str(Path(__file__).parents[2]),
-                "PYTHONIOENCODING": "utf-8",
-                "RUNLANE_API_URL": self.url,
-                "RUNLANE_API_KEY": self.key,
-                "RUNLANE_DATABASE_SYSTEM_URL": self.settings.database_system_url,
-                "RUNLANE_KEY_PEPPER": self.settings.key_pepper.get_secret_value(),
-            },
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        out, err = await process.communicate()
-        return Done(process.returncode or 0, out.decode(), err.decode())
 
 
 @pytest_asyncio.fixture

@@ -12,7 +12,8 @@ from runlane.cli.errors import ExitCode
 from runlane.db.pool import Pool
 from tests.integration.api_world import ApiWorld, Caller, served
 from tests.integration.inboxes import failed, number, tell
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
+from tests.support.paths import ROOT
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -59,7 +60,7 @@ async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
             cwd=tmp_path, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             preexec_fn=_heed_interrupts,
             env={
-                "PATH": "", "PYTHONPATH": str(Path(__file__).parents[2]), "RUNLANE_API_URL": url,
+                "PATH": "", "PYTHONPATH": str(ROOT), "RUNLANE_API_URL": url,
                 "RUNLANE_API_KEY": caller.key,
             },
         )  # fmt: skip

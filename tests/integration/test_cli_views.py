@@ -9,7 +9,7 @@ from runlane.db.pool import Pool
 from tests.integration.api_world import ApiWorld, served
 from tests.integration.dispatched_run import dispatched_run
 from tests.integration.scan_host import Done, enrol
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 

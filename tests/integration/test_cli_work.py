@@ -12,9 +12,9 @@ from runlane.cli.errors import ExitCode
 from runlane.db.pool import Pool
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, open_api, served
-from tests.integration.test_cli_api import Terminal
 from tests.integration.work_scene import Queue, item
 from tests.kind_packages import Install, install_example, installing
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -15,10 +15,9 @@ from temporalio.client import Client
 from runlane.stack import binaries
 from runlane.stack.supervisor import Stack
 from runlane.stack.temporal_settings import SEARCH_ATTRIBUTES
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.pool import Pool
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

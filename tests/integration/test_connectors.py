@@ -23,7 +23,7 @@ from runlane.waiting import Reason
 from tests.integration.api_world import ApiWorld, assert_problem, served
 from tests.integration.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.integration.scan_host import ScanHost, enrol
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

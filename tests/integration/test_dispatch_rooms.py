@@ -16,9 +16,9 @@ from runlane.definitions import parse_definition
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import RunWorld
 from tests.integration.scan_host import Done
+from tests.support.databases import Database
 from workflows.dispatching import Limits
 
 pytestmark = pytest.mark.integration

@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from runlane.db.pool import Pool
-from tests.conftest import Database
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

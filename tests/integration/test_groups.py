@@ -17,7 +17,7 @@ from runlane.db.starting import ADMITTED_AT_ONCE
 from runlane.db.workspaces import create_workspace
 from runlane.errors import Invalid
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

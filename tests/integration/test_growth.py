@@ -10,7 +10,7 @@ import pytest
 from benchmarks import growth
 from runlane.db import claims
 from runlane.db.pool import Pool
-from tests.conftest import Database
+from tests.support.databases import Database
 
 pytestmark = [
     pytest.mark.integration,

@@ -22,9 +22,9 @@ from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
-from tests.conftest import Database
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, ScanHost, enrol
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from runlane.events import Envelope
 from runlane.tools import Category
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.merge_world import START, World
-from tests.integration.test_cli_api import Terminal
 from tests.integration.test_merge_findings import LOOKED, finding
 from tests.integration.test_projection import hand, settle
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -31,7 +31,7 @@ from tests.integration.event_bus import (
     running,
 )
 from tests.integration.test_api_events import LETTER
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -23,10 +23,10 @@ from runlane.db.starting import StartRun, start_run
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.dispatched_run import OWNER
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, enrol
+from tests.support.databases import Database
 from workflows.dispatching import Limits
 
 pytestmark = pytest.mark.integration

@@ -28,8 +28,8 @@ from runlane.settings import Settings
 from runlane.stack.doctor_transactions import LONG_S, judge
 from runlane.stack.findings import Level
 from runlane.stack.supervisor import Stack
-from tests.conftest import Database
 from tests.integration.event_bus import lane, running
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -9,8 +9,8 @@ import pytest_asyncio
 from runlane.db.inventory import ensure_primary_assets
 from runlane.db.pool import Pool, Record, open_pool
 from runlane.tools import Category
-from tests.conftest import Database
 from tests.integration.merge_world import START, World, at, types
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

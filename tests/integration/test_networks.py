@@ -14,7 +14,7 @@ from runlane.db.pool import Pool
 from runlane.errors import NotFound
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.scan_host import enrol
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -23,9 +23,9 @@ from runlane.jobs import Outcome, Priority
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import Gate, RunWorld, graph
 from tests.integration.scan_host import Done, enrol
+from tests.support.databases import Database
 from workflows.dispatching import Limits
 
 pytestmark = pytest.mark.integration

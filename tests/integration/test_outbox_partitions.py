@@ -5,7 +5,7 @@ import pytest
 
 from runlane.db import outbox
 from runlane.db.pool import Pool
-from tests.conftest import Database
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

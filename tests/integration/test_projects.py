@@ -18,8 +18,8 @@ from runlane.events import BusEvent, Envelope
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.merge_world import START
-from tests.integration.test_cli_api import Terminal
 from tests.integration.test_triggers import end_runs, hops_of, relay, save
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

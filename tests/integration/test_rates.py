@@ -20,7 +20,7 @@ from runlane.sweeps import Retention
 from runlane.waiting import Reason
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.scan_host import ScanHost, enrol
-from tests.integration.test_cli_api import Terminal
+from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 

@@ -20,7 +20,6 @@ from runlane.events import Envelope
 from runlane.settings import Settings
 from runlane.stack import binaries
 from runlane.stack.supervisor import Stack
-from tests.conftest import Database
 from tests.integration.event_bus import (
     are_published,
     cancelled,
@@ -32,6 +31,7 @@ from tests.integration.event_bus import (
     sequences,
 )
 from tests.redis_servers import INSTALLED, Server, run_server
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]

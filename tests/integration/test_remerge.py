@@ -17,9 +17,9 @@ from runlane.errors import Conflict, NotFound
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import Gate, RunWorld, graph
 from tests.integration.scan_host import Done
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from runlane.db.pool import Pool
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import RunWorld
 from tests.replay.shapes import SHAPES, Shape
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

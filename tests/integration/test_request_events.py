@@ -29,8 +29,8 @@ from runlane.events.redaction_counts import REDACTED, Door, Kind
 from runlane.events.sizes import MAX_DATA
 from runlane.events.trail_payloads import AssetGroupPayload
 from runlane.exposition import render
-from tests.conftest import Database
 from tests.integration.api_world import ApiWorld, Caller
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -16,11 +16,11 @@ from runlane.db.presence import disconnect_if_gone, open_stream
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.lost_jobs import LostJobs
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, ScanHost, enrol, serve
+from tests.support.databases import Database
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration

@@ -25,9 +25,9 @@ from runlane.jobs import Priority
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, ScanHost, enrol
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

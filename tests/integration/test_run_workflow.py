@@ -19,9 +19,9 @@ from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
-from tests.conftest import Database
 from tests.integration.run_world import BEGUN_ANEW, DISCONNECTED, Gate, RunWorld, graph
 from tests.integration.scan_host import Done
+from tests.support.databases import Database
 from tests.waiting import until
 from workflows.dispatching import Limits
 

@@ -19,9 +19,9 @@ from runlane.db.migrate import _config, upgrade
 from runlane.db.schema import BEHIND, head, revisions, until_current
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
-from tests.conftest import Database
 from tests.forwarding import forward
 from tests.integration.worker_world import api_on, free_port
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

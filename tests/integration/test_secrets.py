@@ -22,8 +22,8 @@ from runlane.keyring import Keyring
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_api, served
 from tests.integration.scan_host import enrol
-from tests.integration.test_cli_api import Terminal
 from tests.integration.worker_world import World, core_of, world_of
+from tests.support.cli import Terminal
 from tests.unit.probe_servers import Reply, Request, page, serve_http
 
 pytestmark = pytest.mark.integration

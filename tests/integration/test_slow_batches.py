@@ -7,10 +7,10 @@ import pytest
 
 from runlane.jobs import Outcome
 from runlane.sweeps import Part, Report
-from tests.conftest import Database
 from tests.integration.run_world import Gate, RunWorld, graph
 from tests.integration.scan_host import Done
 from tests.integration.sweep_world import SweepWorld
+from tests.support.databases import Database
 from tests.waiting import until
 from workflows.dispatching import Limits
 

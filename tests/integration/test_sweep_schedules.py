@@ -2,11 +2,9 @@
 
 import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
-from pathlib import Path
 from typing import cast
 
 import pytest
@@ -25,6 +23,7 @@ from runlane.stack.findings import Level
 from runlane.sweeps import SWEEPS, Part, Retention
 from runlane.worker import RUNNER, keep_schedules
 from tests.integration.sweep_world import SweepWorld, sweep_world
+from tests.support.cli import run_cli
 from tests.waiting import until
 from workflows.sweep_schedules import ensure_schedules, make_missing, read_schedule, run_now, schedule_of
 from workflows.sweeps import PartReport, SweepWorkflow
@@ -95,19 +94,12 @@ async def test_schedules_are_made_once_by_all_replicas_and_keep_an_operators_pau
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
     """Runs `runlane sweep …`; answers the exit code and what it printed."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "runlane.cli", "sweep", *arguments,
-        env={
-            "PATH": "",
-            "PYTHONPATH": str(Path(__file__).parents[2]),
-            "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
-            "RUNLANE_STATE_DIR": str(settings.state_dir),
-        },
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    out, _ = await process.communicate()
-    return process.returncode or 0, out.decode()
+    env = {
+        "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
+        "RUNLANE_STATE_DIR": str(settings.state_dir),
+    }
+    result = await asyncio.to_thread(run_cli, "sweep", *arguments, cwd=settings.state_dir.parent, env=env)
+    return result.code, result.out
 
 
 async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings: Settings) -> None:

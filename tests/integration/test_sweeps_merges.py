@@ -14,12 +14,12 @@ from runlane.db.settle import MAX_MERGE_FAILURES, Ending
 from runlane.errors import Conflict
 from runlane.jobs import RunVerb
 from runlane.sweeps import Part, Report
-from tests.conftest import Database
 from tests.integration.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.integration.run_world import RunWorld
 from tests.integration.scan_host import Done, enrol
 from tests.integration.sweep_world import SweepWorld
 from tests.integration.test_sweeps_runs import claimed, completed, events_of
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -18,11 +18,11 @@ from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import object_key
 from runlane.sweeps import Part, Report
-from tests.conftest import Database
 from tests.integration.api_world import open_api
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import Done, enrol
 from tests.integration.sweep_world import SweepWorld, sweep_world
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -15,12 +15,12 @@ from runlane.db.sweeps import runs
 from runlane.db.sweeps.silent_workers import note_replica
 from runlane.settings import Settings
 from runlane.sweeps import Part, Report
-from tests.conftest import Database
 from tests.integration.api_world import open_api
 from tests.integration.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.integration.run_world import Gate, RunWorld, graph
 from tests.integration.scan_host import Done, ScanHost, enrol
 from tests.integration.sweep_world import SweepWorld
+from tests.support.databases import Database
 from tests.waiting import WAIT_S, until
 from workflows.dispatching import Limits
 

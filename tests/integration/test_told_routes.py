@@ -5,7 +5,6 @@ A route that is added fails here until it publishes, or stands among the excepti
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import httpx2
 import pytest
@@ -14,10 +13,10 @@ from runlane.db.keys import NewKey, Scope, check_pepper, create_key
 from runlane.db.pool import Pool
 from tests.integration.api_world import ApiWorld, Caller
 from tests.integration.test_api_tenancy_routes import DEFINITION, MANIFEST, operations, things_of
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 
-ROOT = Path(__file__).parents[2]
 
 WORKER_ACTS = ("rotate", "drain", "undrain", "revoke")
 

@@ -21,10 +21,10 @@ from runlane.runs import BatchInput, BatchResult
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, enrol
 from tests.integration.test_connectors import ECHO
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ from runlane.db.work.leases import find_lost, release, renew
 from runlane.db.work.rows import Failed, Finished, NewItem, Offer, Renewal
 from runlane.db.work.waiting import next_due
 from runlane.work.states import LEASE
-from tests.conftest import Database
 from tests.integration.work_scene import LEASES, Queue, item
+from tests.support.databases import Database
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows without events
 

@@ -28,10 +28,10 @@ from runlane.db.work.claiming import PLANNER
 from runlane.db.work.rows import NewItem
 from runlane.errors import Conflict, Invalid
 from runlane.work.states import GRACE
-from tests.conftest import Database
 from tests.integration.work_model import Issued, Model
 from tests.integration.work_overlaps import Word, explanations, overlap, words_about, words_under
 from tests.integration.work_scene import KIND, OTHER, Queue
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 

@@ -16,9 +16,9 @@ from runlane.work.states import LEASE
 from runlane.work_host.desk import Desk
 from runlane.work_host.hands import Hand
 from runlane.work_host.keeper import Keeper
-from tests.conftest import Database
 from tests.integration.work_scene import Queue, item
 from tests.integration.work_world import WorkWorld
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -26,8 +26,8 @@ from runlane.db.work import (
 from runlane.db.work.rows import Which
 from runlane.settings import Settings
 from runlane.work.states import WorkStatus
-from tests.conftest import Database
 from tests.integration.work_scene import KIND
+from tests.support.databases import Database
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows without events
 

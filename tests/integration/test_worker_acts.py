@@ -14,9 +14,9 @@ from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.scan_host import enrol
 from tests.integration.test_bound_workers import operator
-from tests.integration.test_cli_api import Terminal
 from tests.integration.worker_host import dispatch, has, joined_host, open_stream
 from tests.integration.worker_world import World, core_of, is_true, world_of
+from tests.support.cli import Terminal
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

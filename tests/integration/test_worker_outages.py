@@ -14,8 +14,8 @@ from runlane.db import invariants
 from runlane.db.pool import Pool
 from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
-from tests.conftest import Database
 from tests.integration.worker_world import World, core_of, is_false, is_true, world_of
+from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -15,12 +15,12 @@ from temporalio.client import Client, WorkflowHistory
 from runlane.db.pool import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.conftest import Database
 from tests.replay.description import describe
 from tests.replay.planted import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
 from tests.replay.shapes import SHAPES, Shape
 from tests.replay.test_histories import STORED, history_of, replay, type_of
+from tests.support.databases import Database
 from workflows.shard import StepShard
 
 pytestmark = pytest.mark.integration

@@ -4,12 +4,12 @@ import json
 import subprocess
 import sys
 from functools import cache
-from pathlib import Path
 
 import pytest
 from temporalio import workflow
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
+from tests.support.paths import ROOT
 from workflows.registration import WORKFLOWS
 
 LOOP = {"workflows.dispatching", "workflows.policies"}
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.parametrize("cls", WORKFLOWS, ids=lambda cls: cls.__nam
 def loaded_anew() -> dict[str, list[str]]:
     """Modules that the sandbox loads or wraps for each workflow, in a process that has done nothing else."""
     command = [sys.executable, "-m", "tests.sandbox.closures"]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], check=True, capture_output=True)
+    done = subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
     found: dict[str, list[str]] = json.loads(done.stdout)
     return found
 

@@ -11,6 +11,8 @@ from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from
 from runlane.cli.profile import Profile, load_profile, read_profile, write_profile
 from runlane.cli.runs import parse_options
 from runlane.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
+from tests.support.cli import run_cli
+from tests.support.paths import ROOT
 
 HEAVY = (
     "httpx2",
@@ -22,16 +24,6 @@ HEAVY = (
     "rich.live",
     "redis",
 )
-
-
-def _run(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "runlane.cli", *arguments],
-        capture_output=True,
-        text=True,
-        cwd=cwd,
-        env={"PYTHONPATH": str(Path(__file__).parents[2]), "PATH": ""},
-    )
 
 
 @pytest.mark.parametrize(
@@ -73,10 +65,10 @@ def _run(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     ],
 )  # fmt: skip
 def test_command_is_there_and_explains_itself(command: str, tmp_path: Path) -> None:
-    done = _run(*command.split(), "--help", cwd=tmp_path)
+    done = run_cli(*command.split(), "--help", cwd=tmp_path)
 
-    assert done.returncode == 0, done.stderr
-    assert f"runlane.cli {command} [OPTIONS]" in done.stdout
+    assert done.code == 0, done.err
+    assert f" {command} [OPTIONS]" in done.out
 
 
 def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
@@ -86,43 +78,43 @@ def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         check=True,
-        cwd=Path(__file__).parents[2],
+        cwd=ROOT,
     )
 
     assert not set(HEAVY) & set(done.stdout.split())
 
 
 def test_unknown_command_is_a_usage_error(tmp_path: Path) -> None:
-    done = _run("rnu", "list", cwd=tmp_path)
+    done = run_cli("rnu", "list", cwd=tmp_path)
 
-    assert done.returncode == ExitCode.USAGE
-    assert "rnu" in done.stderr
+    assert done.code == ExitCode.USAGE
+    assert "rnu" in done.err
 
 
 def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
-    done = _run("run", "list", cwd=tmp_path)
+    done = run_cli("run", "list", cwd=tmp_path)
 
-    assert done.returncode == ExitCode.UNAUTHENTICATED
-    assert done.stdout == ""
-    assert "error: no API to talk to" in done.stderr
-    assert "try: runlane up" in done.stderr
+    assert done.code == ExitCode.UNAUTHENTICATED
+    assert done.out == ""
+    assert "error: no API to talk to" in done.err
+    assert "try: runlane up" in done.err
 
 
 def test_unreachable_api_is_code_6(tmp_path: Path) -> None:
     (tmp_path / ".runlane").mkdir()
     write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
 
-    done = _run("target", "add", "example.com", cwd=tmp_path)
+    done = run_cli("target", "add", "example.com", cwd=tmp_path)
 
-    assert done.returncode == ExitCode.UNREACHABLE
-    assert "127.0.0.1:1 does not answer" in done.stderr
+    assert done.code == ExitCode.UNREACHABLE
+    assert "127.0.0.1:1 does not answer" in done.err
 
 
 def test_key_is_made_only_with_a_database(tmp_path: Path) -> None:
-    done = _run("workspace", "create", "x", cwd=tmp_path)
+    done = run_cli("workspace", "create", "x", cwd=tmp_path)
 
-    assert done.returncode == ExitCode.UNREACHABLE
-    assert "no database" in done.stderr
+    assert done.code == ExitCode.UNREACHABLE
+    assert "no database" in done.err
 
 
 def test_exit_codes_tell_the_kinds_of_failure_apart() -> None:
@@ -181,7 +173,7 @@ def test_option_of_another_form_is_a_usage_error(text: str) -> None:
 
 
 def test_generated_documents_are_up_to_date() -> None:
-    root = Path(__file__).parents[2]
+    root = ROOT
     done = subprocess.run(
         [sys.executable, "-m", "runlane.cli", "docs", "--check"], capture_output=True, text=True, cwd=root
     )
@@ -190,7 +182,7 @@ def test_generated_documents_are_up_to_date() -> None:
 
 
 def test_openapi_names_every_problem_and_no_secret_route() -> None:
-    document = json.loads((Path(__file__).parents[2] / "docs/generated/openapi.json").read_text())
+    document = json.loads((ROOT / "docs/generated/openapi.json").read_text())
 
     assert not any(path.startswith("/v1/worker/") for path in document["paths"])
     for path, methods in document["paths"].items():

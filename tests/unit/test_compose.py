@@ -15,8 +15,8 @@ from runlane.cli import app
 from runlane.settings import Settings
 from runlane.stack.doctor_program import PACKAGES
 from runlane.stack.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 OUR_IMAGE = "runlane:"
 STARTS_WITHOUT_BEING_ASKED = {
     "migrate",

@@ -14,6 +14,7 @@ from runlane.tools import FansOut, MalformedRecord, Shape, Toolset
 from runlane.tools.adapters.adapter import Command, Each, Ended, Reader, ToolJob, Workplace
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import faults, read_options
+from tests.support.paths import ROOT
 
 DIGEST = f"sha256:{'0a' * 32}"
 
@@ -295,7 +296,7 @@ def test_fatal_of_a_connector_is_not_tried_again() -> None:
         reader.conclude(Ended(1, ""))
 
 
-SHIPPED = sorted(Path(__file__).parents[2].glob("connectors/*/*/manifest.yaml"))
+SHIPPED = sorted(ROOT.glob("connectors/*/*/manifest.yaml"))
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.parent.name)
@@ -337,7 +338,7 @@ def test_schema_for_editors_has_the_keys_that_are_read() -> None:
 
 
 def test_page_about_connectors_tells_every_key_and_every_limit_as_it_is() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "connectors.md").read_text()
+    page = (ROOT / "docs" / "connectors.md").read_text()
     rows = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in page.splitlines() if line[:1] == "|"
     ]

@@ -13,8 +13,8 @@ from typer.main import get_command
 
 from runlane.cli import app
 from runlane.settings import LAUNCH_VARIABLES, Settings
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 ADRS = sorted((ROOT / "docs/adr").glob("[0-9]*.md"))
 WRITTEN = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),

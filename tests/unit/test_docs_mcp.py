@@ -1,11 +1,11 @@
 """The page for agents has every tool with its scope."""
 
 import re
-from pathlib import Path
 
 from api.mcp.tools import TOOLS
+from tests.support.paths import ROOT
 
-PAGE = (Path(__file__).parents[2] / "docs" / "mcp.md").read_text()
+PAGE = (ROOT / "docs" / "mcp.md").read_text()
 
 
 def test_every_tool_is_told_with_its_scope() -> None:

@@ -1,12 +1,12 @@
 """The page about tools names every tool, tool set, program and option, in the words of the program."""
 
 import re
-from pathlib import Path
 
 from runlane.tools import TOOLS, Toolset
 from runlane.tools.adapters import ADAPTERS, programs_of
+from tests.support.paths import ROOT
 
-PAGE = (Path(__file__).parents[2] / "docs" / "tools.md").read_text()
+PAGE = (ROOT / "docs" / "tools.md").read_text()
 ROWS = [
     [cell.strip() for cell in line.strip("|").split("|")] for line in PAGE.splitlines() if line[:1] == "|"
 ]

@@ -1,11 +1,11 @@
 """The page about watching tells every reason for which a job may wait."""
 
 import re
-from pathlib import Path
 
 from runlane.waiting import Reason
+from tests.support.paths import ROOT
 
-PAGE = (Path(__file__).parents[2] / "docs" / "watching.md").read_text()
+PAGE = (ROOT / "docs" / "watching.md").read_text()
 
 
 def test_every_reason_of_a_pending_job_is_told() -> None:

@@ -28,8 +28,7 @@ from runlane.events.audit_actions import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.catalog import NAME, RESERVED, Leaf
 from runlane.events.docs import render_events
 from runlane.events.scrub import is_credential_name
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 DOMAINS = {
     "workspace", "member", "permission_group", "api_key", "integration", "asset", "vulnerability", "job",

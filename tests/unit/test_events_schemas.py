@@ -4,7 +4,6 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -17,8 +16,8 @@ from runlane.events.schemas import ATTRIBUTES, OPTIONAL, asyncapi_document, even
 from runlane.events.trail_payloads import NetworkPayload
 from runlane.events.wire import to_fields
 from tests.contracts.record import BASELINE, recorded
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
 
 

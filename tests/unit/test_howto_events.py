@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 PAGE = ROOT / "docs/howto/add-an-event.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PLACE = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before)(?: "(.+)")?)?\n', re.MULTILINE)

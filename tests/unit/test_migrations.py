@@ -7,11 +7,12 @@ from typing import Final
 
 import pytest
 
+from tests.support.paths import ROOT
 from tests.unit.migration_rules import faults_of
 
-ROOT: Final = Path(__file__).parents[2] / "migrations"
-FILES: Final = sorted((ROOT / "versions").glob("*.py"))
-RELEASED: Final = [line.split("  ") for line in (ROOT / "released.txt").read_text().splitlines()]
+MIGRATIONS: Final = ROOT / "migrations"
+FILES: Final = sorted((MIGRATIONS / "versions").glob("*.py"))
+RELEASED: Final = [line.split("  ") for line in (MIGRATIONS / "released.txt").read_text().splitlines()]
 """Digest and file of each migration that a release has; lines are added by a release and never changed."""
 
 
@@ -34,7 +35,7 @@ def texts_of(source: str) -> str:
 
 
 def test_released_migrations_are_as_they_were_released() -> None:
-    paths = [ROOT / "versions" / file for _, file in RELEASED]
+    paths = [MIGRATIONS / "versions" / file for _, file in RELEASED]
 
     assert [[hashlib.sha256(path.read_bytes()).hexdigest(), path.name] for path in paths] == RELEASED
 

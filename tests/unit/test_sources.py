@@ -3,11 +3,11 @@
 import re
 import tomllib
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 PRODUCT = ("runlane", "api", "lanes", "workflows", "activities", "migrations")
 
 

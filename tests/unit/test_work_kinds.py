@@ -2,7 +2,6 @@
 
 import re
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,8 +19,6 @@ from runlane.work.kinds import (
     Limits,
 )
 from runlane.work.states import LEASE
-
-ROOT = Path(__file__).parents[2]
 
 PRIORITIES = {
     "render_doc": 10,

@@ -22,8 +22,8 @@ from runlane.work.handlers import PayloadT_co
 from runlane.work.kinds import DOCUMENTED
 from runlane.work.packages import ENTRY_POINTS, load_registry
 from tests.kind_packages import Install, install_example, installing
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/work-queue.md"
 PLAIN = Options()
 

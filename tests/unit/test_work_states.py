@@ -1,12 +1,9 @@
 """The state machine of work items."""
 
 import re
-from pathlib import Path
 
 from runlane.states import render_states
 from runlane.work.states import ENDED, GRACE, LEASE, WORK_ITEMS, WorkStatus, WorkVerb
-
-ROOT = Path(__file__).parents[2]
 
 
 def test_a_failed_item_is_left_by_a_retry_by_hand_only() -> None:
