@@ -30,7 +30,7 @@ ATTEMPT_COLUMNS = (
     Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("CHARGED", "charged"),
 )  # fmt: skip
 ERROR_COLUMNS = (
-    Column("ATTEMPT", "attempt"), Column("OUTCOME", "outcome"), Column("TIMES", "times"),
+    Column("ATTEMPT", "attempt"), Column("OUTCOME", "outcome"), Column("COUNT", "occurrences"),
     Column("MESSAGE", "message"),
 )  # fmt: skip
 

@@ -173,8 +173,8 @@ RETURNING *
 
 _BEAT = """
 UPDATE workers
-SET heartbeat_at = clock_timestamp(), status = CASE WHEN $3
-  AND status = 'online' THEN 'draining' ELSE status END
+SET heartbeat_at = clock_timestamp(),
+    status = CASE WHEN $3 AND status = 'online' THEN 'draining' ELSE status END
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
 

@@ -15,7 +15,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.integration
 
 OPEN = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at IS NULL"
-OVER = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at > began_at"
+OVER = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at > started_at"
 
 
 @asynccontextmanager

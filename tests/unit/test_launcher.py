@@ -36,8 +36,8 @@ async def main():
     launcher = Launcher()
     children = [
         await launcher.launch(ChildSpec(attempt="orphan", timeout_s=600, probe="noop")),
-        await launcher.launch(ChildSpec(attempt="orphan", timeout_s=600, argv=["sh", "-c", "sleep
-        600 & wait"])),
+        await launcher.launch(ChildSpec(attempt="orphan", timeout_s=600,
+                                        argv=["sh", "-c", "sleep 600 & wait"])),
     ]
     print(launcher.pid, *(child.pid for child in children), flush=True)
     await asyncio.sleep(600)
