@@ -24,6 +24,7 @@ from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
 from tests.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
+from tests.support.factories import insert_workspace
 
 # How fast an example is says nothing: the machine may have other things to do.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -168,7 +169,4 @@ def settings(stack: Stack, database: Database, redis: Redis, redis_server: str, 
 @pytest_asyncio.fixture
 async def workspace_id(pool: Pool) -> UUID:
     """A workspace that may scan 127/8."""
-    created: UUID = await pool.fetchval(
-        "INSERT INTO workspaces (name, allowed_networks) VALUES ('test', '{127.0.0.0/8}') RETURNING id"
-    )
-    return created
+    return await insert_workspace(pool, "test", ["127.0.0.0/8"])

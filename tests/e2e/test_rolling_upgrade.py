@@ -17,6 +17,7 @@ from tests.chaos.load import Load
 from tests.e2e.installation import Installation, open_installation, until
 from tests.e2e.rolling import UP_S, Callers, Upgrade, balanced
 from tests.integration.worker_world import free_port
+from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.e2e
 
@@ -87,10 +88,8 @@ async def test_every_process_is_replaced_under_load_and_nothing_is_lost_or_charg
         ):
             await start_host(installation, f"http://127.0.0.1:{apis}")
             key = installation.platform.profile.api_key
-            target = await installation.pool.fetchval(
-                """INSERT INTO targets (workspace_id, kind, value)
-                   VALUES ($1, 'domain', 'upgrade.test') RETURNING id""",
-                installation.platform.workspace_id,
+            target = await insert_target(
+                installation.pool, installation.platform.workspace_id, "domain", "upgrade.test"
             )
             callers = Callers(f"http://127.0.0.1:{apis}", key, str(target))
             load = Load(installation)

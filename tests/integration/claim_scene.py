@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from runlane import names
 from runlane.db.claims import ClaimAnswer, ClaimRequest, claim
 from runlane.db.pool import Pool
+from tests.support.factories import insert_network
 
 PRIORITIES = st.integers(0, 4)
 STATES = st.sampled_from(["online", "online", "online", "draining", "offline"])
@@ -156,12 +157,7 @@ class Scene:
             self.plan.share,
         )
         self.workspaces.append(workspace_id)
-        self.networks.append(
-            await self.pool.fetchval(
-                "INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'n') RETURNING id",
-                workspace_id,
-            )
-        )
+        self.networks.append(await insert_network(self.pool, workspace_id, "n"))
         run_id = await self.pool.fetchval(
             """INSERT INTO job_histories (workspace_id, name, definition, status, owner)
                VALUES ($1, 'r', '{}', 'running', 'me') RETURNING id""",

@@ -1,32 +1,42 @@
-"""What tests of the API and of sweeps start from, unless a file has a world of its own."""
+"""Fixtures shared by the integration tests."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from uuid import UUID
 
 import pytest
 import pytest_asyncio
+from temporalio.client import Client
 
 from runlane.db.pool import Pool
 from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, open_api
+from runlane.storage import Storage, StorageConfig
+from runlane.worker import run_core, run_results
+from tests.integration.api_world import ApiWorld, Caller, open_api, served
 from tests.integration.delivery_world import DeliveryWorld, delivery_world
+from tests.integration.merge_world import World as MergeWorld
+from tests.integration.run_world import RunWorld
+from tests.integration.schedule_world import ScheduleWorld, schedule_world
 from tests.integration.sweep_world import SweepWorld, sweep_world
 from tests.integration.work_world import WorkWorld, installed_kinds
+from tests.integration.worker_world import World, core_of, world_of
+from tests.support.cli import Terminal
 
 
 @pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    """The API on the test's database, with Temporal away: what is written must not depend on it."""
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(away, pool) as opened:
+async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) -> AsyncIterator[ApiWorld]:
+    """The API in this process. Temporal is unreachable unless the test is marked `api_with_temporal`."""
+    if not request.node.get_closest_marker("api_with_temporal"):
+        settings = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(settings, pool) as opened:
         yield opened
 
 
 @pytest_asyncio.fixture
-async def caller(world: ApiWorld) -> AsyncIterator[Caller]:
+async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
     """Somebody with every right in the workspace `ours`."""
-    async with world.caller("ours") as opened:
+    async with api.caller("ours") as opened:
         yield opened
 
 
@@ -49,3 +59,62 @@ def works(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[WorkWorld]
     """Work items of the test's workspace, and handlers of them that processes can import."""
     with installed_kinds(tmp_path) as registry:
         yield WorkWorld(pool, workspace_id, registry, tmp_path)
+
+
+@pytest_asyncio.fixture
+async def terminal(api: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
+    """The CLI, connected to `api` with the key of `caller`."""
+    async with served(api.app) as url:
+        yield Terminal(url, caller.key, tmp_path, api.settings)
+
+
+@pytest_asyncio.fixture
+async def idle_harness(settings: Settings, pool: Pool, workspace_id: UUID) -> RunWorld:
+    """A workspace for runs, without any Temporal worker."""
+    client = await Client.connect(settings.temporal_address)
+    storage = Storage(StorageConfig(**settings.bucket))
+    return RunWorld(pool, settings.database_url, client, storage, workspace_id)
+
+
+@pytest_asyncio.fixture
+async def run_harness(idle_harness: RunWorld) -> AsyncIterator[RunWorld]:
+    """A workspace for runs, with minimal core and result workers on the test's pool."""
+    async with idle_harness.workers():
+        yield idle_harness
+
+
+@pytest_asyncio.fixture
+async def deployed_harness(idle_harness: RunWorld, settings: Settings) -> AsyncIterator[RunWorld]:
+    """A workspace for runs, with the core and result workers configured as in production."""
+    stop = asyncio.Event()
+    workers = asyncio.gather(run_core(settings, stop), run_results(settings, stop))
+    yield idle_harness
+    stop.set()
+    await workers
+
+
+@pytest_asyncio.fixture
+async def deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
+    """The API and the gateway on real ports, ready for scan workers to enrol."""
+    async with world_of(settings, pool, tmp_path) as opened:
+        yield opened
+
+
+@pytest_asyncio.fixture
+async def full_deployment(deployment: World) -> AsyncIterator[World]:
+    """`deployment` plus the core worker, the result worker and the command relay."""
+    async with core_of(deployment.settings):
+        yield deployment
+
+
+@pytest_asyncio.fixture
+async def merge_harness(pool: Pool) -> MergeWorld:
+    """A workspace with a run and an asset to merge scan results into."""
+    return await MergeWorld.make(pool)
+
+
+@pytest_asyncio.fixture
+async def schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleWorld]:
+    """An API caller with a target to schedule, backed by Temporal."""
+    async with schedule_world(settings, pool) as opened:
+        yield opened

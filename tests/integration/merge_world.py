@@ -12,6 +12,7 @@ from runlane.db.pool import Pool, Record
 from runlane.events import Envelope
 from runlane.tools import Category, parse_records
 from runlane.tools import Record as ToolRecord
+from tests.support.factories import insert_target, insert_workspace
 
 START = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 TOOL_OF = {
@@ -55,7 +56,7 @@ class World:
     @classmethod
     async def make(cls, pool: Pool, domain: str = "lab.test", host: str = "app.lab.test") -> "World":
         """Writes a new workspace; `host` has the address 127.7.0.3."""
-        workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('w') RETURNING id")
+        workspace_id = await insert_workspace(pool, "w")
         world = cls(pool, workspace_id, uuid4(), uuid4(), uuid4())
         world.run_id = await world.add_run()
         world.target_id = await world.add_target("domain", domain)
@@ -72,13 +73,7 @@ class World:
 
     async def add_target(self, kind: str, value: str) -> UUID:
         """One more target."""
-        target_id: UUID = await self.pool.fetchval(
-            "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, $2, $3) RETURNING id",
-            self.workspace_id,
-            kind,
-            value,
-        )
-        return target_id
+        return await insert_target(self.pool, self.workspace_id, kind, value)
 
     async def add_asset(self, value: str, *addresses: str) -> UUID:
         """One more asset of the target, seen at the start of the scene."""

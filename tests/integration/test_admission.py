@@ -14,7 +14,7 @@ from runlane.db.pool import Pool
 from runlane.db.starting import StartRun, start_run
 from runlane.definitions import parse_definition
 from runlane.tools import FansOut
-from tests.integration.test_plans import plan
+from tests.support.query_plans import plan
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration

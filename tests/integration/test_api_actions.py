@@ -30,9 +30,9 @@ class Started:
     job: str
 
 
-async def start(world: ApiWorld, caller: Caller) -> Started:
+async def start(api: ApiWorld, caller: Caller) -> Started:
     """Starts a run over one target."""
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     answer = await caller.http.post("/v1/runs", json={"definition": GRAPH, "targets": [target]})
     run = str(answer.json()["run_id"])
     jobs = (await caller.http.get("/v1/jobs", params={"run": run, "step": "a"})).json()["items"]
@@ -60,10 +60,10 @@ async def end_jobs(pool: Pool, run: str, step: str) -> None:
 
 
 async def test_every_action_on_a_thing_of_another_workspace_is_404(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    async with world.caller("theirs") as stranger:
-        theirs = await start(world, stranger)
+    async with api.caller("theirs") as stranger:
+        theirs = await start(api, stranger)
         paused = await stranger.http.post(f"/v1/runs/{theirs.run}/pause")
         begun = await stranger.http.post("/v1/jobs/cancel", json={"tool": "webprobe"})
     step = f"/v1/runs/{theirs.run}/steps/a"
@@ -93,9 +93,9 @@ async def test_every_action_on_a_thing_of_another_workspace_is_404(
 
 
 async def test_job_is_cancelled_once_and_only_while_it_has_not_ended(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    started = await start(world, caller)
+    started = await start(api, caller)
     path = f"/v1/jobs/{started.job}/cancel"
 
     first = await caller.http.post(path, json={"reason": "wrong scope"})
@@ -114,10 +114,8 @@ async def test_job_is_cancelled_once_and_only_while_it_has_not_ended(
 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
-async def test_ended_things_are_refused_with_a_stable_code(
-    world: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    started = await start(world, caller)
+async def test_ended_things_are_refused_with_a_stable_code(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    started = await start(api, caller)
     step = f"/v1/runs/{started.run}/steps"
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/rerun"), 409, "job.not_final")
     assert_problem(await caller.http.post(f"/v1/runs/{started.run}/rerun"), 409, "run.open")
@@ -151,9 +149,9 @@ async def test_ended_things_are_refused_with_a_stable_code(
 
 
 async def test_priority_goes_to_rows_that_wait_and_to_those_that_are_to_come(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    started = await start(world, caller)
+    started = await start(api, caller)
     dispatched = "UPDATE jobs SET dispatch_id = gen_random_uuid() WHERE completed_at IS NULL"
     await pool.execute(dispatched)
 
@@ -172,8 +170,8 @@ async def test_priority_goes_to_rows_that_wait_and_to_those_that_are_to_come(
     assert await pool.fetchval("SELECT priority FROM job_histories") == 1
 
 
-async def test_cancelled_step_ends_its_jobs_and_no_other(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    started = await start(world, caller)
+async def test_cancelled_step_ends_its_jobs_and_no_other(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    started = await start(api, caller)
     path = f"/v1/runs/{started.run}/steps/a/cancel"
 
     first = await caller.http.post(path, json={"reason": "too loud"})
@@ -189,8 +187,8 @@ async def test_cancelled_step_ends_its_jobs_and_no_other(world: ApiWorld, caller
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.step.cancelled'") == 1
 
 
-async def test_cancel_by_filter_is_done_once_for_a_key(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    await start(world, caller)
+async def test_cancel_by_filter_is_done_once_for_a_key(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    await start(api, caller)
     headers = {"Idempotency-Key": "k1"}
 
     first = await caller.http.post("/v1/jobs/cancel", json={"step": "a"}, headers=headers)
@@ -208,9 +206,9 @@ async def test_cancel_by_filter_is_done_once_for_a_key(world: ApiWorld, caller: 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
 async def test_rerun_of_a_job_is_a_new_row_in_its_open_step_else_a_new_run(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    started = await start(world, caller)
+    started = await start(api, caller)
     path = f"/v1/jobs/{started.job}/rerun"
     await end_jobs(pool, started.run, "a")
     await pool.execute("UPDATE jobs SET retryable = true WHERE id = $1", UUID(started.job))
@@ -244,8 +242,8 @@ async def test_rerun_of_a_job_is_a_new_row_in_its_open_step_else_a_new_run(
     assert await acts(pool) == ["job.rerun", "job.rerun"]
 
 
-async def test_rerun_from_a_step_keeps_its_scope(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    started = await start(world, caller)
+async def test_rerun_from_a_step_keeps_its_scope(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    started = await start(api, caller)
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
     scope = await pool.fetchval("SELECT scope_as_of FROM run_steps WHERE step_id = 'a'")
 
@@ -265,10 +263,10 @@ async def test_rerun_from_a_step_keeps_its_scope(world: ApiWorld, caller: Caller
 
 
 async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    started = await start(world, caller)
-    pepper = world.settings.key_pepper.get_secret_value().encode()
+    started = await start(api, caller)
+    pepper = api.settings.key_pepper.get_secret_value().encode()
     async with pool.acquire() as conn:
         key = await create_key(conn, NewKey("platform", None, [Scope.PLATFORM_ADMIN]), pepper)
     why = {"reason": "the customer called"}
@@ -277,7 +275,7 @@ async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
     again = (await caller.http.post(f"/v1/runs/{started.run}/pause", json={"reason": "other"})).json()
     tools = (await caller.http.post("/v1/pauses", json={"toolset": "probe"})).json()
     whole = (await caller.http.post("/v1/pauses")).json()
-    async with world.anybody(key.plaintext) as operator:
+    async with api.anybody(key.plaintext) as operator:
         everything = (await operator.post("/v1/platform/pauses", json={"reason": "upgrade"})).json()
         listed = (await caller.http.get("/v1/pauses")).json()["items"]
         assert_problem(await caller.http.post("/v1/platform/pauses"), 403, "key.scope")

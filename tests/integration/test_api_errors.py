@@ -5,38 +5,31 @@ from collections.abc import AsyncIterator
 
 import httpx2
 import pytest
-import pytest_asyncio
 from fastapi import FastAPI
 
 from api.app import create_app
 from runlane.db.pool import Pool
 from runlane.errors import ImpossibleTransition
 from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_api, served
+from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 TEN_MB = 10_000_000
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings, pool) as opened:
-        yield opened
-
-
-async def test_health_needs_no_key_and_tells_nothing(world: ApiWorld) -> None:
-    async with world.anybody() as http:
+async def test_health_needs_no_key_and_tells_nothing(api: ApiWorld) -> None:
+    async with api.anybody() as http:
         for path in ("/healthz", "/readyz"):
             answer = await http.get(path)
 
             assert (answer.status_code, answer.json()) == (200, {"status": "ok"})
 
 
-async def test_ready_answers_503_while_the_database_is_away(world: ApiWorld) -> None:
-    world.app.state.resources.system_pool.terminate()
+async def test_ready_answers_503_while_the_database_is_away(api: ApiWorld) -> None:
+    api.app.state.resources.system_pool.terminate()
 
-    async with world.anybody() as http:
+    async with api.anybody() as http:
         answer = await http.get("/readyz")
         alive = await http.get("/healthz")
 
@@ -70,8 +63,8 @@ async def test_unexpected_error_says_nothing_of_the_inside(settings: Settings) -
             assert "secret" not in answer.text
 
 
-async def test_lost_database_is_503_with_retry_after(world: ApiWorld, caller: Caller) -> None:
-    world.app.state.resources.system_pool.terminate()
+async def test_lost_database_is_503_with_retry_after(api: ApiWorld, caller: Caller) -> None:
+    api.app.state.resources.system_pool.terminate()
 
     answer = await caller.http.get("/v1/targets")
 
@@ -98,32 +91,32 @@ async def _send(app: FastAPI, key: str, content: bytes | AsyncIterator[bytes]) -
 
 
 async def test_body_of_ten_megabytes_is_refused_by_its_announced_length(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    answer = await _send(world.app, caller.key, b'{"value":"' + b"a" * TEN_MB + b'"}')
+    answer = await _send(api.app, caller.key, b'{"value":"' + b"a" * TEN_MB + b'"}')
 
     assert_problem(answer, 413, "body.too_large")
     assert await pool.fetchval("SELECT count(*) FROM targets") == 0
 
 
 async def test_body_of_ten_megabytes_without_a_length_is_refused_as_it_comes(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         for _ in range(TEN_MB // 100_000):
             yield b"a" * 100_000
             await asyncio.sleep(0)
 
-    answer = await _send(world.app, caller.key, pieces())
+    answer = await _send(api.app, caller.key, pieces())
 
     assert_problem(answer, 413, "body.too_large")
 
 
-async def test_body_at_the_limit_reaches_the_route(world: ApiWorld, caller: Caller) -> None:
-    limit = world.settings.body_limit_bytes
+async def test_body_at_the_limit_reaches_the_route(api: ApiWorld, caller: Caller) -> None:
+    limit = api.settings.body_limit_bytes
     body = b'{"value":"' + b"a" * (limit - 12) + b'"}'
     assert len(body) == limit
 
-    answer = await _send(world.app, caller.key, body)
+    answer = await _send(api.app, caller.key, body)
 
     assert_problem(answer, 422, "request.invalid")

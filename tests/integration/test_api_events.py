@@ -21,25 +21,18 @@ from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.event_bus import cancelled, created, produce
 from tests.support.cli import Terminal
+from tests.support.factories import LETTER
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
 
-LETTER = """
-INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts, error,
-                          first_failed_at, created_at)
-SELECT $1, $2, gen_random_uuid(), n, $3, 'job/' || n, '{"id": "x"}', 5, 'ValueError: no', now(),
-       now() - n * interval '1 minute'
-FROM generate_series(1, $4::int) n
-"""
-
 
 @asynccontextmanager
-async def platform(world: ApiWorld) -> AsyncIterator[httpx2.AsyncClient]:
-    pepper = check_pepper(world.settings.key_pepper.get_secret_value())
-    async with world.pool.acquire() as conn, conn.transaction():
+async def platform(api: ApiWorld) -> AsyncIterator[httpx2.AsyncClient]:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
+    async with api.pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with world.anybody(key.plaintext) as http:
+    async with api.anybody(key.plaintext) as http:
         yield http
 
 
@@ -59,7 +52,7 @@ async def publish(pool: Pool) -> int:
 
 
 async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_only(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 3)
     await pool.execute(LETTER, caller.workspace_id, "projection", "job.created", 2)
@@ -67,7 +60,7 @@ async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_on
     page = (await caller.http.get("/v1/dead-letters", params={"limit": 2, "lane": "audit"})).json()
     rest = (await caller.http.get("/v1/dead-letters", params={"lane": "audit", "after": page["next"]})).json()
     shown = await caller.http.get(f"/v1/dead-letters/{page['items'][0]['id']}")
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         assert (await theirs.http.get("/v1/dead-letters")).json()["items"] == []
         foreign = {"ids": [page["items"][0]["id"]]}
         assert (await theirs.http.post("/v1/dead-letters/redrive", json=foreign)).json() == {"letters": 0}
@@ -88,7 +81,7 @@ async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_on
 
 
 async def test_events_are_found_by_type_subject_and_time_and_by_their_workspace_only(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     ours = [created(caller.workspace_id) for _ in range(3)] + [cancelled(caller.workspace_id)]
     await produce(pool, ours)
@@ -104,7 +97,7 @@ async def test_events_are_found_by_type_subject_and_time_and_by_their_workspace_
     about = await caller.http.get("/v1/events", params={"subject": ours[3].subject})
     late = await caller.http.get("/v1/events", params={"since": "2100-01-01T00:00:00Z"})
     one = await caller.http.get(f"/v1/events/{about.json()['items'][0]['sequence']}")
-    async with world.caller("theirs") as theirs, platform(world) as ops:
+    async with api.caller("theirs") as theirs, platform(api) as ops:
         hidden = got(await theirs.http.get("/v1/events", params={"type": "job.created"}))
         refused = await theirs.http.get(f"/v1/events/{one.json()['sequence']}")
         where = {"workspace": str(caller.workspace_id)}
@@ -188,7 +181,7 @@ def most_rows(plan: dict[str, object]) -> int:
 
 
 async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
-    world: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -196,7 +189,7 @@ async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
     process = asyncio.create_task(run_lanes(settings.model_copy(update={"lanes_metrics_port": port}), stop))
     await produce(pool, [cancelled(caller.workspace_id), created(caller.workspace_id)])
 
-    async with platform(world) as ops, httpx2.AsyncClient() as scraper:
+    async with platform(api) as ops, httpx2.AsyncClient() as scraper:
 
         async def audit() -> dict[str, object]:
             lanes = (await ops.get("/v1/platform/lanes")).json()["lanes"]
@@ -231,13 +224,13 @@ async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
 
 
 async def test_events_letters_and_lanes_are_shown_on_the_command_line(
-    world: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 2)
     newest = await publish(pool)
 
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed, shown, letters, redriven, refused = await asyncio.gather(
             terminal.run("event", "list", "--json"),
             terminal.run("event", "show", str(newest), "--json"),

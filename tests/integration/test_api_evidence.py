@@ -28,7 +28,7 @@ async def _staged(host: ScanHost, pool: Pool) -> list[UUID]:
 
 @pytest.mark.parametrize("in_bucket", [False, True])
 async def test_result_of_a_batch_is_given_member_by_member(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
     await storage.ensure_bucket()
@@ -49,7 +49,7 @@ async def test_result_of_a_batch_is_given_member_by_member(
 
 
 async def test_object_that_is_not_the_announced_one_is_not_given(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
     await storage.ensure_bucket()
@@ -61,7 +61,7 @@ async def test_object_that_is_not_the_announced_one_is_not_given(
 
 
 async def test_attempt_says_who_ran_what_without_credentials(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     host = await enrol(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id)
@@ -113,9 +113,7 @@ async def test_argument_lists_of_several_members_do_not_fall_into_one_another(
     }
 
 
-async def test_errors_come_with_what_was_found_until_then(
-    world: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_errors_come_with_what_was_found_until_then(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await dispatched_run(pool, caller.workspace_id)
     job_id = await pool.fetchval("SELECT id FROM jobs")
     await pool.executemany(
@@ -135,9 +133,9 @@ async def test_errors_come_with_what_was_found_until_then(
     ]
 
 
-async def test_evidence_of_another_workspace_is_404(world: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_evidence_of_another_workspace_is_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     job_id = (await _staged(await enrol(pool, caller.workspace_id), pool))[0]
 
-    async with world.caller("theirs") as other:
+    async with api.caller("theirs") as other:
         for view in ("attempts", "errors", "result"):
             assert_problem(await other.http.get(f"/v1/jobs/{job_id}/{view}"), 404, "job.not_found")

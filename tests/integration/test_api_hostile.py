@@ -1,24 +1,14 @@
 """Bodies that are JSON in name only, or that have more faults than anybody reads."""
 
-from collections.abc import AsyncIterator
 from uuid import uuid4
 
 import pytest
-import pytest_asyncio
 
-from runlane.db.pool import Pool
-from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_api
+from tests.integration.api_world import ApiWorld, Caller, assert_problem
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 JSON = {"Content-Type": "application/json"}
-
-
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings, pool) as opened:
-        yield opened
 
 
 @pytest.mark.parametrize(
@@ -61,9 +51,9 @@ async def test_answer_lists_no_more_faults_than_somebody_reads(caller: Caller) -
 
 @pytest.mark.parametrize("moment", ["0001-01-01T00:00:00+14:00", "9999-12-31T23:59:59-23:59"])
 async def test_moment_that_no_database_can_compare_is_refused_wherever_one_is_taken(
-    world: ApiWorld, caller: Caller, moment: str
+    api: ApiWorld, caller: Caller, moment: str
 ) -> None:
-    paths = world.app.openapi()["paths"]
+    paths = api.app.openapi()["paths"]
     taken = [
         (path, parameter["name"])
         for path, methods in paths.items()

@@ -30,6 +30,7 @@ from tests.integration.event_bus import lane, produce, relay, running
 from tests.integration.inboxes import number
 from tests.receivers import Received, Receiver, Reply, receiver
 from tests.support.cli import Terminal
+from tests.support.factories import insert_workspace
 from tests.waiting import until
 from workflows.deliver import DeliverWorkflow
 
@@ -55,9 +56,9 @@ async def connected(caller: Caller, **changes: object) -> dict[str, object]:
 
 
 @asynccontextmanager
-async def ways_of(world: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryWorld]:
+async def ways_of(api: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryWorld]:
     """Deliveries of the workspace of a caller."""
-    async with delivery_world(world.settings, world.pool, caller.workspace_id) as opened:
+    async with delivery_world(api.settings, api.pool, caller.workspace_id) as opened:
         yield opened
 
 
@@ -104,7 +105,7 @@ async def test_integration_is_connected_changed_and_disconnected_and_each_act_is
 
 
 async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     made = await connected(caller)
     path = f"{PATH}/{made['id']}"
@@ -122,7 +123,7 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
     stored = await pool.fetch("SELECT string_agg(t::text, '') AS all FROM integrations t")
     assert SECRET not in stored[0]["all"]
     async with pool.acquire() as conn:
-        keyring = Keyring.of(world.settings.secret_key_texts)
+        keyring = Keyring.of(api.settings.secret_key_texts)
         left = await open_secrets(conn, _place(caller, made), keyring)
     assert left.secrets == {}
     assert left.signing == (made["signing_key"],)
@@ -152,10 +153,10 @@ async def test_what_cannot_be_an_integration_is_refused(
 
 
 async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rotates_twice(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     made = await connected(caller)
-    place, keyring = _place(caller, made), Keyring.of(world.settings.secret_key_texts)
+    place, keyring = _place(caller, made), Keyring.of(api.settings.secret_key_texts)
     path = f"{PATH}/{made['id']}/rotate"
     rotated = [(await caller.http.post(path)).json()["signing_key"] for _ in range(2)]
     edited = await caller.http.patch(
@@ -175,10 +176,10 @@ async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rota
 
 
 async def test_keys_of_secrets_are_rotated_for_integrations_too(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     made = await connected(caller)
-    newer = Keyring.of(["newer " * 8, *world.settings.secret_key_texts])
+    newer = Keyring.of(["newer " * 8, *api.settings.secret_key_texts])
     async with pool.acquire() as conn, conn.transaction():
         rotated = [await integration_secrets.rotate(conn, newer) for _ in range(2)]
         opened = await open_secrets(conn, _place(caller, made), Keyring.of(["newer " * 8]))
@@ -187,8 +188,8 @@ async def test_keys_of_secrets_are_rotated_for_integrations_too(
     assert opened.secrets == {"header.X-Token": SECRET}
 
 
-async def test_deliveries_are_shown_and_made_once_more_by_hand(world: ApiWorld, caller: Caller) -> None:
-    async with ways_of(world, caller) as ways, receiver(ok) as target:
+async def test_deliveries_are_shown_and_made_once_more_by_hand(api: ApiWorld, caller: Caller) -> None:
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
         hook = await ways.connect(target.url)
         await ways.hear(*(cancelled(caller.workspace_id) for _ in range(3)))
         await ways.deliver(hook)
@@ -199,7 +200,7 @@ async def test_deliveries_are_shown_and_made_once_more_by_hand(world: ApiWorld, 
         bulk = [(await caller.http.post(f"{PATH}/{hook}/replay", json=since)).json() for _ in range(2)]
         await ways.deliver(hook)
         shown = (await caller.http.get(path)).json()
-        async with world.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
             seen = (await reader.http.get(path)).json()
             refused = await reader.http.post(f"{path}/replay", json={})
 
@@ -217,12 +218,12 @@ async def test_deliveries_are_shown_and_made_once_more_by_hand(world: ApiWorld, 
 
 
 async def test_keys_that_may_not_change_an_integration_see_the_host_of_its_address_and_a_hint(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
     token = "XQ4f9sYc7hQ2LmZ8wpB3"
     url = f"https://hooks.example.com:8443/in/{token}"
     made = await connected(caller, config={"url": url}, events=[])
-    async with world.caller_of(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
+    async with api.caller_of(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
         seen = [await reader.http.get(f"{PATH}/{made['id']}"), await reader.http.get(PATH)]
         events = await reader.http.get("/v1/events")
     full = await caller.http.get(f"{PATH}/{made['id']}")
@@ -234,9 +235,9 @@ async def test_keys_that_may_not_change_an_integration_see_the_host_of_its_addre
 
 
 async def test_a_delivery_that_got_its_id_a_moment_before_is_replayed_from_its_own_time_on(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    async with ways_of(world, caller) as ways, receiver(ok) as target:
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
         hook = await ways.connect(target.url)
         await ways.hear(cancelled(caller.workspace_id))
         await ways.deliver(hook)
@@ -250,14 +251,14 @@ async def test_a_delivery_that_got_its_id_a_moment_before_is_replayed_from_its_o
 
 
 async def test_what_happened_before_an_integration_was_connected_is_delivered_once_when_it_is_wanted(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    theirs = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('theirs') RETURNING id")
+    theirs = await insert_workspace(pool, "theirs")
     old = [cancelled(caller.workspace_id) for _ in range(3)]
     findings = [detected(caller.workspace_id, None, severity) for severity in ("low", "critical")]
     await number(pool, [*old, *findings, cancelled(theirs)])
     since = {"since": (await pool.fetchval("SELECT now() - interval '1 hour'")).isoformat()}
-    async with ways_of(world, caller) as ways, receiver(ok) as target:
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
         hook = await ways.connect(target.url, events=["job.*", "vulnerability.*"], least=Severity.INFO)
         loud = await ways.connect(target.url, least=Severity.HIGH)
         await number(pool, [cancelled(caller.workspace_id)])  # after it was connected: the lane tells it
@@ -272,7 +273,7 @@ async def test_what_happened_before_an_integration_was_connected_is_delivered_on
             await caller.http.post(f"{PATH}/{hook}/backfill", json=body)
             for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"events": ["notification.*"]})
         ]
-        async with world.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
             foreign = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
 
     assert [answer.json() for answer in asked] == [
@@ -290,12 +291,12 @@ async def test_what_happened_before_an_integration_was_connected_is_delivered_on
 
 
 async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     old = [cancelled(caller.workspace_id) for _ in range(25)]
     await number(pool, old)
     past = Past(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
-    async with ways_of(world, caller) as ways:
+    async with ways_of(api, caller) as ways:
         hook = await ways.connect(NOWHERE)
         found = []
         for _ in range(4):
@@ -309,8 +310,8 @@ async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
     assert [row["event_id"] for row in rows] == [each.id for each in old]
 
 
-async def test_a_test_is_no_event_and_is_attempted_once(world: ApiWorld, caller: Caller) -> None:
-    async with ways_of(world, caller) as ways, receiver(troubled) as target:
+async def test_a_test_is_no_event_and_is_attempted_once(api: ApiWorld, caller: Caller) -> None:
+    async with ways_of(api, caller) as ways, receiver(troubled) as target:
         hook = await ways.connect(target.url)
         sent = await caller.http.post(f"{PATH}/{hook}/test")
         await ways.deliver(hook)

@@ -1,21 +1,18 @@
 """Keys: which are taken, what they may do, and what is kept of them."""
 
 import itertools
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
 from runlane.db import keys
 from runlane.db.keys import NewKey
 from runlane.db.pool import Pool
 from runlane.errors import Forbidden, Invalid, NotFound, Unauthenticated
-from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_api
+from tests.integration.api_world import ApiWorld, Caller, assert_problem
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 PEPPER = b"p" * 32
 
@@ -37,12 +34,6 @@ BODIES: dict[str, dict[str, object]] = {
 }
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings, pool) as opened:
-        yield opened
-
-
 NO_KEYS: list[dict[str, str]] = [
     {},
     {"Authorization": ""},
@@ -55,8 +46,8 @@ NO_KEYS: list[dict[str, str]] = [
 ]
 
 
-async def test_request_without_a_valid_key_is_401(world: ApiWorld) -> None:
-    async with world.anybody() as http:
+async def test_request_without_a_valid_key_is_401(api: ApiWorld) -> None:
+    async with api.anybody() as http:
         for headers, route in itertools.product(NO_KEYS, ROUTES):
             method, _, path = route.partition(" ")
             answer = await http.request(method, path, headers=headers, json=BODIES.get(route))
@@ -64,16 +55,16 @@ async def test_request_without_a_valid_key_is_401(world: ApiWorld) -> None:
             assert answer.headers["www-authenticate"] == "Bearer"
 
 
-async def test_key_with_one_changed_letter_is_401(world: ApiWorld, caller: Caller) -> None:
+async def test_key_with_one_changed_letter_is_401(api: ApiWorld, caller: Caller) -> None:
     for place in (4, 20, -1):
         letters = list(caller.key)
         letters[place] = "b" if letters[place] != "b" else "c"
-        async with world.anybody("".join(letters)) as http:
+        async with api.anybody("".join(letters)) as http:
             assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
 async def test_expired_and_revoked_keys_and_those_of_a_deleted_workspace_are_401(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     for statement in (
         "UPDATE api_keys SET expires_at = clock_timestamp() - interval '1 second'",
@@ -87,26 +78,26 @@ async def test_expired_and_revoked_keys_and_those_of_a_deleted_workspace_are_401
     assert_problem(await caller.http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_each_route_takes_exactly_its_scope(world: ApiWorld, caller: Caller) -> None:
+async def test_each_route_takes_exactly_its_scope(api: ApiWorld, caller: Caller) -> None:
     for route, scope in ROUTES.items():
         method, _, path = route.partition(" ")
         others = [other for other in keys.Scope if other is not scope]
 
-        async with world.caller_of(caller.workspace_id, others) as other:
+        async with api.caller_of(caller.workspace_id, others) as other:
             refused = await other.http.request(method, path, json=BODIES.get(route))
-        async with world.caller_of(caller.workspace_id, [scope]) as right:
+        async with api.caller_of(caller.workspace_id, [scope]) as right:
             allowed = await right.http.request(method, path, json=BODIES.get(route))
 
         assert_problem(refused, 403, "key.scope")
         assert allowed.status_code in (200, 201, 404)
 
 
-async def test_platform_key_has_no_workspace_to_read(world: ApiWorld, pool: Pool) -> None:
-    pepper = keys.check_pepper(world.settings.key_pepper.get_secret_value())
+async def test_platform_key_has_no_workspace_to_read(api: ApiWorld, pool: Pool) -> None:
+    pepper = keys.check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         key = await keys.create_key(conn, keys.NewKey("platform", None, ["*", "platform:admin"]), pepper)
 
-    async with world.anybody(key.plaintext) as http:
+    async with api.anybody(key.plaintext) as http:
         assert_problem(await http.get("/v1/targets"), 403, "key.scope")
 
 

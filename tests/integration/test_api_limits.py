@@ -15,6 +15,7 @@ from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import enrol
 from tests.support.cli import Terminal
+from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.integration
 
@@ -52,7 +53,7 @@ async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(
 
 
 async def test_limit_that_says_nothing_or_belongs_to_others_is_refused(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     ours = (await caller.http.put("/v1/job-limits", json={"per_minute": 5})).json()
     everywhere = await pool.fetchval(
@@ -68,17 +69,17 @@ async def test_limit_that_says_nothing_or_belongs_to_others_is_refused(
         403,
         "key.scope",
     )
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         assert_problem(await theirs.http.delete(f"/v1/job-limits/{ours['id']}"), 404, "limit.not_found")
         seen = (await theirs.http.get("/v1/job-limits")).json()["items"]
     assert [row["id"] for row in seen] == [str(everywhere)]
 
 
 async def test_tool_set_is_limited_everywhere_by_a_platform_key(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        pepper = check_pepper(world.settings.key_pepper.get_secret_value())
+        pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
 
@@ -93,10 +94,10 @@ async def test_tool_set_is_limited_everywhere_by_a_platform_key(
 
 
 async def test_run_too_many_is_refused_and_taken_once_another_has_ended(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute("UPDATE workspaces SET max_open_runs = 2 WHERE id = $1", caller.workspace_id)
-    body = RUN | {"targets": [await world.add_target(caller)]}
+    body = RUN | {"targets": [await api.add_target(caller)]}
 
     answers = await asyncio.gather(*(caller.http.post("/v1/runs", json=body) for _ in range(5)))
     taken = [answer.json() for answer in answers if answer.status_code == 202]
@@ -118,21 +119,17 @@ async def test_open_runs_of_other_workspaces_do_not_count(pool: Pool, workspace_
 
     for each in (workspace_id, other_id):
         async with pool.acquire() as conn, conn.transaction():
-            target_id = await conn.fetchval(
-                "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test')"
-                " RETURNING id",
-                each,
-            )
+            target_id = await insert_target(conn, each, "domain", "a.test")
             await start_run(conn, StartRun(each, definition, [target_id], "test"))
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 2
 
 
 async def test_limits_and_shares_are_set_on_the_command_line(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         put = await terminal.run("limit", "set", "--toolset", "probe", "--in-progress", "4", "--json")
         listed = await terminal.run("limit", "list")
         removed = await terminal.run("limit", "remove", "--toolset", "probe")

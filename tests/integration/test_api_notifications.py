@@ -15,11 +15,11 @@ ROOT = "/v1/notifications"
 
 
 async def test_inbox_is_listed_counted_and_marked_by_its_own_name_only(
-    world: ApiWorld, caller: Caller, settings: Settings, pool: Pool
+    api: ApiWorld, caller: Caller, settings: Settings, pool: Pool
 ) -> None:
     key = await add_key(pool, settings, caller.workspace_id, "ann")
     await tell(pool, [failed(caller.workspace_id) for _ in range(5)])
-    async with world.anybody(key) as ann:
+    async with api.anybody(key) as ann:
         page = (await ann.get(ROOT, params={"limit": 3})).json()
         rest = (await ann.get(ROOT, params={"limit": 3, "after": page["next"]})).json()
         rows = page["items"] + rest["items"]
@@ -45,11 +45,11 @@ async def test_inbox_is_listed_counted_and_marked_by_its_own_name_only(
 
 
 async def test_notifications_of_another_workspace_are_not_there(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await tell(pool, [failed(caller.workspace_id)])
     (mine,) = (await caller.http.get(ROOT)).json()["items"]
-    async with world.caller("theirs") as theirs:  # by the same name
+    async with api.caller("theirs") as theirs:  # by the same name
         assert (await theirs.http.get(ROOT)).json()["items"] == []
         assert (await theirs.http.post(f"{ROOT}/read", json={"ids": [mine["id"]]})).json() == {"changed": 0}
 
@@ -123,9 +123,9 @@ async def test_group_that_a_rule_is_about_cannot_be_deleted(caller: Caller) -> N
     assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
-async def test_inbox_and_rules_need_their_scopes(world: ApiWorld, caller: Caller) -> None:
-    async with world.caller_of(caller.workspace_id, ["notifications:read"]) as reader:
+async def test_inbox_and_rules_need_their_scopes(api: ApiWorld, caller: Caller) -> None:
+    async with api.caller_of(caller.workspace_id, ["notifications:read"]) as reader:
         assert (await reader.http.get(f"{ROOT}/rules")).status_code == 200
         assert_problem(await reader.http.put(f"{ROOT}/rules", json={"name": "x"}), 403, "key.scope")
-    async with world.caller_of(caller.workspace_id, ["jobs:read"]) as other:
+    async with api.caller_of(caller.workspace_id, ["jobs:read"]) as other:
         assert_problem(await other.http.get(ROOT), 403, "key.scope")

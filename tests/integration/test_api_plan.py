@@ -23,9 +23,9 @@ async def _rows(pool: Pool) -> dict[str, int]:
 
 
 async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothing(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    targets = [await world.add_target(caller, f"h{number}.lab.test") for number in range(3)]
+    targets = [await api.add_target(caller, f"h{number}.lab.test") for number in range(3)]
     body = {"definition": "domain_discovery", "targets": targets, "config": {"*": {"timeout_s": 5}}}
     before = await _rows(pool)
 
@@ -52,8 +52,8 @@ async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothin
     assert (second["step_id"], second["jobs"], second["is_exact"]) == ("ports", 3, False)
 
 
-async def test_plan_is_refused_for_the_reasons_of_a_start(world: ApiWorld, caller: Caller) -> None:
-    target = await world.add_target(caller)
+async def test_plan_is_refused_for_the_reasons_of_a_start(api: ApiWorld, caller: Caller) -> None:
+    target = await api.add_target(caller)
     for body, query, status, code in (
         ({"definition": "domain_discovery", "targets": [str(uuid4())]}, "plan=true", 404, "target.not_found"),
         ({"definition": "no_such", "targets": [target]}, "plan=true", 422, "definition.unknown"),

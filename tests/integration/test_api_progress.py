@@ -32,8 +32,8 @@ async def _add_jobs(pool: Pool, run_id: str, count: int, ended_s_ago: float) -> 
     )
 
 
-async def test_progress_counts_estimates_and_is_honest(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+async def test_progress_counts_estimates_and_is_honest(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    run_id = await api.start_run(caller, await api.add_target(caller))
     await pool.execute("UPDATE run_steps SET opened_at = opened_at - interval '10 min' WHERE position = 0")
 
     first = (await caller.http.get(f"/v1/runs/{run_id}/progress")).json()
@@ -49,14 +49,14 @@ async def test_progress_counts_estimates_and_is_honest(world: ApiWorld, caller: 
     assert later["estimate"]["unknown"] == "steps that have not begun: 4"
     run = (await caller.http.get(f"/v1/runs/{run_id}")).json()
     assert run["jobs"] == {"completed": 60, "pending": 1}
-    async with world.caller("theirs") as other:
+    async with api.caller("theirs") as other:
         assert_problem(await other.http.get(f"/v1/runs/{run_id}/progress"), 404, "run.not_found")
 
 
 async def test_remembered_tally_equals_a_fresh_one_and_reads_no_old_rows(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+    run_id = await api.start_run(caller, await api.add_target(caller))
     ours = (caller.workspace_id, UUID(run_id))
     remembered = Tallies()
     await _add_jobs(pool, run_id, 20_000, 3_600.0)
@@ -85,10 +85,10 @@ async def test_remembered_tally_equals_a_fresh_one_and_reads_no_old_rows(
 
 
 async def test_runs_are_filtered_and_sorted_as_a_console_needs(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
-    ids = [await world.start_run(caller, target) for _ in range(3)]
+    target = await api.add_target(caller)
+    ids = [await api.start_run(caller, target) for _ in range(3)]
     for run_id, name, kind, by, days in (
         (ids[0], "weekly external", "workflow", "ana", 3),
         (ids[1], "100% of it", "discovery", "ben", 2),
@@ -124,9 +124,9 @@ async def test_runs_are_filtered_and_sorted_as_a_console_needs(
 
 
 async def test_list_of_runs_reads_them_in_the_order_of_its_index(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    dialect = world.app.state.resources.engine.dialect
+    dialect = api.app.state.resources.engine.dialect
     await pool.execute(
         """INSERT INTO job_histories (workspace_id, name, definition, created_at)
            SELECT $1, 'n', '{}', $2::timestamptz + make_interval(mins => n)

@@ -36,9 +36,9 @@ def _discovery(target: str, **more: object) -> dict[str, object]:
 
 
 async def test_accepted_run_is_rows_at_once_with_temporal_away(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
 
     answer = await caller.http.post("/v1/runs", json=_discovery(target, name="weekly", priority="high"))
 
@@ -60,8 +60,8 @@ async def test_accepted_run_is_rows_at_once_with_temporal_away(
     assert run["steps"][1]["needs"] == ["subdomains"]
 
 
-async def test_options_are_frozen_with_the_step(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    target = await world.add_target(caller)
+async def test_options_are_frozen_with_the_step(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    target = await api.add_target(caller)
     config = {"*": {"resolver": "127.7.0.1:5300"}, "subdomains": {"wordlist": ["a"]}}
 
     answer = await caller.http.post("/v1/runs", json=_discovery(target, config=config))
@@ -73,9 +73,9 @@ async def test_options_are_frozen_with_the_step(world: ApiWorld, caller: Caller,
 
 
 async def test_bad_run_is_refused_with_its_reason_and_leaves_nothing(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     unknown_tool = {"name": "x", "jobs": {"a": {"run": "nmap5000"}}}
     before = await _rows(pool)
     for body, status, code, field in [
@@ -102,8 +102,8 @@ async def test_bad_run_is_refused_with_its_reason_and_leaves_nothing(
     assert await _rows(pool) == before
 
 
-async def test_all_faults_of_a_definition_are_told_at_once(world: ApiWorld, caller: Caller) -> None:
-    target = await world.add_target(caller)
+async def test_all_faults_of_a_definition_are_told_at_once(api: ApiWorld, caller: Caller) -> None:
+    target = await api.add_target(caller)
     definition = {
         "name": "",
         "jobs": {"a": {"run": "nope", "tolerance": "lots"}, "b": {"needs": ["c"]}},
@@ -126,8 +126,8 @@ async def test_unknown_target_is_404_and_leaves_nothing(caller: Caller, pool: Po
     assert await _rows(pool) == before
 
 
-async def test_same_idempotency_key_and_body_is_one_run(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    target = await world.add_target(caller)
+async def test_same_idempotency_key_and_body_is_one_run(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     reordered = dict(reversed(_discovery(target, config={}).items()))
 
@@ -140,8 +140,8 @@ async def test_same_idempotency_key_and_body_is_one_run(world: ApiWorld, caller:
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 1
 
 
-async def test_same_idempotency_key_with_another_body_is_422(world: ApiWorld, caller: Caller) -> None:
-    target = await world.add_target(caller)
+async def test_same_idempotency_key_with_another_body_is_422(api: ApiWorld, caller: Caller) -> None:
+    target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
 
@@ -150,8 +150,8 @@ async def test_same_idempotency_key_with_another_body_is_422(world: ApiWorld, ca
     assert_problem(answer, 422, "idempotency.body_mismatch")
 
 
-async def test_refused_request_does_not_use_up_its_idempotency_key(world: ApiWorld, caller: Caller) -> None:
-    target = await world.add_target(caller)
+async def test_refused_request_does_not_use_up_its_idempotency_key(api: ApiWorld, caller: Caller) -> None:
+    target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     refused = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
     assert refused.status_code == 404
@@ -160,14 +160,14 @@ async def test_refused_request_does_not_use_up_its_idempotency_key(world: ApiWor
 
 
 async def test_idempotency_key_is_good_for_a_day_and_for_one_workspace(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     first = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
 
-    async with world.caller("theirs") as other:
-        their_target = await world.add_target(other)
+    async with api.caller("theirs") as other:
+        their_target = await api.add_target(other)
         theirs = await other.http.post("/v1/runs", json=_discovery(their_target), headers=headers)
     await pool.execute("UPDATE idempotency_keys SET created_at = created_at - interval '25 hours'")
     later = await caller.http.post("/v1/runs", json=_discovery(target, name="other"), headers=headers)
@@ -177,9 +177,9 @@ async def test_idempotency_key_is_good_for_a_day_and_for_one_workspace(
 
 
 async def test_request_in_flight_answers_409_with_retry_after(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     request = idempotency.IdempotentRequest(caller.workspace_id, "POST /v1/runs", "monday", b"x" * 32)
 
     async with pool.acquire() as conn, conn.transaction():
@@ -191,8 +191,8 @@ async def test_request_in_flight_answers_409_with_retry_after(
     assert answer.headers["retry-after"] == "1"
 
 
-async def test_twenty_same_requests_at_once_are_one_run(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    target = await world.add_target(caller)
+async def test_twenty_same_requests_at_once_are_one_run(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
 
     async def send() -> int:
@@ -215,10 +215,8 @@ async def test_strange_idempotency_key_is_refused(caller: Caller, key: str) -> N
     assert_problem(answer, 422, "request.invalid")
 
 
-async def test_cancel_is_final_at_once_and_may_be_repeated(
-    world: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+async def test_cancel_is_final_at_once_and_may_be_repeated(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    run_id = await api.start_run(caller, await api.add_target(caller))
 
     first = await caller.http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "wrong target"})
     again = await caller.http.post(f"/v1/runs/{run_id}/cancel")
@@ -231,9 +229,9 @@ async def test_cancel_is_final_at_once_and_may_be_repeated(
 
 
 async def test_resume_writes_a_start_and_a_closed_run_refuses_it(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+    run_id = await api.start_run(caller, await api.add_target(caller))
 
     answer = await caller.http.post(f"/v1/runs/{run_id}/resume")
     await caller.http.post(f"/v1/runs/{run_id}/cancel")
@@ -244,9 +242,9 @@ async def test_resume_writes_a_start_and_a_closed_run_refuses_it(
     assert_problem(refused, 409, "run.closed")
 
 
-async def test_lists_filter_by_status_run_step_and_tool(world: ApiWorld, caller: Caller) -> None:
-    target = await world.add_target(caller)
-    first, second = await world.start_run(caller, target), await world.start_run(caller, target)
+async def test_lists_filter_by_status_run_step_and_tool(api: ApiWorld, caller: Caller) -> None:
+    target = await api.add_target(caller)
+    first, second = await api.start_run(caller, target), await api.start_run(caller, target)
     await caller.http.post(f"/v1/runs/{first}/cancel")
 
     async def ids(path: str) -> list[str]:
@@ -262,8 +260,8 @@ async def test_lists_filter_by_status_run_step_and_tool(world: ApiWorld, caller:
     assert await ids("/v1/jobs?tool=portprobe") == []
 
 
-async def test_job_shows_attempts_and_errors(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+async def test_job_shows_attempts_and_errors(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
     await pool.execute("UPDATE jobs SET attempt = 1, failures = 1")
     await pool.execute(

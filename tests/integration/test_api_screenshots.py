@@ -35,12 +35,12 @@ async def take_picture(inventory: World, settings: Settings) -> Storage:
 
 
 async def test_pictures_are_listed_and_given_to_their_workspace_alone(
-    world: ApiWorld, pool: Pool, settings: Settings
+    api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
     inventory = await World.make(pool)
     await take_picture(inventory, settings)
 
-    async with world.caller_of(inventory.workspace_id) as owner, world.caller("others") as stranger:
+    async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as stranger:
         (row,) = (await owner.http.get("/v1/screenshots")).json()["items"]
         image = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
         narrowed = [
@@ -68,11 +68,11 @@ async def test_pictures_are_listed_and_given_to_their_workspace_alone(
 
 
 async def test_picture_is_saved_to_a_new_file(
-    world: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
+    api: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
     inventory = await World.make(pool)
     await take_picture(inventory, settings)
-    async with world.caller_of(inventory.workspace_id) as owner, served(world.app) as url:
+    async with api.caller_of(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
         listed = await terminal.run("screenshot", "list", "--json")
         (row,) = json.loads(listed.out)["items"]
@@ -85,14 +85,14 @@ async def test_picture_is_saved_to_a_new_file(
 
 
 async def test_picture_that_is_not_the_one_that_was_merged_is_not_given(
-    world: ApiWorld, pool: Pool, settings: Settings
+    api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
     inventory = await World.make(pool)
     pictures = await take_picture(inventory, settings)
     row = await inventory.row("SELECT id, object_key FROM screenshots WHERE workspace_id = $1")
     await pictures.put(row["object_key"], png(b"else"))
 
-    async with world.caller_of(inventory.workspace_id) as owner:
+    async with api.caller_of(inventory.workspace_id) as owner:
         answer = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
 
     assert_problem(answer, 409, "screenshot.unreadable")

@@ -1,24 +1,15 @@
 """The immediate start of a run's workflow: with Temporal there, it waits for no relay."""
 
-from collections.abc import AsyncIterator
-
 import pytest
-import pytest_asyncio
 from temporalio.client import Client
 
 from runlane import names
 from runlane.db.pool import Pool
 from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, open_api
+from tests.integration.api_world import ApiWorld, Caller
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
-
-
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings, pool) as opened:
-        yield opened
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 
 async def _started(pool: Pool) -> None:
@@ -31,9 +22,9 @@ async def _started(pool: Pool) -> None:
 
 
 async def test_accepted_run_has_its_workflow_and_a_done_command(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+    run_id = await api.start_run(caller, await api.add_target(caller))
 
     await _started(pool)
     client = await Client.connect(settings.temporal_address)
@@ -49,9 +40,9 @@ async def test_accepted_run_has_its_workflow_and_a_done_command(
 
 
 async def test_repeated_request_starts_nothing_anew(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     body = {"definition": "domain_discovery", "targets": [target]}
     headers = {"Idempotency-Key": "once"}
 

@@ -6,21 +6,14 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.pool import Pool
-from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_api
+from tests.integration.api_world import ApiWorld, Caller, assert_problem
 
-pytestmark = pytest.mark.integration
-
-
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings, pool) as opened:
-        yield opened
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 
 @pytest_asyncio.fixture
-async def caller(world: ApiWorld) -> AsyncIterator[Caller]:
-    async with world.caller("ours", networks=["127.7.0.0/24"]) as opened:
+async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
+    async with api.caller("ours", networks=["127.7.0.0/24"]) as opened:
         yield opened
 
 
@@ -77,9 +70,9 @@ async def test_network_that_the_workspace_allows_is_accepted(caller: Caller) -> 
 
 
 async def test_duplicate_target_is_a_conflict_in_whatever_spelling(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await world.add_target(caller, "example.com")
+    await api.add_target(caller, "example.com")
 
     answer = await caller.http.post("/v1/targets", json={"value": "EXAMPLE.com."})
 
@@ -118,9 +111,9 @@ async def test_body_that_cannot_be_read_is_refused_without_our_insides(caller: C
         assert "Traceback" not in answer.text
 
 
-async def test_list_pages_through_every_target_once_in_order(world: ApiWorld, caller: Caller) -> None:
+async def test_list_pages_through_every_target_once_in_order(api: ApiWorld, caller: Caller) -> None:
     for number in range(5):
-        await world.add_target(caller, f"n{number}.example.com")
+        await api.add_target(caller, f"n{number}.example.com")
 
     seen: list[str] = []
     query: dict[str, str | int] = {"limit": 2, "sort": "value"}
@@ -134,9 +127,9 @@ async def test_list_pages_through_every_target_once_in_order(world: ApiWorld, ca
     assert seen == [f"n{number}.example.com" for number in range(5)]
 
 
-async def test_list_filters_by_value(world: ApiWorld, caller: Caller) -> None:
-    await world.add_target(caller, "one.example.com")
-    await world.add_target(caller, "two.example.com")
+async def test_list_filters_by_value(api: ApiWorld, caller: Caller) -> None:
+    await api.add_target(caller, "one.example.com")
+    await api.add_target(caller, "two.example.com")
 
     page = (await caller.http.get("/v1/targets", params={"value": "two.example.com"})).json()
 
@@ -164,9 +157,9 @@ async def test_query_that_the_list_does_not_know_is_refused(caller: Caller) -> N
         assert_problem(await caller.http.get(f"/v1/targets?{query}"), 422, code)
 
 
-async def test_cursor_of_another_order_is_refused(world: ApiWorld, caller: Caller) -> None:
-    await world.add_target(caller, "one.example.com")
-    await world.add_target(caller, "two.example.com")
+async def test_cursor_of_another_order_is_refused(api: ApiWorld, caller: Caller) -> None:
+    await api.add_target(caller, "one.example.com")
+    await api.add_target(caller, "two.example.com")
     page = (await caller.http.get("/v1/targets", params={"limit": 1})).json()
 
     answer = await caller.http.get("/v1/targets", params={"after": page["next"], "sort": "value"})

@@ -56,24 +56,24 @@ class Tenant:
     job: str
 
 
-async def _furnish(world: ApiWorld, caller: Caller) -> Tenant:
-    target = await world.add_target(caller)
-    run = await world.start_run(caller, target)
+async def _furnish(api: ApiWorld, caller: Caller) -> Tenant:
+    target = await api.add_target(caller)
+    run = await api.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
-    await world.pool.execute(_INVENTORY, caller.workspace_id, UUID(target), UUID(run), b"h" * 32)
+    await api.pool.execute(_INVENTORY, caller.workspace_id, UUID(target), UUID(run), b"h" * 32)
     return Tenant(caller, target, run, job)
 
 
 @pytest_asyncio.fixture
-async def ours(world: ApiWorld) -> AsyncIterator[Tenant]:
-    async with world.caller("ours") as caller:
-        yield await _furnish(world, caller)
+async def ours(api: ApiWorld) -> AsyncIterator[Tenant]:
+    async with api.caller("ours") as caller:
+        yield await _furnish(api, caller)
 
 
 @pytest_asyncio.fixture
-async def theirs(world: ApiWorld) -> AsyncIterator[Tenant]:
-    async with world.caller("theirs") as caller:
-        yield await _furnish(world, caller)
+async def theirs(api: ApiWorld) -> AsyncIterator[Tenant]:
+    async with api.caller("theirs") as caller:
+        yield await _furnish(api, caller)
 
 
 LISTS = {
@@ -184,9 +184,9 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
 
 
 async def test_row_security_holds_a_query_that_forgot_its_workspace(
-    world: ApiWorld, ours: Tenant, theirs: Tenant
+    api: ApiWorld, ours: Tenant, theirs: Tenant
 ) -> None:
-    engine = world.app.state.resources.engine
+    engine = api.app.state.resources.engine
     async with workspace_transaction(engine, ours.caller.workspace_id) as conn:
         seen = (await conn.execute(text("SELECT DISTINCT workspace_id FROM jobs"))).scalars().all()
         changed = await driver(conn).execute("UPDATE jobs SET reason = 'x'")
@@ -201,8 +201,8 @@ async def test_row_security_holds_a_query_that_forgot_its_workspace(
     assert changed == "UPDATE 1"
 
 
-async def test_choice_of_workspace_ends_with_its_transaction(world: ApiWorld, ours: Tenant) -> None:
-    engine = world.app.state.resources.engine
+async def test_choice_of_workspace_ends_with_its_transaction(api: ApiWorld, ours: Tenant) -> None:
+    engine = api.app.state.resources.engine
     async with workspace_transaction(engine, ours.caller.workspace_id) as conn:
         assert await conn.scalar(text("SELECT count(*) FROM jobs")) == 1
     async with engine.connect() as conn:

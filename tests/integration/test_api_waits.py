@@ -30,7 +30,7 @@ async def _why(caller: Caller, job_id: object) -> tuple[str | None, str]:
     return (explanation["reason"] if explanation else None), found["text"]
 
 
-async def test_reason_of_a_pending_job_follows_its_rows(world: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
     run = await dispatched_run(pool, workspace_id, Shape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at, id LIMIT 1")
@@ -96,7 +96,7 @@ async def test_limit_that_is_used_up_is_the_reason(caller: Caller, pool: Pool) -
 
 
 async def test_job_that_does_not_wait_says_what_became_of_it(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await dispatched_run(pool, caller.workspace_id)
     await pool.execute(WORKER, caller.workspace_id, b"d" * 32, "online")
@@ -115,9 +115,9 @@ async def test_job_that_does_not_wait_says_what_became_of_it(
     assert (await _why(caller, job_id))[1].endswith("UTC: budget")
 
 
-async def test_run_groups_its_jobs_by_what_they_wait_for(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    target = await world.add_target(caller)
-    run_id = await world.start_run(caller, target)
+async def test_run_groups_its_jobs_by_what_they_wait_for(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    target = await api.add_target(caller)
+    run_id = await api.start_run(caller, target)
     accepted = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
     await pool.execute("UPDATE job_histories SET status = 'running', started_at = clock_timestamp()")
 
@@ -136,11 +136,11 @@ async def test_run_groups_its_jobs_by_what_they_wait_for(world: ApiWorld, caller
     assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waits for subdomains"]
 
 
-async def test_job_and_run_of_others_are_404(world: ApiWorld, caller: Caller) -> None:
-    run_id = await world.start_run(caller, await world.add_target(caller))
+async def test_job_and_run_of_others_are_404(api: ApiWorld, caller: Caller) -> None:
+    run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
 
-    async with world.caller("theirs") as other:
+    async with api.caller("theirs") as other:
         for path, code in (
             (f"/v1/jobs/{job_id}/pending-reasons", "job.not_found"),
             (f"/v1/runs/{run_id}/pending-reasons", "run.not_found"),
@@ -183,7 +183,7 @@ async def test_why_reads_a_job_by_its_id_and_those_of_a_run_by_live_rows(
 
 
 async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_waited(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     run = await dispatched_run(pool, caller.workspace_id, Shape(batches=1, jobs_each=4))
     ids = [
@@ -201,7 +201,7 @@ async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_wait
         )
 
     found = (await caller.http.get("/v1/backlog")).json()["items"]
-    async with world.caller("other") as other:
+    async with api.caller("other") as other:
         assert (await other.http.get("/v1/backlog")).json() == {"items": []}
 
     assert [(each["toolset"], each["priority"], UUID(each["job_id"])) for each in found] == [

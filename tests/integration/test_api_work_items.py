@@ -27,7 +27,7 @@ FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
 
 
 @pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
     """The API of an installation with the example's kinds."""
     install_example(install)
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
@@ -420,13 +420,13 @@ async def test_dead_letters_outlive_the_retry_that_closes_them(caller: Caller, q
 
 
 async def test_key_without_the_scope_reads_or_writes_no_work(
-    world: ApiWorld, caller: Caller, queue: Queue
+    api: ApiWorld, caller: Caller, queue: Queue
 ) -> None:
     failed = await failed_item(queue)
     async with (
-        world.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
-        world.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
-        world.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as stranger,
+        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
+        api.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as stranger,
     ):
         assert await listed(reader) == [failed]
         assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.scope")

@@ -1,12 +1,10 @@
 """Blackout windows: what they cover waits until they close, and says so; removed, it goes on at once."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
 from lanes.blackouts import interrupt_all
 from runlane import names
@@ -18,8 +16,7 @@ from runlane.db.dispatch import Batches, NextBatches, next_batches
 from runlane.db.groups import Members, add_members, create_group, remove_members
 from runlane.db.pool import Pool
 from runlane.db.views.why import why_job
-from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, assert_problem, open_api
+from tests.integration.api_world import ApiWorld, assert_problem
 from tests.integration.dispatched_run import OWNER, DispatchedRun, Shape, dispatched_run
 from tests.integration.scan_host import Done, enrol
 from tests.waiting import until
@@ -268,15 +265,9 @@ async def test_only_an_open_window_that_cancels_interrupts(
     assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings.model_copy(update={"temporal_address": "127.0.0.1:1"}), pool) as opened:
-        yield opened
-
-
-async def test_windows_over_http(world: ApiWorld, pool: Pool) -> None:
+async def test_windows_over_http(api: ApiWorld, pool: Pool) -> None:
     weekly = {"weekdays": [1, 5], "begins": "22:00", "ends": "06:00", "time_zone": "Europe/Berlin"}
-    async with world.caller("ours") as ours, world.caller("theirs") as theirs:
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
         made = await ours.http.post("/v1/blackouts", json={"weekly": weekly, "reason": "night"})
         once = {
             name: (NOW + timedelta(days=day)).isoformat() for name, day in (("starts_at", 1), ("ends_at", 2))
@@ -287,7 +278,7 @@ async def test_windows_over_http(world: ApiWorld, pool: Pool) -> None:
         path = f"/v1/blackouts/{made.json()['id']}"
         foreign = await theirs.http.delete(path)
         removed = await ours.http.delete(path)
-        target = await world.add_target(ours)
+        target = await api.add_target(ours)
         two = await ours.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
         unknown = await ours.http.post("/v1/blackouts", json=once | {"group": "nobody"})
         tag = (await ours.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()

@@ -15,15 +15,15 @@ from runlane.db.acts import Act
 from runlane.db.cancel import cancel_job
 from runlane.db.operations import Which, abort, advance, begin_cancel
 from runlane.db.pool import Pool
-from runlane.definitions import parse_definition
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import Actor
 from runlane.jobs import Outcome
 from runlane.settings import Settings
 from tests.integration.dispatched_run import dispatched_run
 from tests.integration.scan_host import enrol
-from tests.integration.test_plans import plan
 from tests.support.databases import Database
+from tests.support.factories import add_jobs, insert_workspace, run_of
+from tests.support.query_plans import plan
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -53,38 +53,6 @@ async def attempts_read(pool: Pool, dispatch_ids: list[UUID]) -> list[settle.Att
     """Attempts as a settle reads them."""
     async with pool.acquire() as conn:
         return await settle.attempts_of(conn, dispatch_ids)
-
-
-async def run_of(pool: Pool, workspace_id: UUID, jobs: int) -> UUID:
-    """An open run of one step with so many jobs that wait."""
-    definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
-    run_id: UUID = await pool.fetchval(
-        """INSERT INTO job_histories (workspace_id, name, definition, status) VALUES ($1, 'n', $2, 'running')
-           RETURNING id""",
-        workspace_id,
-        definition,
-    )
-    await pool.execute(
-        """INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, status, opened_at,
-                                  scope_as_of, admitted_at)
-           VALUES ($1, $2, 'a', 0, 'a', 'noop', 'running', now(), now(), now())""",
-        workspace_id,
-        run_id,
-    )
-    await add_jobs(pool, workspace_id, run_id, jobs)
-    return run_id
-
-
-async def add_jobs(pool: Pool, workspace_id: UUID, run_id: UUID, count: int) -> None:
-    """More jobs that wait."""
-    await pool.execute(
-        """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec)
-           SELECT $1, $2, 'a', 'noop', 'probe', 'bench', gen_random_uuid(), '{}'
-           FROM generate_series(1, $3)""",
-        workspace_id,
-        run_id,
-        count,
-    )
 
 
 async def as_owner(database: Database, sql: str) -> None:
@@ -194,7 +162,7 @@ async def test_filter_is_frozen_names_only_what_fits_and_ends_at_once_when_littl
 
 
 async def test_empty_filter_and_foreign_things_are_refused(pool: Pool, workspace_id: UUID) -> None:
-    stranger = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    stranger = await insert_workspace(pool, "other")
     run_id = await run_of(pool, workspace_id, 1)
 
     with pytest.raises(Invalid) as empty:

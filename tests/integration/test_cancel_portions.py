@@ -1,14 +1,11 @@
 """A cancel of many jobs of a run or step: final at once, the jobs follow in portions, each with one event."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
-from temporalio.client import Client
 
 from activities.verdicts import events_of
 from lanes.operations import carry_on
@@ -24,15 +21,11 @@ from runlane.db.views.why import why_job
 from runlane.errors import Conflict
 from runlane.events import Actor
 from runlane.jobs import Outcome
-from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
-from runlane.storage import Storage, StorageConfig
 from runlane.waiting import Reason
 from tests.integration.dispatched_run import OWNER, Shape, dispatched_run
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import enrol
-from tests.integration.test_cancel_many import run_of
-from tests.support.databases import Database
+from tests.support.factories import run_of
 
 pytestmark = pytest.mark.integration
 
@@ -50,17 +43,6 @@ PENDING_IN: Final = "SELECT dispatch_id FROM jobs WHERE status = 'pending' LIMIT
 @pytest.fixture(autouse=True)
 def small_portions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operation_rows, "CHUNK", CHUNK)
-
-
-@pytest_asyncio.fixture
-async def world(
-    stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
-) -> AsyncIterator[RunWorld]:
-    client = await Client.connect(stack.urls.temporal_address)
-    storage = Storage(StorageConfig(**settings.bucket))
-    made = RunWorld(pool, database.owner, client, storage, workspace_id)
-    async with made.workers():
-        yield made
 
 
 async def cancel(pool: Pool, workspace_id: UUID, run_id: UUID) -> CancelResult:
@@ -227,18 +209,18 @@ async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID)
     assert await states(pool) == {"cancelled": 5}
 
 
-async def test_run_closes_after_the_last_portion_of_its_cancelled_step(world: RunWorld) -> None:
-    run_id = await world.start(graph(a=[], b=["a"]), count=7)
-    await world.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # nobody serves it
-    async with world.pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepOfRun(world.workspace_id, run_id, "a"), ACT)
-    await world.relay()
-    await world.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
-    is_open = await world.value("SELECT closed_at IS NULL FROM job_histories")
+async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harness: RunWorld) -> None:
+    run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
+    await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # nobody serves it
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        done = await cancel_step(conn, StepOfRun(run_harness.workspace_id, run_id, "a"), ACT)
+    await run_harness.relay()
+    await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
+    is_open = await run_harness.value("SELECT closed_at IS NULL FROM job_histories")
 
-    portions = await carry_on_to_the_end(world.pool)
-    await world.relay()
+    portions = await carry_on_to_the_end(run_harness.pool)
+    await run_harness.relay()
 
     assert (done.jobs, is_open, portions) == (7, True, 3)
-    assert await world.end_of(run_id) == "failed"
-    assert await world.count_jobs(run_id) == {"cancelled": 7}
+    assert await run_harness.end_of(run_id) == "failed"
+    assert await run_harness.count_jobs(run_id) == {"cancelled": 7}

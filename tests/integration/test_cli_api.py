@@ -1,23 +1,13 @@
 """Commands against a real API: what they print, where, and with which exit code."""
 
-from collections.abc import AsyncIterator
-from pathlib import Path
-
 import pytest
-import pytest_asyncio
 
 from runlane.cli.errors import ExitCode
 from runlane.db.pool import Pool
-from tests.integration.api_world import ApiWorld, Caller, served
+from tests.integration.api_world import Caller
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
-
-
-@pytest_asyncio.fixture
-async def terminal(world: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
-    async with served(world.app) as url:
-        yield Terminal(url, caller.key, tmp_path, world.settings)
 
 
 async def test_target_and_run_from_start_to_cancel(terminal: Terminal) -> None:

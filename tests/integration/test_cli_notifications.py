@@ -20,10 +20,10 @@ pytestmark = pytest.mark.integration
 
 
 async def test_person_reads_what_it_is_told_and_says_what_it_wants_to_hear(
-    world: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run("notification", "rule", "set", "mine", "--type", "job", "--to", "test")
         await tell(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
         listed = await terminal.run("notification", "list", "--unread", "--json")
@@ -46,14 +46,14 @@ def _heed_interrupts() -> None:
 
 
 async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
-    world: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await number(pool)
     newest = await pool.fetchval("SELECT last_seq FROM bus_state")
     event = failed(caller.workspace_id)
     await number(pool, [event])
     lines: list[dict[str, object]] = []
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "runlane.cli", "event", "tail", "--type", "job", "--json",
             "--after", str(newest),
@@ -68,7 +68,7 @@ async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
         lines.append(json.loads(await process.stdout.readline()))
         process.send_signal(signal.SIGINT)
         await process.communicate()
-        await until(lambda: not world.app.state.resources.events._followers)
+        await until(lambda: not api.app.state.resources.events._followers)
 
     assert process.returncode == ExitCode.INTERRUPTED
     data = lines[0]["data"]

@@ -25,16 +25,16 @@ def life(incarnation: UUID) -> Life:
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool) -> AsyncIterator[tuple[Caller, ApiProbe]]:
+async def probed_api(settings: Settings, pool: Pool) -> AsyncIterator[tuple[Caller, ApiProbe]]:
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     async with open_api(away, pool) as world, world.caller("ours") as caller, served(world.app) as url:
         yield caller, ApiProbe(Profile(url, caller.key))
 
 
 async def test_dead_workers_row_does_not_make_its_successor_ready(
-    api: tuple[Caller, ApiProbe], pool: Pool
+    probed_api: tuple[Caller, ApiProbe], pool: Pool
 ) -> None:
-    caller, probe = api
+    caller, probe = probed_api
     async with pool.acquire() as conn:
         worker, _ = await enrol(conn, Home(caller.workspace_id), life(FIRST), PEPPER)
         workers = WorkerProbe(probe, await last_join(conn, caller.workspace_id))
@@ -53,9 +53,9 @@ async def test_dead_workers_row_does_not_make_its_successor_ready(
 
 
 async def test_first_worker_of_a_workspace_is_ready_when_it_has_joined(
-    api: tuple[Caller, ApiProbe], pool: Pool
+    probed_api: tuple[Caller, ApiProbe], pool: Pool
 ) -> None:
-    caller, probe = api
+    caller, probe = probed_api
     async with pool.acquire() as conn:
         workers = WorkerProbe(probe, await last_join(conn, caller.workspace_id))
         with pytest.raises(Unavailable):

@@ -15,10 +15,10 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows ar
 
 
 async def test_operator_watches_a_run_from_plan_to_raw_result(
-    world: ApiWorld, pool: Pool, tmp_path: Path
+    api: ApiWorld, pool: Pool, tmp_path: Path
 ) -> None:
-    async with world.caller("ours") as caller, served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with api.caller("ours") as caller, served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         await terminal.run("target", "add", "lab.test")
         plan = await terminal.run("run", "plan", "--target", "lab.test", "--strict")
         run = await dispatched_run(pool, caller.workspace_id)

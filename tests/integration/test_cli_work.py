@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import AsyncIterator
-from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -11,7 +10,7 @@ import pytest_asyncio
 from runlane.cli.errors import ExitCode
 from runlane.db.pool import Pool
 from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, Caller, open_api, served
+from tests.integration.api_world import ApiWorld, Caller, open_api
 from tests.integration.work_scene import Queue, item
 from tests.kind_packages import Install, install_example, installing
 from tests.support.cli import Terminal
@@ -24,18 +23,12 @@ install = pytest.fixture(installing)
 
 
 @pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
     """The API of an installation with the example's kinds."""
     install_example(install)
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     async with open_api(away, pool) as opened:
         yield opened
-
-
-@pytest_asyncio.fixture
-async def terminal(world: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
-    async with served(world.app) as url:
-        yield Terminal(url, caller.key, tmp_path, world.settings)
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ def run_with(profile: str, target: str, **config: object) -> dict[str, object]:
 
 
 async def test_step_has_the_options_of_its_profile_under_its_own_and_keeps_them(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     await caller.http.put(PATH, json=PROFILE)
     body = run_with("gentle", target, rate=9)
 
@@ -42,16 +42,16 @@ async def test_step_has_the_options_of_its_profile_under_its_own_and_keeps_them(
 
 
 async def test_unknown_profile_is_refused_when_it_is_saved_and_when_it_is_started(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     saved = (await caller.http.put(PATH, json=PROFILE)).json()
     body = run_with("gentle", target)
     other_tool = {"name": "test", "jobs": {"only": {"run": "httpx", "config_profile": "gentle"}}}
 
     fits = await caller.http.put("/v1/definitions", json={"definition": body["definition"]})
     unfit = await caller.http.put("/v1/definitions", json={"definition": other_tool})
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         listed = (await theirs.http.get(PATH)).json()["items"]
         foreign = await theirs.http.delete(f"{PATH}/{saved['id']}")
     gone = await caller.http.delete(f"{PATH}/{saved['id']}")
@@ -87,9 +87,9 @@ async def test_profile_is_checked_as_the_options_of_a_step_are(caller: Caller, p
     assert [row["action"] for row in acts] == ["config_profile.save"]
 
 
-async def test_profile_on_the_command_line(world: ApiWorld, caller: Caller, tmp_path: Path) -> None:
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+async def test_profile_on_the_command_line(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run("config-profile", "save", "nuclei", "gentle", "--set", "rate=5", "--json")
         listed = await terminal.run("config-profile", "list", "--json")
         deleted = await terminal.run("config-profile", "delete", "@last", "--json")

@@ -24,25 +24,11 @@ from tests.integration.api_world import ApiWorld, assert_problem, served
 from tests.integration.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.integration.scan_host import ScanHost, enrol
 from tests.support.cli import Terminal
+from tests.support.factories import insert_workspace
+from tests.support.manifests import ECHO
 
 pytestmark = pytest.mark.integration
 
-ECHO: dict[str, object] = {
-    "slug": "echo",
-    "name": "echo",
-    "version": "2.1",
-    "category": "bench",
-    "fans_out": "targets",
-    "image": "tools/echo",
-    "digest": f"sha256:{'0a' * 32}",
-    "entrypoint": ["/bin/echo-job"],
-    "argv": ["{option:times}"],
-    "input": "stdin",
-    "output": "records",
-    "network": "none",
-    "options": {"times": {"type": "whole", "low": 1, "high": 9, "default": 1}},
-    "limits": {"timeout_s": 90, "parallelism": 2, "max_batch": 2},
-}
 RUNNING = "SELECT tool_id, toolset, category, workspace_workers_only, status FROM jobs"
 
 
@@ -132,7 +118,7 @@ class _Held:
 
 
 async def test_two_workspaces_may_have_connectors_of_one_name(pool: Pool, workspace_id: UUID) -> None:
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
 
     ours, theirs = await add(pool, workspace_id), await add(pool, other, version="9")
 
@@ -266,12 +252,12 @@ async def test_options_of_a_step_are_checked_by_the_manifest_wherever_they_are_g
 
 
 async def test_connectors_over_http_and_on_the_command_line(
-    world: ApiWorld, pool: Pool, tmp_path: Path
+    api: ApiWorld, pool: Pool, tmp_path: Path
 ) -> None:
     (tmp_path / "manifest.yaml").write_text(yaml.safe_dump({**ECHO, "digest": "to be built"}))
     digest = str(ECHO["digest"])
-    async with world.caller("ours") as ours, world.caller("theirs") as theirs, served(world.app) as url:
-        terminal = Terminal(url, ours.key, tmp_path, world.settings)
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs, served(api.app) as url:
+        terminal = Terminal(url, ours.key, tmp_path, api.settings)
         unfit = await terminal.run("connector", "check", ".")
         fits = await terminal.run("connector", "check", ".", "--digest", digest, "--json")
         added = await terminal.run("connector", "add", ".", "--digest", digest, "--reason", "new", "--json")
@@ -282,7 +268,7 @@ async def test_connectors_over_http_and_on_the_command_line(
             "/v1/runs?plan=true",
             json={
                 "definition": {"name": "t", "jobs": {"a": {"run": "echo"}}},
-                "targets": [await world.add_target(ours)],
+                "targets": [await api.add_target(ours)],
             },
         )
         on = await terminal.run("connector", "enable", "echo")
@@ -315,13 +301,13 @@ async def test_connectors_over_http_and_on_the_command_line(
 
 
 async def test_connector_of_the_platform_is_everybody_s_and_only_the_platform_switches_it(
-    world: ApiWorld, pool: Pool
+    api: ApiWorld, pool: Pool
 ) -> None:
-    pepper = check_pepper(world.settings.key_pepper.get_secret_value())
-    async with world.caller("ours") as ours:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
+    async with api.caller("ours") as ours:
         async with pool.acquire() as conn, conn.transaction():
             key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-        async with world.anybody(key.plaintext) as ops:
+        async with api.anybody(key.plaintext) as ops:
             made = await ops.post("/v1/platform/connectors", json={"manifest": yaml.safe_dump(ECHO)})
             off = await ops.post("/v1/platform/connectors/echo/disable", json={"reason": "broken"})
         seen = await ours.http.get("/v1/connectors/echo")

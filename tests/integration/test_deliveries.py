@@ -23,6 +23,7 @@ from runlane.sweeps import Part
 from tests.integration.delivery_world import NOWHERE, DeliveryWorld, answering, cancelled
 from tests.integration.sweep_world import SweepWorld
 from tests.receivers import Received, receiver, sender
+from tests.support.factories import insert_workspace
 
 pytestmark = pytest.mark.integration
 
@@ -41,7 +42,7 @@ class Broken:
 async def test_an_endpoint_gets_what_it_asks_for_and_nothing_of_others(
     ways: DeliveryWorld, pool: Pool
 ) -> None:
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     everything = await ways.connect(NOWHERE)
     jobs = await ways.connect(NOWHERE, events=["job.*"])
     findings = await ways.connect(NOWHERE, events=["vulnerability.detected"])

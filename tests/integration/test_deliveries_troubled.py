@@ -28,6 +28,7 @@ from runlane.worker import RUNNER
 from tests.integration.api_world import ApiWorld, Caller
 from tests.integration.delivery_world import DeliveryWorld, cancelled, delivery_world, detected
 from tests.receivers import Received, Reply, receiver, reply, sender
+from tests.support.factories import insert_workspace
 from tests.trackers import Jira
 from tests.waiting import until
 from workflows.deliver import DeliverWorkflow
@@ -114,25 +115,25 @@ async def test_a_delivery_that_was_accepted_does_not_end_the_pause_that_another_
 
 
 async def test_a_test_is_sent_to_an_endpoint_that_is_left_alone_and_nothing_else_is(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
     answers = [Reply(429, b"", {"Retry-After": "3600"})]
     async with (
-        delivery_world(world.settings, world.pool, caller.workspace_id) as ways,
+        delivery_world(api.settings, api.pool, caller.workspace_id) as ways,
         receiver(lambda _request: answers.pop() if answers else Reply(200)) as served,
     ):
         hook = await ways.connect(served.url)
         await ways.hear(cancelled(ways.workspace_id))
         await ways.deliver(hook)
         await ways.hear(cancelled(ways.workspace_id))
-        await world.pool.execute("DELETE FROM commands")
+        await api.pool.execute("DELETE FROM commands")
         await caller.http.post(f"/v1/integrations/{hook}/test")
-        is_called = await world.pool.fetchval("SELECT due_at <= clock_timestamp() FROM commands")
+        is_called = await api.pool.fetchval("SELECT due_at <= clock_timestamp() FROM commands")
         assert await ways.deliver(hook) == 1
 
     assert is_called
     assert [request.json["type"] for request in served.received] == ["job.cancelled", "integration.test"]
-    assert await world.pool.fetchval("SELECT held_until > clock_timestamp() FROM integrations")
+    assert await api.pool.fetchval("SELECT held_until > clock_timestamp() FROM integrations")
 
 
 async def test_the_pause_of_an_endpoint_outlives_what_another_sender_had_under_way(
@@ -277,7 +278,7 @@ async def test_a_ticket_whose_address_no_row_takes_is_made_once(ways: DeliveryWo
 async def test_a_workspace_whose_endpoints_are_all_dead_leaves_places_to_others(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     async with (
         delivery_world(settings, pool, workspace_id, places=4) as ways,
         receiver(lambda _request: None) as dead,
@@ -301,7 +302,7 @@ async def test_turns_of_workflows_take_their_places_in_the_name_of_the_workspace
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     temporal = await Client.connect(settings.temporal_address)
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
     async with (
         delivery_world(settings, pool, workspace_id, places=2) as ways,

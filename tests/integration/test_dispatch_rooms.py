@@ -1,24 +1,16 @@
 """How the steps of one run share what its workflow may still dispatch."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
-from temporalio.client import Client
 
 from runlane.db.claims import ClaimedJob
-from runlane.db.pool import Pool
 from runlane.db.starting import StartRun, start_run
 from runlane.definitions import parse_definition
-from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
-from runlane.storage import Storage, StorageConfig
 from tests.integration.run_world import RunWorld
 from tests.integration.scan_host import Done
-from tests.support.databases import Database
 from workflows.dispatching import Limits
 
 pytestmark = pytest.mark.integration
@@ -39,28 +31,22 @@ SELECT id FROM target
 MANY_DONE = "SELECT bool_and(status = 'completed') FROM jobs WHERE step_id = 'many'"
 
 
-@pytest_asyncio.fixture
-async def world(
-    stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
-) -> AsyncIterator[RunWorld]:
-    client = await Client.connect(stack.urls.temporal_address)
-    limits = Limits(window=4, budget=13, open_shards=1)
-    made = RunWorld(pool, database.owner, client, Storage(StorageConfig(**settings.bucket)), workspace_id)
-    async with made.workers():
-        yield replace(made, limits=limits)
+@pytest.fixture
+def run_harness(run_harness: RunWorld) -> RunWorld:
+    return replace(run_harness, limits=Limits(window=4, budget=13, open_shards=1))
 
 
-async def start(world: RunWorld, assets: int) -> UUID:
+async def start(run_harness: RunWorld, assets: int) -> UUID:
     """Starts a run of one job in the step `long` and one for each asset in the step `many`."""
-    async with world.pool.acquire() as conn, conn.transaction():
-        target_id = await conn.fetchval(ASSETS, world.workspace_id, assets)
-        started = await start_run(conn, StartRun(world.workspace_id, DEFINITION, [target_id], "test"))
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        target_id = await conn.fetchval(ASSETS, run_harness.workspace_id, assets)
+        started = await start_run(conn, StartRun(run_harness.workspace_id, DEFINITION, [target_id], "test"))
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
-    await world.relay()
+    await run_harness.relay()
     return started.run_id
 
 
-async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(world: RunWorld) -> None:
+async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(run_harness: RunWorld) -> None:
     over = asyncio.Event()
 
     async def tool(step_id: str, job: ClaimedJob) -> Done:
@@ -68,12 +54,12 @@ async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(wo
             await over.wait()
         return Done()
 
-    async with world.host(tool):
-        run_id = await start(world, assets=20)
-        await world.until(MANY_DONE)
+    async with run_harness.host(tool):
+        run_id = await start(run_harness, assets=20)
+        await run_harness.until(MANY_DONE)
         is_long_done = over.is_set()
         over.set()
-        status = await world.end_of(run_id)
+        status = await run_harness.end_of(run_id)
 
     assert not is_long_done
     assert status == "completed"

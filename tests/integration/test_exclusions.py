@@ -172,10 +172,10 @@ FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS ne
 
 
 async def test_exclusions_over_http_and_on_the_command_line(
-    world: ApiWorld, pool: Pool, tmp_path: Path
+    api: ApiWorld, pool: Pool, tmp_path: Path
 ) -> None:
-    async with world.caller("ours") as ours, world.caller("theirs") as theirs, served(world.app) as url:
-        terminal = Terminal(url, ours.key, tmp_path, world.settings)
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs, served(api.app) as url:
+        terminal = Terminal(url, ours.key, tmp_path, api.settings)
         added = await terminal.run(
             "exclusion", "add", "--domain", "pay.example.com", "--reason", "fragile", "--json"
         )
@@ -212,13 +212,13 @@ async def test_exclusions_over_http_and_on_the_command_line(
 
 
 async def test_platform_exclusion_counts_everywhere_and_workspaces_cannot_lift_it(
-    world: ApiWorld, pool: Pool
+    api: ApiWorld, pool: Pool
 ) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        pepper = check_pepper(world.settings.key_pepper.get_secret_value())
+        pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
-    async with world.caller("ours") as ours:
+    async with api.caller("ours") as ours:
         body = {"kind": "domain", "value": "*.mil", "reason": "law"}
         made = (await ours.http.post("/v1/platform/exclusions", json=body, headers=headers)).json()
         seen = (await ours.http.get("/v1/exclusions")).json()["items"]

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
@@ -19,16 +18,16 @@ from temporalio.client import Client
 from runlane import names
 from runlane.db.acts import Act
 from runlane.db.keys import NewKey, Scope, create_key
-from runlane.db.pool import Pool, open_pool
+from runlane.db.pool import open_pool
 from runlane.db.revoking import revoke_worker
 from runlane.gateway import rates, roster
 from runlane.gateway.faults import Fault
 from runlane.gateway.roster import MOST_POLLS, Roster
 from runlane.gateway.server import MOST_MESSAGE_BYTES
-from runlane.settings import Settings
 from tests.integration.gateway_host import SERVICE, RawHost, present_host, raw_host, refused
 from tests.integration.worker_host import next_of, open_stream
-from tests.integration.worker_world import World, core_of, world_of
+from tests.integration.worker_world import World, core_of
+from tests.support.factories import insert_workspace
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
@@ -38,30 +37,24 @@ CONTROL = TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS
 EXECUTION = WorkflowExecution(workflow_id="run/x")
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world:
-        yield world
-
-
-async def stranger_key(world: World) -> str:
+async def stranger_key(deployment: World) -> str:
     """An enrolment key of another workspace."""
-    other = await world.pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
-    pepper = world.settings.key_pepper.get_secret_value().encode()
-    async with world.pool.acquire() as conn:
+    other = await insert_workspace(deployment.pool, "other")
+    pepper = deployment.settings.key_pepper.get_secret_value().encode()
+    async with deployment.pool.acquire() as conn:
         return (await create_key(conn, NewKey("enrol", other, [Scope.WORKER_JOIN]), pepper)).plaintext
 
 
 class TestCredentials:
-    async def test_nobody_but_a_living_worker_is_let_in(self, world: World) -> None:
+    async def test_nobody_but_a_living_worker_is_let_in(self, deployment: World) -> None:
         info = api.GetSystemInfoRequest()
-        async with raw_host(world) as host:
+        async with raw_host(deployment) as host:
             assert (await host.call("GetSystemInfo", info, api.GetSystemInfoResponse)).server_version
             for stranger in (
                 replace(host, token=""),
                 replace(host, token="rlw_x"),
                 replace(host, token=host.token[:-1] + ("A" if host.token[-1] != "A" else "B")),
-                replace(host, token=world.enrolment_key),
+                replace(host, token=deployment.enrolment_key),
                 replace(host, token=f"rlw_{uuid4().hex}_{'x' * 43}"),
                 replace(host, incarnation=""),
                 replace(host, incarnation="no uuid"),
@@ -71,18 +64,18 @@ class TestCredentials:
                     await stranger.call("GetSystemInfo", info, api.GetSystemInfoResponse)
 
     async def test_worker_that_calls_too_often_is_slowed_down(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+        self, deployment: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(rates, "BURST", 2.0)
         monkeypatch.setattr(rates, "CALLS_PER_S", 0.0)
-        async with raw_host(world) as host:
+        async with raw_host(deployment) as host:
             for _ in range(2):
                 await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
             async with refused(StatusCode.RESOURCE_EXHAUSTED):
                 await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
 
-    async def test_message_that_is_too_large_is_refused(self, world: World) -> None:
-        async with raw_host(world) as host, refused(StatusCode.RESOURCE_EXHAUSTED):
+    async def test_message_that_is_too_large_is_refused(self, deployment: World) -> None:
+        async with raw_host(deployment) as host, refused(StatusCode.RESOURCE_EXHAUSTED):
             await host.complete(b"x" * (MOST_MESSAGE_BYTES + 1))
 
 
@@ -143,8 +136,8 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
 
 
 class TestReach:
-    async def test_nothing_but_its_own_queues_and_calls_is_reached(self, world: World) -> None:
-        async with present_host(world) as host:
+    async def test_nothing_but_its_own_queues_and_calls_is_reached(self, deployment: World) -> None:
+        async with present_host(deployment) as host:
             for method, request in attacks(host.queue):
                 async with refused(StatusCode.PERMISSION_DENIED):
                     await host.send(SERVICE + method, request.SerializeToString())
@@ -159,28 +152,28 @@ class TestReach:
                 async with refused(StatusCode.PERMISSION_DENIED):
                     await host.send(path, b"")
 
-    async def test_bytes_that_are_no_message_are_refused(self, world: World) -> None:
-        async with present_host(world) as host, refused(StatusCode.INVALID_ARGUMENT):
+    async def test_bytes_that_are_no_message_are_refused(self, deployment: World) -> None:
+        async with present_host(deployment) as host, refused(StatusCode.INVALID_ARGUMENT):
             await host.send(f"{SERVICE}PollActivityTaskQueue", b"\xff\xff\xff")
 
-    async def test_owner_and_data_of_the_namespace_are_not_shown(self, world: World) -> None:
-        async with raw_host(world) as host:
+    async def test_owner_and_data_of_the_namespace_are_not_shown(self, deployment: World) -> None:
+        async with raw_host(deployment) as host:
             request = api.DescribeNamespaceRequest(namespace="default")
             answer = await host.call("DescribeNamespace", request, api.DescribeNamespaceResponse)
         assert {field.name for field, _ in answer.ListFields()} == {"namespace_info"}
         shown = {field.name for field, _ in answer.namespace_info.ListFields()}
         assert shown <= {"name", "state", "capabilities", "limits"}
 
-    async def test_commands_for_another_worker_are_not_heard(self, world: World) -> None:
+    async def test_commands_for_another_worker_are_not_heard(self, deployment: World) -> None:
         """A worker chooses the name of its queue for commands; whoever guesses it reaches one of his own."""
         guessed = TaskQueue(name="temporal-sys/worker-commands/default/guessed", kind=CONTROL)
         request = api.PollNexusTaskQueueRequest(namespace="default", task_queue=guessed)
-        async with present_host(world) as host:
+        async with present_host(deployment) as host:
             answer = await host.call("PollNexusTaskQueue", request, api.PollNexusTaskQueueResponse, 4)
         assert not answer.task_token
 
-    async def test_polls_of_one_worker_are_limited(self, world: World) -> None:
-        async with present_host(world) as host:
+    async def test_polls_of_one_worker_are_limited(self, deployment: World) -> None:
+        async with present_host(deployment) as host:
             polls = [asyncio.create_task(host.poll()) for _ in range(MOST_POLLS + 1)]
             (refusal,), _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
             async with refused(StatusCode.RESOURCE_EXHAUSTED):
@@ -192,9 +185,9 @@ class TestReach:
 
 class TestTasks:
     @pytest_asyncio.fixture
-    async def running(self, world: World) -> AsyncIterator[World]:
-        async with core_of(world.settings):
-            yield world
+    async def running(self, deployment: World) -> AsyncIterator[World]:
+        async with core_of(deployment.settings):
+            yield deployment
 
     async def test_task_is_its_workers_alone_and_answered_once(self, running: World) -> None:
         await running.start_run(1)
@@ -274,15 +267,17 @@ class TestTasks:
 
 
 class TestPresence:
-    async def test_open_poll_of_a_revoked_worker_ends(self, world: World) -> None:
-        async with raw_host(world) as host, open_stream(world, host.host) as messages:
+    async def test_open_poll_of_a_revoked_worker_ends(self, deployment: World) -> None:
+        async with raw_host(deployment) as host, open_stream(deployment, host.host) as messages:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
 
             worker_id = UUID(host.host.joined.worker_id)
             for is_first in (True, False):
-                async with world.pool.acquire() as conn, conn.transaction():
-                    revoked = await revoke_worker(conn, world.workspace_id, worker_id, Act(reason="stolen"))
+                async with deployment.pool.acquire() as conn, conn.transaction():
+                    revoked = await revoke_worker(
+                        conn, deployment.workspace_id, worker_id, Act(reason="stolen")
+                    )
                 assert revoked is is_first
 
             async with refused(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
@@ -290,50 +285,52 @@ class TestPresence:
             async with refused(StatusCode.UNAUTHENTICATED):
                 await host.poll()
             assert await next_of(messages, "ended")
-        (event,) = await world.pool.fetch("SELECT data FROM outbox WHERE data ? 'action'")
+        (event,) = await deployment.pool.fetch("SELECT data FROM outbox WHERE data ? 'action'")
         assert event["data"]["action"] == "worker.revoke"
 
-    async def test_poll_ends_within_a_look_when_the_notice_is_lost(self, world: World) -> None:
-        async with present_host(world) as host:
+    async def test_poll_ends_within_a_look_when_the_notice_is_lost(self, deployment: World) -> None:
+        async with present_host(deployment) as host:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
 
-            await world.pool.execute("UPDATE workers SET status = 'revoked'")
+            await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
 
             async with refused(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
                 await poll
 
-    async def test_open_poll_of_a_frozen_worker_ends(self, world: World) -> None:
+    async def test_open_poll_of_a_frozen_worker_ends(self, deployment: World) -> None:
         """Its connections stand, but it beats no more."""
-        async with raw_host(world) as host, open_stream(world, host.host):
+        async with raw_host(deployment) as host, open_stream(deployment, host.host):
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
 
-            await world.pool.execute("UPDATE workers SET heartbeat_at = heartbeat_at - interval '1 minute'")
+            await deployment.pool.execute(
+                "UPDATE workers SET heartbeat_at = heartbeat_at - interval '1 minute'"
+            )
 
             async with refused(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
                 await poll
 
-    async def test_polls_are_held_while_the_control_stream_is_broken(self, world: World) -> None:
-        async with raw_host(world) as host:
+    async def test_polls_are_held_while_the_control_stream_is_broken(self, deployment: World) -> None:
+        async with raw_host(deployment) as host:
             assert not (await host.poll(timeout_s=2)).task_token
             assert not await is_polled(host)
-            async with open_stream(world, host.host):
+            async with open_stream(deployment, host.host):
                 open_poll = asyncio.create_task(host.poll())
                 await until(lambda: is_polled(host))
             async with refused(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
                 await open_poll
             held = asyncio.create_task(host.poll())
-            async with open_stream(world, host.host), core_of(world.settings):
-                await world.start_run(1)
+            async with open_stream(deployment, host.host), core_of(deployment.settings):
+                await deployment.start_run(1)
                 assert (await held).task_token
 
     async def test_rows_that_cannot_be_read_are_taken_to_be_as_they_were(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+        self, deployment: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        pool = await open_pool(world.settings.database_system_url, size=1)
-        known = Roster(pool, world.settings.key_pepper.get_secret_value().encode())
-        async with raw_host(world) as host, raw_host(world) as newcomer:
+        pool = await open_pool(deployment.settings.database_system_url, size=1)
+        known = Roster(pool, deployment.settings.key_pepper.get_secret_value().encode())
+        async with raw_host(deployment) as host, raw_host(deployment) as newcomer:
             before = await known.find(host.token, UUID(host.incarnation))
             await pool.close()
             monkeypatch.setattr(roster, "_FRESH_S", 0.0)

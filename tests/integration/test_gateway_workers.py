@@ -1,80 +1,72 @@
 """Workers of the SDK behind the gateway: what they need is let through, and a pushed cancel arrives."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import timedelta
-from pathlib import Path
 from uuid import uuid4
 
 import pytest
-import pytest_asyncio
 import structlog.testing
 from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from runlane import names
-from runlane.db.pool import Pool
-from runlane.settings import Settings
 from runlane.stack.doctor_gateway import check_gateway
 from runlane.stack.findings import Level
 from tests.integration.gateway_host import present_host
 from tests.integration.tls_front import tls_in_front_of
-from tests.integration.worker_world import World, core_of, world_of
+from tests.integration.worker_world import World, core_of
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world:
-        yield world
-
-
-async def test_scan_worker_makes_no_call_that_is_refused(world: World) -> None:
+async def test_scan_worker_makes_no_call_that_is_refused(deployment: World) -> None:
     """A new version of the SDK may make other calls; this tells which."""
     with structlog.testing.capture_logs() as logs:
-        async with core_of(world.settings), world.scan_worker():
-            run_id = await world.start_run(3)
-            assert await world.closed(run_id) == "completed"
+        async with core_of(deployment.settings), deployment.scan_worker():
+            run_id = await deployment.start_run(3)
+            assert await deployment.closed(run_id) == "completed"
 
     assert [each for each in logs if each["event"] == "call_refused"] == []
-    assert await world.attempts(run_id) == {"completed": 3}
+    assert await deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_run_goes_on_when_the_gateway_is_back(world: World) -> None:
-    async with core_of(world.settings), world.scan_worker():
-        run_id = await world.start_run(3, {"sleep_ms": 3_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 3))
+async def test_run_goes_on_when_the_gateway_is_back(deployment: World) -> None:
+    async with core_of(deployment.settings), deployment.scan_worker():
+        run_id = await deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: deployment.has_status(run_id, "in_progress", 3))
 
-        await world.stop_gateway()
-        await until(lambda: world.has_staged(run_id, 3))
-        await world.start_gateway()
+        await deployment.stop_gateway()
+        await until(lambda: deployment.has_staged(run_id, 3))
+        await deployment.start_gateway()
 
-        assert await world.closed(run_id) == "completed"
-    assert await world.attempts(run_id) == {"completed": 3}
+        assert await deployment.closed(run_id) == "completed"
+    assert await deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_scan_worker_reaches_a_gateway_behind_tls(world: World) -> None:
-    async with core_of(world.settings), tls_in_front_of(world.settings.gateway_port, world.folder) as front:
-        worker = await world.spawn_scan_worker(
+async def test_scan_worker_reaches_a_gateway_behind_tls(deployment: World) -> None:
+    async with (
+        core_of(deployment.settings),
+        tls_in_front_of(deployment.settings.gateway_port, deployment.folder) as front,
+    ):
+        worker = await deployment.spawn_scan_worker(
             RUNLANE_GATEWAY_PUBLIC_ADDRESS=front.address, SSL_CERT_FILE=str(front.authority)
         )
-        run_id = await world.start_run(1)
-        assert await world.closed(run_id) == "completed"
+        run_id = await deployment.start_run(1)
+        assert await deployment.closed(run_id) == "completed"
         worker.terminate()
         await worker.wait()
 
 
-async def test_doctor_tells_the_gateway_from_temporal_itself(world: World) -> None:
+async def test_doctor_tells_the_gateway_from_temporal_itself(deployment: World) -> None:
     async def level(address: str) -> Level:
-        settings = world.settings.model_copy(update={"gateway_public_address": address})
+        settings = deployment.settings.model_copy(update={"gateway_public_address": address})
         (check,) = await check_gateway(settings)
         return check.level
 
     assert await level("") is Level.OK
-    assert await level(world.settings.temporal_address) is Level.FAIL
+    assert await level(deployment.settings.temporal_address) is Level.FAIL
     assert await level("127.0.0.1:1") is Level.WARN
 
 
@@ -104,7 +96,7 @@ class CancelsSilence:
         self._is_enough = True
 
 
-async def test_cancel_is_pushed_to_an_activity_that_never_beats(world: World) -> None:
+async def test_cancel_is_pushed_to_an_activity_that_never_beats(deployment: World) -> None:
     begun, cancelled = asyncio.Event(), asyncio.Event()
 
     @activity.defn
@@ -116,11 +108,11 @@ async def test_cancel_is_pushed_to_an_activity_that_never_beats(world: World) ->
             cancelled.set()
             raise
 
-    direct = await Client.connect(world.settings.temporal_address)
+    direct = await Client.connect(deployment.settings.temporal_address)
     core = f"test-{uuid4()}"
-    async with present_host(world) as host:
+    async with present_host(deployment) as host:
         behind = await Client.connect(
-            world.settings.gateway_address,
+            deployment.settings.gateway_address,
             api_key=host.token,
             tls=False,
             rpc_metadata={names.GATEWAY_INCARNATION_KEY: host.incarnation},

@@ -78,7 +78,7 @@ async def is_done_or(task: asyncio.Task[httpx2.Response], pool: Pool, condition:
 
 
 async def test_group_holds_its_members_and_what_its_tags_take_in(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await tagged(caller, "a.test,prod eu", "b.test,prod", "c.test,prod eu", "d.test,lab")
     shops = await group(caller, tags=["prod", "eu"])
@@ -100,10 +100,10 @@ async def test_group_holds_its_members_and_what_its_tags_take_in(
 
 
 async def test_run_is_about_any_mix_of_targets_groups_and_tags_as_they_are_at_its_start(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await tagged(caller, "a.test,prod", "b.test,lab", "c.test,eu", "d.test,lab")
-    single = await world.add_target(caller, "single.test")
+    single = await api.add_target(caller, "single.test")
     shops = await group(caller)
     await change(caller, shops, values=["c.test", "a.test"])
     await pool.execute("UPDATE targets SET deleted_at = clock_timestamp() WHERE value = 'd.test'")
@@ -131,13 +131,11 @@ async def test_run_about_nothing_is_refused_with_its_reason(caller: Caller) -> N
         assert_problem(answer, status, code)
 
 
-async def test_tags_of_all_that_is_selected_change_at_once(
-    world: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_tags_of_all_that_is_selected_change_at_once(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await tagged(caller, "a.test,prod", "b.test,lab", "c.test,other", "d.test,eu lab")
     shops = await group(caller)
     await change(caller, shops, values=["b.test", "d.test"])
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         await tagged(theirs, "theirs.test,prod")
     body = {"tags": ["prod"], "groups": ["shops"], "add": ["eu"], "remove": ["prod", "lab"]}
 
@@ -160,11 +158,11 @@ async def test_tags_of_all_that_is_selected_change_at_once(
 
 
 async def test_group_of_another_workspace_is_not_there_and_takes_no_foreign_target(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    ours = await world.add_target(caller, "ours.test")
+    ours = await api.add_target(caller, "ours.test")
     shops = await group(caller)
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         await tagged(theirs, "theirs.test,prod")
         answers = [
             await theirs.http.get(f"/v1/target-groups/{shops}"),
@@ -191,7 +189,7 @@ async def test_group_of_another_workspace_is_not_there_and_takes_no_foreign_targ
 
 
 async def test_edit_needs_the_version_that_was_read_and_renames_what_refers_to_it(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await tagged(caller, "a.test,prod")
     shops = await group(caller)
@@ -272,7 +270,7 @@ async def test_group_is_not_deleted_while_a_schedule_or_window_about_it_is_made(
 
 
 async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute(
         """INSERT INTO targets (workspace_id, kind, value, tags)
@@ -309,13 +307,13 @@ async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
 
 
 async def test_groups_schedules_and_windows_from_the_command_line(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
     await tagged(caller, "a.test,prod", "b.test,lab", "c.test,lab")
     (tmp_path / "members.txt").write_text("b.test\n\n")
 
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         done = [
             await terminal.run(*command.split(), "--json")
             for command in (

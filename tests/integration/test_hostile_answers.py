@@ -1,13 +1,11 @@
 """What a host answers to Temporal may be anything: rows decide, and the run comes to its end."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 from temporalio import activity
 from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
@@ -16,34 +14,14 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
 
 from runlane import names
-from runlane.db.pool import Pool
 from runlane.runs import BatchInput
-from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
-from runlane.storage import Storage, StorageConfig
-from runlane.worker import run_core, run_results
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, ScanHost, enrol
-from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 
 UNREADABLE = RawValue(Payload(metadata={"encoding": b"json/plain"}, data=b"{"))
 UNKNOWN = RawValue(Payload(metadata={"encoding": b"binary/odd"}, data=b"x"))
-
-
-@pytest_asyncio.fixture
-async def world(
-    stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
-) -> AsyncIterator[RunWorld]:
-    client = await Client.connect(stack.urls.temporal_address)
-    stop = asyncio.Event()
-    processes = [run_core(settings, stop), run_results(settings, stop)]
-    async with asyncio.TaskGroup() as group:
-        for process in processes:
-            group.create_task(process)
-        yield RunWorld(pool, database.owner, client, Storage(StorageConfig(**settings.bucket)), workspace_id)
-        stop.set()
 
 
 @asynccontextmanager
@@ -82,11 +60,11 @@ async def answering(host: ScanHost, client: Client, answer: object) -> AsyncIter
     ],
     ids=["outcome", "running", "fields", "nothing", "list", "unreadable", "unknown", "failure"],
 )
-async def test_run_ends_whatever_a_host_answers(world: RunWorld, answer: object) -> None:
-    host = await enrol(world.pool, world.workspace_id)
-    async with answering(host, world.temporal, answer):
-        run_id = await world.start(graph(a=[]))
-        status = await world.end_of(run_id)
+async def test_run_ends_whatever_a_host_answers(deployed_harness: RunWorld, answer: object) -> None:
+    host = await enrol(deployed_harness.pool, deployed_harness.workspace_id)
+    async with answering(host, deployed_harness.temporal, answer):
+        run_id = await deployed_harness.start(graph(a=[]))
+        status = await deployed_harness.end_of(run_id)
 
     assert status == "completed"
-    assert await world.count_jobs(run_id) == {"completed": 1}
+    assert await deployed_harness.count_jobs(run_id) == {"completed": 1}

@@ -13,9 +13,9 @@ from runlane.events import Envelope
 from runlane.tools import Category
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.merge_world import START, World
-from tests.integration.test_merge_findings import LOOKED, finding
-from tests.integration.test_projection import hand, settle
 from tests.support.cli import Terminal
+from tests.support.projections import hand, settle
+from tests.support.scan_records import LOOKED, finding
 
 pytestmark = pytest.mark.integration
 
@@ -159,14 +159,14 @@ async def test_summary_counts_anew_what_a_person_has_judged(scene: World, caller
 
 
 async def test_findings_of_others_and_bad_words_are_refused(
-    world: ApiWorld, scene: World, caller: Caller, pool: Pool
+    api: ApiWorld, scene: World, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await ids_of(caller)
     path, said = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
 
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         assert_problem(await theirs.http.post(path, json=said), 404, "finding.not_found")
-    async with world.caller_of(caller.workspace_id, ["inventory:read"]) as reader:
+    async with api.caller_of(caller.workspace_id, ["inventory:read"]) as reader:
         assert_problem(await reader.http.post(path, json=said), 403, "key.scope")
     for bad in ({"status": "fixed"}, {"reason": ""}, {"reason": None}, {"reason": "x" * 1001}, {"x": 1}):
         assert_problem(await caller.http.post(path, json={**said, **bad}), 422, "request.invalid")
@@ -192,11 +192,11 @@ async def test_credential_in_a_reason_is_masked_in_row_and_event(
 
 
 async def test_person_judges_findings_on_the_command_line(
-    world: ApiWorld, scene: World, caller: Caller, tmp_path: Path
+    api: ApiWorld, scene: World, caller: Caller, tmp_path: Path
 ) -> None:
     one, other = await ids_of(caller)
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         single = await terminal.run("finding", "judge", "confirmed", one[-12:], "--reason", "seen")
         both = await terminal.run("finding", "judge", "accepted", one, other, "--reason", "old", "--json")
         listed = await terminal.run("finding", "list", "--json")

@@ -30,8 +30,8 @@ from tests.integration.event_bus import (
     relay,
     running,
 )
-from tests.integration.test_api_events import LETTER
 from tests.support.cli import Terminal
+from tests.support.factories import LETTER
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -44,11 +44,11 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def operator(world: ApiWorld) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
-    pepper = check_pepper(world.settings.key_pepper.get_secret_value())
-    async with world.pool.acquire() as conn, conn.transaction():
+async def operator(api: ApiWorld) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
+    async with api.pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with world.anybody(key.plaintext) as http:
+    async with api.anybody(key.plaintext) as http:
         yield http, key.plaintext
 
 
@@ -62,11 +62,11 @@ async def last_seq(pool: Pool) -> int:
 
 
 async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it_in_order(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     path = "/v1/platform/lanes/audit"
     async with (
-        operator(world) as (ops, _),
+        operator(api) as (ops, _),
         running(relay(settings)),
         running(lane(settings)) as driver,
         running(lane(settings, ProjectionSink())),
@@ -118,12 +118,12 @@ async def _audit_has_all(pool: Pool) -> bool:
 
 
 async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     """It would stop all others with it; what the stream could not keep for it is in the outbox."""
     path = "/v1/platform/lanes/audit"
     async with (
-        operator(world) as (ops, _),
+        operator(api) as (ops, _),
         running(relay(settings, cap=100)),
         running(lane(settings)),
         running(lane(settings, ProjectionSink())),
@@ -165,10 +165,10 @@ class Counting(AuditSink):
 
 
 async def test_letter_that_is_to_be_redriven_waits_for_its_paused_lane(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     sink = Counting()
-    async with operator(world) as (ops, _), running(relay(settings)), running(lane(settings, sink)):
+    async with operator(api) as (ops, _), running(relay(settings)), running(lane(settings, sink)):
         await produce(pool, [cancelled(caller.workspace_id)])
         await until(lambda: _is_at(pool, 1))
         await ops.post("/v1/platform/lanes/audit/pause")
@@ -199,9 +199,9 @@ async def _is_decided(pool: Pool) -> bool:
 
 
 async def test_pause_of_no_lane_and_without_the_platforms_key_is_refused(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
-    async with operator(world) as (ops, _):
+    async with operator(api) as (ops, _):
         for verb in ("pause", "resume"):
             assert_problem(await ops.post(f"/v1/platform/lanes/mail/{verb}"), 404, "lane.not_found")
             refused = await caller.http.post(f"/v1/platform/lanes/audit/{verb}")
@@ -209,13 +209,13 @@ async def test_pause_of_no_lane_and_without_the_platforms_key_is_refused(
 
 
 async def test_operator_pauses_a_lane_and_purges_entries_of_no_workspace_on_the_command_line(
-    world: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     await redis.xadd("oasm:events", {"type": "job.abolished", "authorization": "Bearer x"})
-    async with running(lane(settings)), operator(world) as (_, key), served(world.app) as url:
+    async with running(lane(settings)), operator(api) as (_, key), served(api.app) as url:
         await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
         letter: UUID = await pool.fetchval("SELECT id FROM dead_letters")
-        terminal = Terminal(url, key, tmp_path, world.settings)
+        terminal = Terminal(url, key, tmp_path, api.settings)
         none = await terminal.run("dlq", "purge", "--unroutable")
         foreign = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(letter)]})
         purged = await terminal.run(

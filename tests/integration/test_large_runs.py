@@ -5,12 +5,12 @@ The bench runs 100,000 jobs on the whole platform (`make bench ARGS=--large`); c
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
 import pytest
 import pytest_asyncio
-from temporalio.client import Client
 
 from benchmarks.histories import histories_of
 from benchmarks.large_report import MOST_EVENTS, MOST_PARENT_EVENTS
@@ -20,13 +20,9 @@ from runlane.db.dispatch import NextBatches, next_batches
 from runlane.db.pool import Pool
 from runlane.db.runs import load
 from runlane.db.starting import StartRun, start_run
-from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
-from runlane.storage import Storage, StorageConfig
 from tests.integration.dispatched_run import OWNER
 from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, enrol
-from tests.support.databases import Database
 from workflows.dispatching import Limits
 
 pytestmark = pytest.mark.integration
@@ -47,18 +43,13 @@ LASTING: Final = f"h{JOBS // 2}.lab.test"
 
 
 @pytest_asyncio.fixture
-async def world(
-    stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
-) -> AsyncIterator[RunWorld]:
-    client = await Client.connect(stack.urls.temporal_address)
-    storage = Storage(StorageConfig(**settings.bucket))
-    made = RunWorld(pool, database.owner, client, storage, workspace_id, limits=LIMITS)
-    async with made.workers(heartbeat_s=300):  # hosts of tests do not beat
-        yield made
+async def run_harness(idle_harness: RunWorld) -> AsyncIterator[RunWorld]:
+    async with idle_harness.workers(heartbeat_s=300):
+        yield replace(idle_harness, limits=LIMITS)
 
 
 async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_other(
-    world: RunWorld,
+    run_harness: RunWorld,
 ) -> None:
     ended = asyncio.Event()
 
@@ -67,37 +58,39 @@ async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_
             await ended.wait()
         return Done()
 
-    async with world.host(tool):
-        run_id = await world.start(graph(a=[]), count=JOBS)
-        await world.until(OTHERS_DONE, LASTING, JOBS)
-        lasting = await world.value("SELECT status FROM jobs WHERE spec ->> 'host' = $1", LASTING)
+    async with run_harness.host(tool):
+        run_id = await run_harness.start(graph(a=[]), count=JOBS)
+        await run_harness.until(OTHERS_DONE, LASTING, JOBS)
+        lasting = await run_harness.value("SELECT status FROM jobs WHERE spec ->> 'host' = $1", LASTING)
         ended.set()
-        status = await world.end_of(run_id)
+        status = await run_harness.end_of(run_id)
 
-    histories = await histories_of(world.temporal, world.pool, run_id)
+    histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
     assert (lasting, status) == ("in_progress", "completed")
-    assert await world.row("SELECT count(*), max(attempt) FROM jobs") == (JOBS, 1)
+    assert await run_harness.row("SELECT count(*), max(attempt) FROM jobs") == (JOBS, 1)
     assert len(histories) >= 5
     assert histories[0].events <= MOST_PARENT_EVENTS / SHARE, histories
     assert max(each.events for each in histories) <= MOST_EVENTS / SHARE, histories
 
 
-async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(world: RunWorld) -> None:
+async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run_harness: RunWorld) -> None:
     async def tool(step_id: str, job: ClaimedJob) -> Done:
         return Done()
 
-    async with world.host(tool):
-        run_id = await world.start(graph(a=[]), count=JOBS)
-        await world.until("SELECT count(*) >= $1 FROM jobs WHERE status = 'completed'", JOBS // 2)
-        cancelled = await world.cancel(run_id)
-        status = await world.end_of(run_id)
+    async with run_harness.host(tool):
+        run_id = await run_harness.start(graph(a=[]), count=JOBS)
+        await run_harness.until("SELECT count(*) >= $1 FROM jobs WHERE status = 'completed'", JOBS // 2)
+        cancelled = await run_harness.cancel(run_id)
+        status = await run_harness.end_of(run_id)
 
-    histories = await histories_of(world.temporal, world.pool, run_id)
+    histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
     assert status == "cancelled"
-    assert cancelled.jobs == await world.value("SELECT count(*) FROM jobs WHERE status = 'cancelled'")
-    assert cancelled.jobs == await world.value("SELECT count(*) FROM outbox WHERE type = 'job.cancelled'")
-    assert await world.row("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == (0,)
-    assert await world.row("SELECT count(*) FROM run_shards WHERE closed_at IS NULL") == (0,)
+    assert cancelled.jobs == await run_harness.value("SELECT count(*) FROM jobs WHERE status = 'cancelled'")
+    assert cancelled.jobs == await run_harness.value(
+        "SELECT count(*) FROM outbox WHERE type = 'job.cancelled'"
+    )
+    assert await run_harness.row("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == (0,)
+    assert await run_harness.row("SELECT count(*) FROM run_shards WHERE closed_at IS NULL") == (0,)
     assert max(each.events for each in histories) <= MOST_EVENTS / SHARE, histories
 
 

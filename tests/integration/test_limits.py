@@ -17,6 +17,7 @@ from runlane.storage import Storage, StorageConfig
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.lost_jobs import LostJobs
 from tests.integration.scan_host import enrol
+from tests.support.factories import insert_workspace
 
 pytestmark = pytest.mark.integration
 
@@ -137,7 +138,7 @@ async def test_jobs_on_a_queue_that_nobody_serves_keep_no_room_from_others(
 ) -> None:
     world = await begin(pool, workspace_id, settings, Shape(batches=2))  # out, and nobody there
     await Limit(toolset="probe", cap=2).set(pool)
-    other_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other_id = await insert_workspace(pool, "other")
     await enrol(pool, other_id)
 
     other = await dispatched_run(pool, other_id, Shape(batches=2))

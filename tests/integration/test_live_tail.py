@@ -1,14 +1,12 @@
 """The live tail: from a tool's line on a scan host to whoever looks at the job, and to nobody else."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 from uuid import UUID
 
 import httpx2
 import orjson
 import pytest
-import pytest_asyncio
 
 from runlane import names
 from runlane.db.keys import NewKey, create_key
@@ -16,7 +14,8 @@ from runlane.db.notices import listening
 from runlane.db.pool import Pool
 from runlane.settings import Settings
 from tests.integration.worker_host import claimed_host, joined_host
-from tests.integration.worker_world import World, core_of, world_of
+from tests.integration.worker_world import World, world_of
+from tests.support.factories import insert_workspace
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -24,18 +23,12 @@ pytestmark = pytest.mark.integration
 Event = tuple[str, dict[str, object]]
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world, core_of(world.settings):
-        yield world
-
-
-async def _client(world: World, workspace_id: UUID) -> httpx2.AsyncClient:
-    pepper = world.settings.key_pepper.get_secret_value().encode()
-    async with world.pool.acquire() as conn:
+async def _client(full_deployment: World, workspace_id: UUID) -> httpx2.AsyncClient:
+    pepper = full_deployment.settings.key_pepper.get_secret_value().encode()
+    async with full_deployment.pool.acquire() as conn:
         key = await create_key(conn, NewKey("looks", workspace_id, ["*"]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
-    return httpx2.AsyncClient(base_url=world.settings.api_url, headers=headers, trust_env=False)
+    return httpx2.AsyncClient(base_url=full_deployment.settings.api_url, headers=headers, trust_env=False)
 
 
 async def _follow(client: httpx2.AsyncClient, job_id: UUID, seen: list[Event]) -> None:
@@ -50,11 +43,14 @@ async def _follow(client: httpx2.AsyncClient, job_id: UUID, seen: list[Event]) -
                 seen.append((name, orjson.loads(value)))
 
 
-async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(world: World) -> None:
-    async with world.scan_worker(), await _client(world, world.workspace_id) as client:
-        run_id = await world.start_run(1, {"records": 3, "linger_ms": 60_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 1))
-        job_id = await world.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
+async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(full_deployment: World) -> None:
+    async with (
+        full_deployment.scan_worker(),
+        await _client(full_deployment, full_deployment.workspace_id) as client,
+    ):
+        run_id = await full_deployment.start_run(1, {"records": 3, "linger_ms": 60_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 1))
+        job_id = await full_deployment.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         early: list[Event] = []
         late: list[Event] = []
 
@@ -72,11 +68,14 @@ async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(world: W
             assert seen[-1] == ("end", {"status": "cancelled"})
 
 
-async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(world: World) -> None:
-    theirs = await world.pool.fetchval("INSERT INTO workspaces (name) VALUES ('theirs') RETURNING id")
-    run_id = await world.start_run(1)
-    job_id = await world.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
-    async with await _client(world, world.workspace_id) as ours, await _client(world, theirs) as other:
+async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(full_deployment: World) -> None:
+    theirs = await insert_workspace(full_deployment.pool, "theirs")
+    run_id = await full_deployment.start_run(1)
+    job_id = await full_deployment.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
+    async with (
+        await _client(full_deployment, full_deployment.workspace_id) as ours,
+        await _client(full_deployment, theirs) as other,
+    ):
         await ours.post(f"/v1/runs/{run_id}/cancel")
         answer = await other.get(f"/v1/jobs/{job_id}/tail")
         seen: list[Event] = []
@@ -106,13 +105,15 @@ async def test_workspace_that_looks_at_too_many_jobs_is_refused(
     assert (refused.status_code, refused.json()["code"]) == (409, "tail.too_many")
 
 
-async def test_lines_are_passed_on_without_credentials_and_from_the_jobs_worker_only(world: World) -> None:
+async def test_lines_are_passed_on_without_credentials_and_from_the_jobs_worker_only(
+    full_deployment: World,
+) -> None:
     heard: list[dict[str, object]] = []
     token = "c2VjcmV0" * 8
     async with (
-        claimed_host(world, 1) as (host, _, claimed),
-        joined_host(world) as other,
-        world.pool.acquire() as conn,
+        claimed_host(full_deployment, 1) as (host, _, claimed),
+        joined_host(full_deployment) as other,
+        full_deployment.pool.acquire() as conn,
         listening(conn, names.TAILS_CHANNEL, lambda text: heard.append(orjson.loads(text or "{}"))),
     ):
         job = claimed.jobs[0]

@@ -95,14 +95,14 @@ async def counts(pool: Pool) -> dict[str, int]:
 
 @pytest.mark.parametrize("case", IN_NETWORK)
 async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a_trace(
-    world: ApiWorld, caller: Caller, pool: Pool, case: str
+    api: ApiWorld, caller: Caller, pool: Pool, case: str
 ) -> None:
     """A worker, and a rate, were answered 500: the foreign key had the last word."""
     made = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
-    ids = {"site": made.json()["id"], "target": await world.add_target(caller, "db.corp.test")}
+    ids = {"site": made.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
     async with pool.acquire() as conn, conn.transaction():
-        enrolment = (await create_key(conn, key, world.app.state.resources.pepper)).plaintext
+        enrolment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
     await pool.execute("UPDATE api_keys SET last_used_at = clock_timestamp()")  # as used a moment ago
     before = await counts(pool)
     method, path, body = IN_NETWORK[case]
@@ -126,10 +126,10 @@ async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a
 
 @pytest.mark.parametrize("case", ABOUT_GROUP)
 async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_without_a_trace(
-    world: ApiWorld, caller: Caller, pool: Pool, case: str
+    api: ApiWorld, caller: Caller, pool: Pool, case: str
 ) -> None:
     made = await caller.http.post("/v1/target-groups", json={"name": "team"})
-    ids = {"group": made.json()["id"], "target": await world.add_target(caller)}
+    ids = {"group": made.json()["id"], "target": await api.add_target(caller)}
     before = await counts(pool)
     method, path, body = ABOUT_GROUP[case]
 

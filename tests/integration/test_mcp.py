@@ -46,8 +46,8 @@ class Replicas(httpx2.AsyncHTTPTransport):
 
 
 @pytest_asyncio.fixture
-async def url(world: ApiWorld) -> AsyncIterator[str]:
-    async with served(world.app) as url:
+async def url(api: ApiWorld) -> AsyncIterator[str]:
+    async with served(api.app) as url:
         yield url
 
 
@@ -165,10 +165,10 @@ async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
 
 
 async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
-    world: ApiWorld, url: str, caller: Caller, queue: Queue
+    api: ApiWorld, url: str, caller: Caller, queue: Queue
 ) -> None:
     (waits,) = await queue.add(item())
-    async with world.caller("others") as stranger:
+    async with api.caller("others") as stranger:
         foreign = await failed_item(Queue(queue.pool, stranger.workspace_id), priority=9)
 
     async with agent(caller.key, url) as client:
@@ -218,12 +218,12 @@ async def test_tools_say_what_they_take_and_whether_they_change_anything(url: st
 
 
 async def test_each_tool_takes_the_scope_of_its_route(
-    world: ApiWorld, url: str, caller: Caller, queue: Queue
+    api: ApiWorld, url: str, caller: Caller, queue: Queue
 ) -> None:
     failed = await failed_item(queue)
     async with (
-        world.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
-        world.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
+        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
         agent(reader.key, url) as reading,
         agent(writer.key, url) as writing,
     ):
@@ -256,18 +256,18 @@ async def test_key_that_is_revoked_is_good_for_no_further_call(url: str, caller:
 
 
 async def test_refusals_before_a_tool_is_called_have_their_status_and_the_form_of_the_protocol(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
     async with (
-        world.anybody() as nobody,
-        world.caller_of(caller.workspace_id, ["jobs:read"]) as stranger,
+        api.anybody() as nobody,
+        api.caller_of(caller.workspace_id, ["jobs:read"]) as stranger,
     ):
         answers = [
             await nobody.post(names.MCP_PATH, json=LIST),
             await stranger.http.post(names.MCP_PATH, json=LIST),
             await caller.http.post(names.MCP_PATH, json=LIST, headers={"Origin": "http://evil.test"}),
             await caller.http.get(names.MCP_PATH, headers={"Accept": "text/event-stream"}),
-            await caller.http.post(names.MCP_PATH, content=b" " * (world.settings.body_limit_bytes + 1)),
+            await caller.http.post(names.MCP_PATH, content=b" " * (api.settings.body_limit_bytes + 1)),
         ]
 
     errors = [answer.json()["error"] for answer in answers]

@@ -25,7 +25,8 @@ from runlane.projects import Rule, RuleKind
 from runlane.settings import Settings
 from tests.integration.event_bus import lane, produce, relay, running
 from tests.integration.merge_world import START
-from tests.integration.test_plans import plan
+from tests.support.factories import insert_target, insert_workspace
+from tests.support.query_plans import plan
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -174,7 +175,7 @@ async def balance(pool: Pool, project_id: UUID) -> Counter[str]:
 async def test_membership_is_what_the_model_says_and_events_balance(
     pool: Pool, seen: list[Seen], scopes: list[list[Rule]], changed: list[Rule], is_lane_first: bool
 ) -> None:
-    workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('w') RETURNING id")
+    workspace_id = await insert_workspace(pool, "w")
     ids = {await write(pool, workspace_id, each): each for each in seen}
     projects = {await make(pool, workspace_id, f"p{n}", rules): rules for n, rules in enumerate(scopes)}
 
@@ -270,10 +271,7 @@ async def test_lane_that_is_killed_again_and_again_takes_each_asset_in_once(
 async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    target_id = await pool.fetchval(
-        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test') RETURNING id",
-        workspace_id,
-    )
+    target_id = await insert_target(pool, workspace_id, "domain", "a.test")
     await pool.execute(
         """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
            SELECT $1, $2, 'h' || n || '.d' || n % 400 || '.test', now(), now()

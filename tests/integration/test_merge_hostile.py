@@ -75,18 +75,18 @@ RAWS: dict[Category, list[object]] = {
 
 
 @pytest_asyncio.fixture
-async def world(pool: Pool) -> World:
+async def merge_harness(pool: Pool) -> World:
     world = await World.make(pool)
     await pool.execute("UPDATE assets SET addresses = '{127.7.0.3,127.0.0.1,2001:db8::1}'")
     return world
 
 
 @pytest.mark.parametrize("category", list(RAWS))
-async def test_hostile_values_are_merged_and_announced(world: World, category: Category) -> None:
+async def test_hostile_values_are_merged_and_announced(merge_harness: World, category: Category) -> None:
     parsed = parse_records(category, [*RAWS[category], DEEP, LONG, {NASTY: LONG}])
-    job = world.job_of(category, parsed.records, minute=1)
+    job = merge_harness.job_of(category, parsed.records, minute=1)
 
-    merged = await world.merge(category, job)
+    merged = await merge_harness.merge(category, job)
 
     summary = merged.summaries[job.job_id]
     assert summary.outside == 0
@@ -96,8 +96,10 @@ async def test_hostile_values_are_merged_and_announced(world: World, category: C
 
 
 @pytest.mark.parametrize("category", list(RAWS))
-async def test_hostile_coverage_closes_nothing(world: World, category: Category) -> None:
-    await world.merge(category, world.job_of(category, parse_records(category, RAWS[category]).records))
+async def test_hostile_coverage_closes_nothing(merge_harness: World, category: Category) -> None:
+    await merge_harness.merge(
+        category, merge_harness.job_of(category, parse_records(category, RAWS[category]).records)
+    )
     values = [
         LONG,
         DEEP,
@@ -113,26 +115,28 @@ async def test_hostile_coverage_closes_nothing(world: World, category: Category)
         ["axfr"],
     ]
     jobs = [
-        world.job(category, minute=index + 1, coverage=dict.fromkeys(KEYS, value))
+        merge_harness.job(category, minute=index + 1, coverage=dict.fromkeys(KEYS, value))
         for index, value in enumerate(values)
     ]
 
-    await world.merge(category, *jobs)
+    await merge_harness.merge(category, *jobs)
 
     for table in ("assets", "ports", "asset_services", "urls", "vulnerabilities"):
-        assert not await world.rows(f"SELECT FROM {table} WHERE workspace_id = $1 AND missed > 0")
+        assert not await merge_harness.rows(f"SELECT FROM {table} WHERE workspace_id = $1 AND missed > 0")
 
 
 KEYS = ("address", "ports", "protocol", "zone", "method", "scope", "url", "checks")
 
 
-async def test_thousand_ranges_are_one_scan(world: World) -> None:
+async def test_thousand_ranges_are_one_scan(merge_harness: World) -> None:
     port = {"port": 9, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": None}
     ports = Category.PORTS_SCANNER
-    await world.merge(ports, world.job(ports, port))
+    await merge_harness.merge(ports, merge_harness.job(ports, port))
     looked = {"address": "127.7.0.3", "ports": ",".join(str(n) for n in range(65_535, 0, -2))}
 
-    await world.merge(ports, *(world.job(ports, minute=minute, coverage=looked) for minute in (1, 2)))
+    await merge_harness.merge(
+        ports, *(merge_harness.job(ports, minute=minute, coverage=looked) for minute in (1, 2))
+    )
 
-    row = await world.row("SELECT closed_at FROM ports WHERE workspace_id = $1")
+    row = await merge_harness.row("SELECT closed_at FROM ports WHERE workspace_id = $1")
     assert row["closed_at"] is not None

@@ -6,9 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import overload
 
 import pytest
-import pytest_asyncio
 
-from runlane.db.pool import Pool
 from runlane.tools import Category
 from runlane.tools.records import digest
 from runlane.tools.url_discovery import UrlRecord
@@ -44,15 +42,10 @@ class LazyUrls(Sequence[UrlRecord]):
         return (self[index] for index in range(MANY))
 
 
-@pytest_asyncio.fixture
-async def world(pool: Pool) -> World:
-    return await World.make(pool)
+async def test_thirty_thousand_records_merge_in_flat_memory(merge_harness: World) -> None:
+    job = merge_harness.job_of(URLS, LazyUrls())
 
-
-async def test_thirty_thousand_records_merge_in_flat_memory(world: World) -> None:
-    job = world.job_of(URLS, LazyUrls())
-
-    merged = await world.merge(URLS, job)
+    merged = await merge_harness.merge(URLS, job)
 
     summary = merged.summaries[job.job_id]
     assert (summary.records, summary.new, summary.updated) == (MANY, MANY // 2, MANY // 2)
@@ -62,7 +55,7 @@ async def test_thirty_thousand_records_merge_in_flat_memory(world: World) -> Non
     gc.collect()
     tracemalloc.start()
     try:
-        again = await world.merge(URLS, job)
+        again = await merge_harness.merge(URLS, job)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -6,10 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
 from runlane.db.inventory import MergeJob, lock_subjects, merge
-from runlane.db.pool import Connection, Pool
+from runlane.db.pool import Connection
 from runlane.tools import Category
 from tests.integration.merge_world import TOOL_OF, World, at, picture, untold
 
@@ -66,11 +65,6 @@ SELECT coalesce(sum(missed), 0) FROM (
 """
 
 
-@pytest_asyncio.fixture
-async def world(pool: Pool) -> World:
-    return await World.make(pool)
-
-
 def some_record(dice: random.Random, category: Category, host: str) -> dict[str, object]:
     """A record from a small set, so that many jobs see the same thing differently."""
     origin = f"http://{host}:{dice.choice((8080, 8081))}/"
@@ -118,8 +112,8 @@ async def merge_all(conn: Connection, groups: Groups) -> None:
             await merge(conn, category, jobs, untold)
 
 
-async def test_merges_of_the_same_assets_at_the_same_time_never_deadlock(world: World) -> None:
-    assets = {host: await world.add_asset(host, ADDRESS) for host in HOSTS}
+async def test_merges_of_the_same_assets_at_the_same_time_never_deadlock(merge_harness: World) -> None:
+    assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS}
     dice = random.Random(7)
 
     def some_groups(minute: int) -> Groups:
@@ -128,35 +122,43 @@ async def test_merges_of_the_same_assets_at_the_same_time_never_deadlock(world: 
             for host in dice.sample(HOSTS, k=3):
                 raws = [some_record(dice, category, host) for _ in range(dice.randint(0, 4))]
                 looked = coverage_of(category, host)
-                job = world.job(category, *raws, minute=minute, coverage=looked, asset_id=assets[host])
+                job = merge_harness.job(
+                    category, *raws, minute=minute, coverage=looked, asset_id=assets[host]
+                )
                 groups.setdefault(category, []).append(job)
         return groups
 
-    async with world.pool.acquire() as first, world.pool.acquire() as second, world.pool.acquire() as third:
+    async with (
+        merge_harness.pool.acquire() as first,
+        merge_harness.pool.acquire() as second,
+        merge_harness.pool.acquire() as third,
+    ):
         for minute in range(ROUNDS):
             batches = [some_groups(minute) for _ in range(3)]
             pairs = zip((first, second, third), batches, strict=True)
             await asyncio.gather(*(merge_all(conn, groups) for conn, groups in pairs))
 
-    closed = await world.rows("SELECT FROM ports WHERE workspace_id = $1 AND closed_at IS NOT NULL")
+    closed = await merge_harness.rows("SELECT FROM ports WHERE workspace_id = $1 AND closed_at IS NOT NULL")
     assert closed  # the rounds did close and reopen things
 
 
-async def test_two_new_names_in_opposite_order_at_the_same_time_never_deadlock(world: World) -> None:
+async def test_two_new_names_in_opposite_order_at_the_same_time_never_deadlock(merge_harness: World) -> None:
     async def merge_names(conn: Connection, names: Sequence[str], minute: int) -> None:
         raws = [{"name": f"{name}{minute}.lab.test"} for name in names]
         async with conn.transaction():
             for raw in raws:
-                job = world.job(Category.SUBDOMAINS, raw, minute=minute)
+                job = merge_harness.job(Category.SUBDOMAINS, raw, minute=minute)
                 await merge(conn, Category.SUBDOMAINS, [job], untold)
 
-    async with world.pool.acquire() as first, world.pool.acquire() as second:
+    async with merge_harness.pool.acquire() as first, merge_harness.pool.acquire() as second:
         for minute in range(ROUNDS // 4):
             await asyncio.gather(
                 merge_names(first, ("x", "y", "z"), minute), merge_names(second, ("z", "y", "x"), minute)
             )
 
-    assert len(await world.rows("SELECT FROM assets WHERE workspace_id = $1")) == 2 + 3 * (ROUNDS // 4)
+    assert len(await merge_harness.rows("SELECT FROM assets WHERE workspace_id = $1")) == 2 + 3 * (
+        ROUNDS // 4
+    )
 
 
 def one_by_one(jobs: Sequence[MergeJob]) -> list[Sequence[MergeJob]]:
@@ -170,50 +172,57 @@ def in_two_halves(jobs: Sequence[MergeJob]) -> list[Sequence[MergeJob]]:
 @pytest.mark.parametrize("category", list(TOOL_OF))
 @pytest.mark.parametrize("grouping", [one_by_one, in_two_halves], ids=lambda each: each.__name__)
 async def test_any_order_of_merging_gives_the_same_inventory(
-    world: World, category: Category, grouping: Callable[[Sequence[MergeJob]], list[Sequence[MergeJob]]]
+    merge_harness: World,
+    category: Category,
+    grouping: Callable[[Sequence[MergeJob]], list[Sequence[MergeJob]]],
 ) -> None:
-    assets = {host: await world.add_asset(host, ADDRESS) for host in HOSTS[:2]}
-    await world.add_asset("lab.test")
+    assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS[:2]}
+    await merge_harness.add_asset("lab.test")
     dice = random.Random(f"{category} {grouping.__name__}")
-    runs = [await world.add_run() for _ in range(3)]
+    runs = [await merge_harness.add_run() for _ in range(3)]
     jobs: list[MergeJob] = []
     for minute in range(1, 15):
         host = dice.choice(HOSTS[:2])
         raws = [some_record(dice, category, host) for _ in range(dice.randint(0, 5))]
         jobs.append(
-            world.job(category, *raws, minute=minute, asset_id=assets[host], run_id=dice.choice(runs))
+            merge_harness.job(category, *raws, minute=minute, asset_id=assets[host], run_id=dice.choice(runs))
         )
 
     states = set()
     for _ in range(4):
-        transaction_states = await _state_after(world, category, grouping(jobs))
+        transaction_states = await _state_after(merge_harness, category, grouping(jobs))
         states.add(transaction_states)
         dice.shuffle(jobs)
 
     assert len(states) == 1
 
 
-async def _state_after(world: World, category: Category, groups: Sequence[Sequence[MergeJob]]) -> str:
+async def _state_after(merge_harness: World, category: Category, groups: Sequence[Sequence[MergeJob]]) -> str:
     """What the inventory would be; rolled back afterwards."""
-    async with world.pool.acquire() as conn:
+    async with merge_harness.pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
         for group in groups:
             await merge(conn, category, group, untold)
-        state = [[tuple(row.values()) for row in await conn.fetch(sql, world.workspace_id)] for sql in STATE]
+        state = [
+            [tuple(row.values()) for row in await conn.fetch(sql, merge_harness.workspace_id)]
+            for sql in STATE
+        ]
         await transaction.rollback()
     return repr(state)
 
 
 @pytest.mark.parametrize("category", list(SEEN))
 async def test_slow_look_that_is_merged_after_a_newer_one_misses_nothing(
-    world: World, category: Category
+    merge_harness: World, category: Category
 ) -> None:
     looked = coverage_of(category, "app.lab.test")
 
     async def merge_look(minute: int, *raws: Mapping[str, object]) -> int:
-        await world.merge(category, world.job(category, *raws, minute=minute, coverage=looked))
-        return int(await world.pool.fetchval(MISSES, world.workspace_id, at(9)))
+        await merge_harness.merge(
+            category, merge_harness.job(category, *raws, minute=minute, coverage=looked)
+        )
+        return int(await merge_harness.pool.fetchval(MISSES, merge_harness.workspace_id, at(9)))
 
     await merge_look(9, SEEN[category])
     slow = [await merge_look(minute) for minute in (1, 2, 3)]
@@ -223,18 +232,20 @@ async def test_slow_look_that_is_merged_after_a_newer_one_misses_nothing(
     assert newer > 0
 
 
-async def test_repeated_merge_of_the_same_results_changes_nothing_more(world: World) -> None:
+async def test_repeated_merge_of_the_same_results_changes_nothing_more(merge_harness: World) -> None:
     dice = random.Random(3)
     jobs = [
-        world.job(category, *(some_record(dice, category, "app.lab.test") for _ in range(6)), minute=index)
+        merge_harness.job(
+            category, *(some_record(dice, category, "app.lab.test") for _ in range(6)), minute=index
+        )
         for index, category in enumerate(TOOL_OF)
     ]
     by_tool = {job.tool_id: job for job in jobs}
     states = []
     for _ in range(2):
         for category, tool in TOOL_OF.items():
-            await world.merge(category, by_tool[tool])
-        states.append([await world.rows(sql) for sql in STATE])
+            await merge_harness.merge(category, by_tool[tool])
+        states.append([await merge_harness.rows(sql) for sql in STATE])
 
     assert states[0] == states[1]
     assert all(states[0])

@@ -46,7 +46,7 @@ LOOK_S = 0.5
 
 
 @pytest_asyncio.fixture
-async def world(
+async def deployment(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[World]:
     monkeypatch.setattr(noting, "NOTE_S", 0.1)
@@ -68,44 +68,44 @@ class TestWhoIsTold:
             yield sweeps
 
     async def test_worker_that_lets_work_wait_is_told_once_and_then_lost(
-        self, world: World, patient: SweepWorld
+        self, deployment: World, patient: SweepWorld
     ) -> None:
-        async with joined_host(world) as host:
-            await waiting_batch(world)
-            await came_long_ago(world, host)
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
 
             told = await patient.sweep(Part.MISSING_POLLS)
             again = await patient.sweep(Part.MISSING_POLLS)
-            is_told = await row_of(world, host, "status", "not_polling")
-            await world.pool.execute("UPDATE workers SET not_polling_since = now() - $1::interval", LONG)
+            is_told = await row_of(deployment, host, "status", "not_polling")
+            await deployment.pool.execute("UPDATE workers SET not_polling_since = now() - $1::interval", LONG)
             lost = await patient.sweep(Part.MISSING_POLLS)
 
         assert (told, again, lost) == (Report(1, 1), Report(1, 0), Report(1, 1))
         assert is_told == ("online", ["probe"])
-        assert await row_of(world, host, "status", "not_polling") == ("offline", ["probe"])
-        assert await world.pool.fetchval("SELECT count(*) FROM worker_losses") == 1
-        assert await loss_reasons(world) == ["not_polling"]
+        assert await row_of(deployment, host, "status", "not_polling") == ("offline", ["probe"])
+        assert await deployment.pool.fetchval("SELECT count(*) FROM worker_losses") == 1
+        assert await loss_reasons(deployment) == ["not_polling"]
 
     async def test_worker_that_polls_is_left_alone_whoever_noted_it(
-        self, world: World, patient: SweepWorld
+        self, deployment: World, patient: SweepWorld
     ) -> None:
-        async with joined_host(world) as host:
-            await waiting_batch(world)
-            await came_long_ago(world, host)
-            await note(world, host)
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await note(deployment, host)
 
             assert await patient.sweep(Part.MISSING_POLLS) == Report()
 
     async def test_worker_that_is_full_or_has_nothing_to_take_is_left_alone(
-        self, world: World, patient: SweepWorld
+        self, deployment: World, patient: SweepWorld
     ) -> None:
-        async with claimed_host(world, 1) as (host, _, _):
-            await came_long_ago(world, host)
+        async with claimed_host(deployment, 1) as (host, _, _):
+            await came_long_ago(deployment, host)
             nothing_waits = await patient.sweep(Part.MISSING_POLLS)
-            await waiting_batch(world)
-            await world.pool.execute("UPDATE workers SET slots = '{\"probe\": 1}'")
+            await waiting_batch(deployment)
+            await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 1}'")
             is_full = await patient.sweep(Part.MISSING_POLLS)
-            await world.pool.execute("UPDATE workers SET slots = '{\"probe\": 2}'")
+            await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 2}'")
             has_room = await patient.sweep(Part.MISSING_POLLS)
 
         assert (nothing_waits, is_full, has_room) == (Report(), Report(), Report(1, 1))
@@ -114,13 +114,13 @@ class TestWhoIsTold:
         ("seen", "steady"), [(LONG, LONG), (timedelta(0), LONG / 4)], ids=["gone", "just back"]
     )
     async def test_missing_polls_say_nothing_while_no_gateway_noted_any(
-        self, world: World, patient: SweepWorld, seen: timedelta, steady: timedelta
+        self, deployment: World, patient: SweepWorld, seen: timedelta, steady: timedelta
     ) -> None:
-        await world.stop_gateway()
-        async with joined_host(world) as host:
-            await waiting_batch(world)
-            await came_long_ago(world, host)
-            await world.pool.execute(
+        await deployment.stop_gateway()
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await deployment.pool.execute(
                 """UPDATE gateway_replicas
                    SET seen_at = now() - $1::interval, healthy_since = now() - $2::interval""",
                 seen,
@@ -129,19 +129,19 @@ class TestWhoIsTold:
 
             assert await patient.sweep(Part.MISSING_POLLS) == Report()
 
-    async def test_new_life_of_a_worker_is_given_time(self, world: World, patient: SweepWorld) -> None:
-        async with joined_host(world) as host:
-            await waiting_batch(world)
-            await came_long_ago(world, host)
-            await note(world, host)
+    async def test_new_life_of_a_worker_is_given_time(self, deployment: World, patient: SweepWorld) -> None:
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await note(deployment, host)
             await patient.sweep(Part.MISSING_POLLS)
             await host.api.leave()
-            async with joined_host(world, host.joined.token) as next_life:
-                await world.pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp()")
+            async with joined_host(deployment, host.joined.token) as next_life:
+                await deployment.pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp()")
 
                 assert await patient.sweep(Part.MISSING_POLLS) == Report()
-                assert await row_of(world, next_life, "status", "not_polling") == ("online", [])
-        assert await world.pool.fetchval("SELECT count(*) FROM worker_polls") == 0
+                assert await row_of(deployment, next_life, "status", "not_polling") == ("online", [])
+        assert await deployment.pool.fetchval("SELECT count(*) FROM worker_polls") == 0
 
 
 async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_only(
@@ -167,55 +167,59 @@ async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_onl
 
 
 async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
-    world: World, sweeps: SweepWorld
+    deployment: World, sweeps: SweepWorld
 ) -> None:
     async def is_told() -> bool:
         return (await sweeps.sweep(Part.MISSING_POLLS)).changed > 0
 
-    async with core_of(world.settings), line_to(world.settings.gateway_port) as line, worker_on(world, line):
-        await until(lambda: world.pool.fetchval("SELECT count(*) FROM worker_polls"))
+    async with (
+        core_of(deployment.settings),
+        line_to(deployment.settings.gateway_port) as line,
+        worker_on(deployment, line),
+    ):
+        await until(lambda: deployment.pool.fetchval("SELECT count(*) FROM worker_polls"))
         line.die()
-        run_id = await world.start_run(1)
+        run_id = await deployment.start_run(1)
         await until(is_told)
-        assert await world.closed(run_id) == "completed"
-        await until(lambda: world.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
-    assert await world.attempts(run_id) == {"completed": 1}
-    assert await loss_reasons(world) == []
+        assert await deployment.closed(run_id) == "completed"
+        await until(lambda: deployment.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
+    assert await deployment.attempts(run_id) == {"completed": 1}
+    assert await loss_reasons(deployment) == []
 
 
 async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_polls(
-    world: World, sweeps: SweepWorld
+    deployment: World, sweeps: SweepWorld
 ) -> None:
     async def sweep_finds(status: str) -> bool:
         await sweeps.sweep(Part.MISSING_POLLS)
         return bool(
-            await world.pool.fetchval("SELECT status = $1 AND not_polling <> '{}' FROM workers", status)
+            await deployment.pool.fetchval("SELECT status = $1 AND not_polling <> '{}' FROM workers", status)
         )
 
     async def is_seen_again() -> bool:
-        return bool(await world.pool.fetchval("SELECT stream_seen_at > $1 FROM workers", seen))
+        return bool(await deployment.pool.fetchval("SELECT stream_seen_at > $1 FROM workers", seen))
 
-    other = world.settings.model_copy(update={"gateway_port": free_port()})
+    other = deployment.settings.model_copy(update={"gateway_port": free_port()})
     async with (
-        core_of(world.settings),
+        core_of(deployment.settings),
         gateway_on(other),
-        raw_host(world) as host,
-        open_stream(world, host.host) as messages,
+        raw_host(deployment) as host,
+        open_stream(deployment, host.host) as messages,
         beating(host),
     ):
-        run_id = await world.start_run(1)
+        run_id = await deployment.start_run(1)
         await until(lambda: sweep_finds("online"))
         assert await next_of(messages, "renew_polls") == ["probe"]
 
         await until(lambda: sweep_finds("offline"))
-        async with world.pool.acquire() as conn:
-            why = await why_run(conn, world.workspace_id, run_id)
-        seen = await world.pool.fetchval("SELECT stream_seen_at FROM workers")
+        async with deployment.pool.acquire() as conn:
+            why = await why_run(conn, deployment.workspace_id, run_id)
+        seen = await deployment.pool.fetchval("SELECT stream_seen_at FROM workers")
         await until(is_seen_again)
-        is_back_too_soon = await world.is_online("host")
+        is_back_too_soon = await deployment.is_online("host")
 
         poll = asyncio.create_task(host.poll())
-        await until(lambda: world.is_online("host"))
+        await until(lambda: deployment.is_online("host"))
         poll.cancel()
         await asyncio.wait([poll])
 
@@ -223,40 +227,40 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
     assert [group.explanation.text for step in why.steps for group in step.groups] == [
         "no live worker for the tool set probe (1 not polling)"
     ]
-    assert await loss_reasons(world) == ["not_polling"]
-    assert await row_of(world, host.host, "not_polling") == ([],)
+    assert await loss_reasons(deployment) == ["not_polling"]
+    assert await row_of(deployment, host.host, "not_polling") == ([],)
 
 
-async def waiting_batch(world: World) -> None:
+async def waiting_batch(deployment: World) -> None:
     """A batch that has waited for long on the queue of the workspace's workers."""
-    await dispatch(world, await world.start_run(2))
-    await world.pool.execute("UPDATE dispatches SET created_at = now() - $1::interval", LONG)
+    await dispatch(deployment, await deployment.start_run(2))
+    await deployment.pool.execute("UPDATE dispatches SET created_at = now() - $1::interval", LONG)
 
 
-async def came_long_ago(world: World, host: Host) -> None:
+async def came_long_ago(deployment: World, host: Host) -> None:
     """A host that is there since long, as is a gateway."""
-    await world.pool.execute(
+    await deployment.pool.execute(
         "UPDATE workers SET joined_at = now() - $2::interval, stream_seen_at = now() WHERE id = $1",
         UUID(host.joined.worker_id),
         LONG,
     )
-    async with world.pool.acquire() as conn:
+    async with deployment.pool.acquire() as conn:
         await polls.note_gateway(conn, "gateway", 120)
 
 
-async def note(world: World, host: Host) -> None:
-    async with world.pool.acquire() as conn:
+async def note(deployment: World, host: Host) -> None:
+    async with deployment.pool.acquire() as conn:
         await polls.note(conn, [Polled(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")])
 
 
-async def row_of(world: World, host: Host, *columns: str) -> tuple[object, ...]:
-    row = await world.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
+async def row_of(deployment: World, host: Host, *columns: str) -> tuple[object, ...]:
+    row = await deployment.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
     assert row is not None
     return tuple(row[column] for column in columns)
 
 
-async def loss_reasons(world: World) -> list[str]:
-    rows = await world.pool.fetch("SELECT data FROM outbox WHERE type = 'worker.timed_out'")
+async def loss_reasons(deployment: World) -> list[str]:
+    rows = await deployment.pool.fetch("SELECT data FROM outbox WHERE type = 'worker.timed_out'")
     return [row["data"]["reason"] for row in rows]
 
 
@@ -323,13 +327,13 @@ async def line_to(port: int) -> AsyncIterator[Line]:
 
 
 @asynccontextmanager
-async def worker_on(world: World, line: Line) -> AsyncIterator[None]:
+async def worker_on(deployment: World, line: Line) -> AsyncIterator[None]:
     """A scan worker that reaches the gateway over a line."""
     stop = asyncio.Event()
-    settings = replace(world.scan_settings(), temporal_address=line.address)
+    settings = replace(deployment.scan_settings(), temporal_address=line.address)
     worker = asyncio.create_task(run_scan_worker(settings, stop))
     try:
-        await until(lambda: world.is_online("one"))
+        await until(lambda: deployment.is_online("one"))
         yield
     finally:
         stop.set()

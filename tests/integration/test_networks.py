@@ -78,7 +78,7 @@ async def test_network_is_made_changed_and_deleted(caller: Caller, pool: Pool) -
     ]
 
 
-async def test_network_that_is_none_is_refused_with_its_reason(world: ApiWorld, caller: Caller) -> None:
+async def test_network_that_is_none_is_refused_with_its_reason(api: ApiWorld, caller: Caller) -> None:
     await network(caller)
     same_range = await caller.http.post("/v1/networks", json={"name": "other site", "cidrs": [SITE]})
 
@@ -90,7 +90,7 @@ async def test_network_that_is_none_is_refused_with_its_reason(world: ApiWorld, 
         ({"name": "none", "cidrs": []}, 422, "request.invalid"),
         ({"name": str(uuid4()), "cidrs": [SITE]}, 422, "name.ambiguous"),
     ]
-    async with world.caller_of(caller.workspace_id, [Scope.TARGETS_READ, Scope.TARGETS_WRITE]) as reader:
+    async with api.caller_of(caller.workspace_id, [Scope.TARGETS_READ, Scope.TARGETS_WRITE]) as reader:
         forbidden = await reader.http.post("/v1/networks", json={"name": "mine", "cidrs": [SITE]})
         seen = await reader.http.get("/v1/networks")
 
@@ -102,11 +102,11 @@ async def test_network_that_is_none_is_refused_with_its_reason(world: ApiWorld, 
 
 
 async def test_network_is_not_deleted_while_something_refers_to_it(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     site = await network(caller)
     path = f"/v1/networks/{site}"
-    pepper = world.app.state.resources.pepper
+    pepper = api.app.state.resources.pepper
     targeted = (await target(caller, "10.1.2.3", "site")).json()["id"]
     host = await enrol(pool, caller.workspace_id, network_id=UUID(site))
     async with pool.acquire() as conn, conn.transaction():
@@ -170,10 +170,10 @@ async def test_same_address_in_two_networks_is_two_targets(caller: Caller, pool:
     )
 
 
-async def test_network_of_another_workspace_is_nobodys(world: ApiWorld, caller: Caller, pool: Pool) -> None:
-    async with world.caller("theirs") as theirs:
+async def test_network_of_another_workspace_is_nobodys(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    async with api.caller("theirs") as theirs:
         foreign = await network(theirs, "theirs")
-    ours = await world.add_target(caller, "ours.test")
+    ours = await api.add_target(caller, "ours.test")
 
     answers = [
         await target(caller, "10.1.2.3", foreign),
@@ -189,7 +189,7 @@ async def test_network_of_another_workspace_is_nobodys(world: ApiWorld, caller: 
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(foreign))
     async with pool.acquire() as conn:
         with pytest.raises(NotFound):
-            await create_key(conn, key, world.app.state.resources.pepper)
+            await create_key(conn, key, api.app.state.resources.pepper)
 
 
 async def test_cidrs_are_not_taken_from_under_a_target(caller: Caller) -> None:
@@ -318,10 +318,10 @@ async def _waits(pool: Pool) -> bool:
 
 
 async def test_networks_are_managed_from_the_command_line(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         made = await terminal.run("network", "create", "site", SITE, "--json")
         edited = await terminal.run("network", "edit", "site", "--cidr", "10.1.0.0/17")
         shown = await terminal.run("network", "show", "site")

@@ -25,6 +25,7 @@ from runlane.sweeps import Retention
 from tests.integration.delivery_world import detected
 from tests.integration.event_bus import are_published, lane, produce, quick_lanes, relay, running
 from tests.integration.inboxes import add_key, cancelled, failed, inbox, tell
+from tests.support.factories import insert_workspace
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -83,7 +84,7 @@ async def test_all_of_a_large_audience_are_told_once_in_portions(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notifications, "MOST_AT_ONCE", 100)
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     await pool.execute(
         "INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)"
         " SELECT w, 'n' || n, left(md5(w || '/' || n), 20), sha256((w || '/' || n)::bytea), '{*}'"

@@ -20,6 +20,7 @@ from runlane.db.views.why import why_job
 from runlane.definitions import parse_definition
 from runlane.jobs import Priority
 from tests.integration.scan_host import enrol
+from tests.support.factories import insert_target
 
 pytestmark = pytest.mark.integration
 
@@ -45,15 +46,7 @@ class Scene:
     async def begin(self, *targets: tuple[str, str]) -> UUID:
         """A run of port scans over new targets, each a kind and a value."""
         async with self.pool.acquire() as conn, conn.transaction():
-            ids = [
-                await conn.fetchval(
-                    "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, $2, $3) RETURNING id",
-                    self.workspace_id,
-                    kind,
-                    value,
-                )
-                for kind, value in targets
-            ]
+            ids = [await insert_target(conn, self.workspace_id, kind, value) for kind, value in targets]
             if targets[0][0] == "domain":
                 await conn.execute(NAME, ids[0], f"inside.{targets[0][1]}", INSIDE)
                 await conn.execute(NAME, ids[0], f"elsewhere.{targets[0][1]}", "192.168.7.7")

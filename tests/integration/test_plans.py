@@ -26,16 +26,9 @@ from runlane.db import (
 from runlane.db.pool import Pool
 from runlane.db.views import heads
 from runlane.definitions import parse_definition
+from tests.support.query_plans import plan
 
 pytestmark = pytest.mark.breaks_invariants  # rows are written without their events
-
-
-async def plan(pool: Pool, sql: str, *args: object) -> str:
-    """The plan that is used once statistics say that finished rows outnumber live ones by far."""
-    async with pool.acquire() as conn, conn.transaction():
-        await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)
-    return "\n".join(row[0] for row in rows)
 
 
 @pytest.fixture

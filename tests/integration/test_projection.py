@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from lanes import outages, summaries, turns, unordered
 from lanes.projection import ProjectionSink
 from runlane import names
-from runlane.db import lanes, statistics, summary_runs
+from runlane.db import statistics, summary_runs
 from runlane.db import summaries as summaries_db
 from runlane.db.pool import Connection, Pool
 from runlane.db.sweeps import pruning
@@ -24,6 +24,8 @@ from runlane.tools import Category
 from tests.integration.event_bus import cancelled, created, lane, produce, relay, running
 from tests.integration.inboxes import failed
 from tests.integration.merge_world import World
+from tests.support.factories import insert_run_target, insert_workspace
+from tests.support.projections import hand, settle
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -91,20 +93,6 @@ async def values(pool: Pool, workspace_id: UUID) -> dict[str, int]:
     return {row["metric"]: row["value"] for row in rows}
 
 
-async def hand(pool: Pool, events: Sequence[Envelope]) -> None:
-    """Hands events to the sink as a turn of the lane would: what its inbox knows goes no further."""
-    async with pool.acquire() as conn, conn.transaction():
-        now = await conn.fetchval("SELECT clock_timestamp()")
-        new = await lanes.receive(conn, "projection", list({event.id for event in events}))
-        by_id = {event.id: event for event in events if event.id in new}
-        await ProjectionSink().handle(conn, [BusEvent(event, 1, now) for event in by_id.values()])
-
-
-async def settle(pool: Pool) -> None:
-    while await summaries.tell_of_runs(pool) or await summaries.turn(pool):
-        pass
-
-
 @pytest.mark.usefixtures("_quick_lane")
 async def test_statistics_equal_what_happened_though_the_lane_fails_dies_and_loses_the_stream(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
@@ -137,12 +125,7 @@ async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_how
     pool: Pool,
 ) -> None:
     world = await World.make(pool)
-    await pool.execute(
-        "INSERT INTO run_targets (workspace_id, run_id, target_id) VALUES ($1, $2, $3)",
-        world.workspace_id,
-        world.run_id,
-        world.target_id,
-    )
+    await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
     told = await scans(world)
     random = Random(7)
     for _ in range(3):
@@ -188,12 +171,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
         world.workspace_id,
         world.run_id,
     )
-    await pool.execute(
-        "INSERT INTO run_targets (workspace_id, run_id, target_id) VALUES ($1, $2, $3)",
-        world.workspace_id,
-        other,
-        world.target_id,
-    )
+    await insert_run_target(pool, world.workspace_id, other, world.target_id)
     await hand(pool, [run_event(world, "started")])
     assert await pool.fetchval("SELECT count(*) FROM target_summaries") == 0
     assert await summaries.tell_of_runs(pool) == 20
@@ -211,12 +189,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
 
 async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(pool: Pool) -> None:
     world = await World.make(pool)
-    await pool.execute(
-        "INSERT INTO run_targets (workspace_id, run_id, target_id) VALUES ($1, $2, $3)",
-        world.workspace_id,
-        world.run_id,
-        world.target_id,
-    )
+    await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
     await hand(pool, await scans(world))
     await settle(pool)
     kept = "SELECT to_jsonb(s) - 'invalidations' - 'refreshed_at' FROM target_summaries s"
@@ -300,7 +273,7 @@ async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> 
 
 async def test_a_snapshot_is_taken_once_a_day_of_each_workspace_and_told(pool: Pool) -> None:
     world = await World.make(pool)
-    empty: UUID = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('e') RETURNING id")
+    empty: UUID = await insert_workspace(pool, "e")
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
         world.workspace_id,

@@ -18,8 +18,8 @@ from runlane.events import BusEvent, Envelope
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.merge_world import START
-from tests.integration.test_triggers import end_runs, hops_of, relay, save
 from tests.support.cli import Terminal
+from tests.support.triggers import end_runs, hops_of, relay, save
 
 pytestmark = pytest.mark.integration
 
@@ -84,18 +84,18 @@ async def finding(pool: Pool, caller: Caller, asset_id: UUID, severity: str = "h
 
 
 @pytest_asyncio.fixture
-async def tagged(world: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
+async def tagged(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
     """Path of a project of a tag that no target has; five assets are compared, two at once."""
     monkeypatch.setattr(memberships, "PORTION", 2)
-    await find(pool, await world.add_target(caller, "shop.test"), *(f"{n}.shop.test" for n in range(5)))
+    await find(pool, await api.add_target(caller, "shop.test"), *(f"{n}.shop.test" for n in range(5)))
     made = await project(caller, "tagged", {"kind": "tag", "value": "lab"})
     return f"{ROOT}/{made['id']}"
 
 
 async def test_project_is_made_changed_and_deleted_with_its_version_and_leaves_a_trail(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    target = await world.add_target(caller, "shop.test")
+    target = await api.add_target(caller, "shop.test")
     await find(pool, target, "shop.test", "www.shop.test", "shop.test.evil.test", "myshop.test")
     made = await project(caller, "shop", DOMAIN, {"kind": "domain", "value": "*.Shop.test"})
     await evaluate_all(pool)
@@ -147,10 +147,10 @@ async def test_everything_that_is_wrong_with_a_project_is_said_at_once(caller: C
 
 
 async def test_group_that_a_project_is_about_cannot_be_deleted_and_its_members_are_in(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await find(pool, await world.add_target(caller, "shop.test"), "a.shop.test")
-    await find(pool, await world.add_target(caller, "other.test"), "a.other.test")
+    await find(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
+    await find(pool, await api.add_target(caller, "other.test"), "a.other.test")
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
     made = await project(caller, "grouped", {"kind": "group", "value": "shops"})
     await evaluate_all(pool)
@@ -195,22 +195,22 @@ async def test_what_changes_behind_a_comparison_that_is_under_way_is_seen_by_the
 
 
 async def test_new_assets_start_one_run_of_each_project_that_says_which_one_it_is_for(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "any", on="project.assets.added")
     await save(caller, "named", on=[{"event": "project.assets.added", "projects": "shop"}])
     await save(caller, "other", on=[{"event": "project.assets.added", "projects": ["unknown"]}])
     one = await project(caller, "shop")
     two = await project(caller, "tagged", {"kind": "tag", "value": "lab"})
-    target = await world.add_target(caller, "shop.test")
+    target = await api.add_target(caller, "shop.test")
     await pool.execute("UPDATE targets SET tags = '{lab}'")
     found = await find(pool, target, "www.shop.test", "a.shop.test")
 
     await hand(pool, [sent(caller, "asset.discovered", asset_id=each) for each in found])
     await hand(pool, [sent(caller, "asset.discovered", asset_id=each) for each in found])
-    await relay(world, settings)
-    await relay(world, settings)
-    await end_runs(world)
+    await relay(api, settings)
+    await relay(api, settings)
+    await end_runs(api)
 
     rows = await pool.fetch("SELECT name, project_id, hops, created_by FROM job_histories")
     assert {(row["name"], str(row["project_id"])) for row in rows} == {
@@ -233,31 +233,31 @@ async def test_new_assets_start_one_run_of_each_project_that_says_which_one_it_i
 
 
 async def test_run_that_adds_assets_to_its_own_project_starts_itself_three_times_and_then_says_so(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "again", on="project.assets.added")
     await project(caller)
-    target = await world.add_target(caller, "shop.test")
+    target = await api.add_target(caller, "shop.test")
     run_id: UUID | None = None
 
     for turn in range(6):
         (found,) = await find(pool, target, f"a{turn}.shop.test", run_id=run_id)
         await hand(pool, [sent(caller, "asset.discovered", run_id, asset_id=found)])
-        await relay(world, settings)
+        await relay(api, settings)
         newest = await pool.fetchval("SELECT id FROM job_histories ORDER BY hops DESC LIMIT 1")
         run_id = newest
 
-    assert sorted(await hops_of(world)) == [1, 2, 3]
+    assert sorted(await hops_of(api)) == [1, 2, 3]
     stopped = await pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped' LIMIT 1")
     assert (stopped["cause"], stopped["reason"]) == ("project.assets.added", "hop_limit")
 
 
 async def test_change_of_rules_by_a_person_starts_runs_on_what_runs_far_away_have_found(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
-    target = await world.add_target(caller, "shop.test")
-    run = UUID(await world.start_run(caller, target))
+    target = await api.add_target(caller, "shop.test")
+    run = UUID(await api.start_run(caller, target))
     await pool.execute("UPDATE job_histories SET hops = 3")
     await find(pool, target, "www.shop.test", run_id=run)
     await project(caller)
@@ -272,13 +272,13 @@ async def test_change_of_rules_by_a_person_starts_runs_on_what_runs_far_away_hav
 
 
 async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_others_do_not(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
     await save(caller, "inside", on=[{"event": event, "projects": ["shop"], "severity": ["high"]}])
     await save(caller, "light", on=[{"event": event, "projects": ["shop"], "severity": ["low"]}])
     made = await project(caller)
-    target = await world.add_target(caller, "shop.test")
+    target = await api.add_target(caller, "shop.test")
     assets = await find(pool, target, "www.shop.test", "elsewhere.test")
     findings = [await finding(pool, caller, asset) for asset in assets]
 
@@ -294,7 +294,7 @@ async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_othe
             for found, asset in zip(findings, assets, strict=True)
         ],
     )
-    await relay(world, settings)
+    await relay(api, settings)
 
     (row,) = await pool.fetch("SELECT id, name, project_id, created_by FROM job_histories")
     assert (row["name"], str(row["project_id"])) == ("inside", made["id"])
@@ -312,26 +312,26 @@ async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_othe
 
 
 async def test_project_that_is_deleted_starts_nothing_any_more(
-    world: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
     made = await project(caller)
-    (found,) = await find(pool, await world.add_target(caller, "shop.test"), "www.shop.test")
+    (found,) = await find(pool, await api.add_target(caller, "shop.test"), "www.shop.test")
     await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
 
     await caller.http.delete(f"{ROOT}/{made['id']}")
     await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
-    await relay(world, settings)
+    await relay(api, settings)
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 0
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_project_is_made_listed_changed_and_deleted_from_the_command_line(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
-    async with served(world.app) as url:
-        await _use(Terminal(url, caller.key, tmp_path, world.settings))
+    async with served(api.app) as url:
+        await _use(Terminal(url, caller.key, tmp_path, api.settings))
 
 
 async def _use(terminal: Terminal) -> None:

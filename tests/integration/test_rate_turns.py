@@ -11,7 +11,7 @@ from runlane.db.pool import Pool
 from runlane.db.sweeps import pruning
 from runlane.sweeps import Retention
 from tests.integration.scan_host import ScanHost, enrol
-from tests.integration.test_rates import ask, dispatched, set_rate, take
+from tests.support.rate_limits import ask, dispatched, set_rate, take
 
 pytestmark = [
     pytest.mark.integration,

@@ -6,9 +6,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane import names
 from runlane.db import rate_rules, rates
-from runlane.db.dispatch import Batches, NextBatches, next_batches
 from runlane.db.keys import NewKey, Scope, check_pepper, create_key
 from runlane.db.pool import Pool
 from runlane.db.starting import StartRun, start_run
@@ -19,64 +17,12 @@ from runlane.errors import Invalid
 from runlane.sweeps import Retention
 from runlane.waiting import Reason
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
-from tests.integration.scan_host import ScanHost, enrol
+from tests.integration.scan_host import enrol
 from tests.support.cli import Terminal
+from tests.support.factories import insert_workspace
+from tests.support.rate_limits import ask, dispatched, set_rate, take
 
 pytestmark = pytest.mark.integration
-
-
-async def dispatched(
-    pool: Pool, workspace_id: UUID, tool: str = "portprobe", jobs: int = 4, ports: str | None = None
-) -> list[UUID]:
-    """Jobs of one target, each in a batch of its own; the dispatches."""
-    config = {"ports": ports} if ports else {}
-    definition = parse_definition({"name": "t", "jobs": {"only": {"run": tool, "config": config}}})
-    async with pool.acquire() as conn, conn.transaction():
-        target_id = await conn.fetchval(
-            """INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', $2) RETURNING id""",
-            workspace_id,
-            f"{uuid4().hex}.test",
-        )
-        run_id = (await start_run(conn, StartRun(workspace_id, definition, [target_id], "t"))).run_id
-        await conn.execute(
-            """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id,
-                                 subject_id, spec, priority, ordinal)
-               SELECT $1, $2, 'only', $3, toolset, category, $4, uuidv7(),
-                      '{"host": "a.test", "kind": "host"}', 2, n
-               FROM tools, generate_series(1, $5) n WHERE id = $3""",
-            workspace_id,
-            run_id,
-            tool,
-            target_id,
-            jobs - await conn.fetchval("SELECT count(*)::int FROM jobs WHERE run_id = $1", run_id),
-        )
-        rows = await conn.fetch("SELECT id FROM jobs WHERE run_id = $1 ORDER BY id", run_id)
-        found = []
-        for number, row in enumerate(rows):
-            dispatch_id = await conn.fetchval(
-                """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
-                                           call_number, task_queue, priority, size)
-                   VALUES ($1, $2, 'only', 'run/' || $2::uuid::text, 'x', $3, $4, 2, 1)
-                   RETURNING id""",
-                workspace_id,
-                run_id,
-                number,
-                names.scan_queue(workspace_id, "probe"),
-            )
-            await conn.execute("UPDATE jobs SET dispatch_id = $2 WHERE id = $1", row["id"], dispatch_id)
-            found.append(dispatch_id)
-    return found
-
-
-async def set_rate(
-    pool: Pool, workspace_id: UUID | None, per_second: int, target_id: UUID | None = None
-) -> None:
-    await pool.execute(
-        "INSERT INTO rates (workspace_id, target_id, per_second) VALUES ($1, $2, $3)",
-        workspace_id,
-        target_id,
-        per_second,
-    )
 
 
 async def running(pool: Pool) -> UUID:
@@ -86,20 +32,6 @@ async def running(pool: Pool) -> UUID:
         "UPDATE job_histories SET status = 'running', owner = 'w' RETURNING id"
     )
     return run_id
-
-
-async def ask(pool: Pool, run_id: UUID, number: int) -> Batches:
-    """The next batches of its step."""
-    workspace_id = await pool.fetchval("SELECT workspace_id FROM job_histories WHERE id = $1", run_id)
-    call = NextBatches(run_id, workspace_id, f"run/{run_id}", "w", "w", number, {"only": 16})
-    async with pool.acquire() as conn, conn.transaction():
-        return await next_batches(conn, call)
-
-
-async def take(host: ScanHost, dispatch_id: UUID, key: str = "key") -> list[object]:
-    """The shares of what is claimed."""
-    answer = await host.claim(dispatch_id, f"{key}/{dispatch_id}", 10)
-    return [job.spec.get("rate_per_s") for job in answer.jobs]
 
 
 @pytest.mark.parametrize("scope", ["target", "workspace", "platform"])
@@ -281,7 +213,7 @@ async def test_tool_that_cannot_keep_to_a_rate_is_skipped_for_what_has_one_only(
 async def test_tools_that_send_nothing_and_workspaces_without_rates_pay_nothing(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     await set_rate(pool, other, 1)
     (free,) = await dispatched(pool, workspace_id, jobs=1)
     (silent,) = await dispatched(pool, workspace_id, "noop", 1)
@@ -295,24 +227,24 @@ async def test_tools_that_send_nothing_and_workspaces_without_rates_pay_nothing(
 
 
 async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
-    world: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     body = {"per_second": 5, "target_id": target}
     first = await caller.http.put("/v1/rate-limits", json=body)
     again = await caller.http.put("/v1/rate-limits", json=body)
     both = await caller.http.put("/v1/rate-limits", json=body | {"network_id": str(uuid4())})
     missing = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "target_id": str(uuid4())})
     async with pool.acquire() as conn, conn.transaction():
-        pepper = check_pepper(world.settings.key_pepper.get_secret_value())
+        pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     platform = await caller.http.put("/v1/platform/rate-limits", json={"per_second": 9}, headers=headers)
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         foreign = await theirs.http.delete(f"/v1/rate-limits/{first.json()['id']}")
         seen = (await theirs.http.get("/v1/rate-limits")).json()["items"]
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed = await terminal.run("rate", "list", "--json")
         removed = await terminal.run("rate", "remove", first.json()["id"], "--json")
 
@@ -335,11 +267,11 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
 
 
 async def test_last_rate_that_there_may_be_is_changed_and_no_other_is_set(
-    world: ApiWorld, caller: Caller, monkeypatch: pytest.MonkeyPatch
+    api: ApiWorld, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A workspace with as many rates as it may have could change none of them."""
     monkeypatch.setattr(rate_rules, "MAX_RATES", 1)
-    of_target = {"target_id": await world.add_target(caller)}
+    of_target = {"target_id": await api.add_target(caller)}
     await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 5})
 
     changed = await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 6})

@@ -78,9 +78,9 @@ async def test_an_event_mirrors_the_request_and_its_answer(caller: Caller, pool:
 
 
 async def test_a_long_list_of_a_request_is_told_by_its_length(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await world.add_target(caller, "a.test")
+    await api.add_target(caller, "a.test")
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()["id"]
     retag = {"targets": [(await caller.http.get("/v1/targets")).json()["items"][0]["id"]], "add": ["prod"]}
     await caller.http.post("/v1/targets/tags", json=retag)
@@ -110,9 +110,9 @@ async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool:
 
 
 async def test_events_of_a_run_that_events_started_say_how_far_that_went(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    runs = [UUID(await world.start_run(caller, await world.add_target(caller, f"{n}.test"))) for n in "ab"]
+    runs = [UUID(await api.start_run(caller, await api.add_target(caller, f"{n}.test"))) for n in "ab"]
     await pool.execute("UPDATE job_histories SET hops = 2 WHERE id = $1", runs[1])
     async with pool.acquire() as conn, conn.transaction():
         for run in runs:

@@ -22,10 +22,10 @@ async def save(caller: Caller, name: str = "look", tool: str = "dnsprobe") -> st
 
 
 async def test_run_by_name_keeps_the_version_that_it_began_with(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     definition = await save(caller)
-    target = await world.add_target(caller)
+    target = await api.add_target(caller)
     body = {"definition": "look", "targets": [target]}
 
     first = (await caller.http.post("/v1/runs", json=body)).json()["run_id"]
@@ -61,16 +61,16 @@ async def test_versions_are_listed_and_name_who_saved_them(caller: Caller) -> No
 
 
 async def test_name_of_another_workspace_or_of_a_deleted_definition_is_unknown(
-    world: ApiWorld, caller: Caller
+    api: ApiWorld, caller: Caller
 ) -> None:
     definition = await save(caller)
-    async with world.caller("theirs") as theirs:
-        body = {"definition": "look", "targets": [await world.add_target(theirs)]}
+    async with api.caller("theirs") as theirs:
+        body = {"definition": "look", "targets": [await api.add_target(theirs)]}
         foreign = await theirs.http.post("/v1/runs", json=body)
         hidden = [await theirs.http.get(f"/v1/definitions/{definition}{end}") for end in ("", "/versions")]
     await caller.http.delete(f"/v1/definitions/{definition}")
     deleted = await caller.http.post(
-        "/v1/runs", json={"definition": "look", "targets": [await world.add_target(caller)]}
+        "/v1/runs", json={"definition": "look", "targets": [await api.add_target(caller)]}
     )
 
     for answer in hidden:
@@ -80,13 +80,13 @@ async def test_name_of_another_workspace_or_of_a_deleted_definition_is_unknown(
 
 
 async def test_run_and_versions_by_name_from_the_command_line(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
     await save(caller, "deep look")
-    await world.add_target(caller)
+    await api.add_target(caller)
 
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         started = await terminal.run("run", "start", "-t", "lab.test", "--definition", "deep look", "--json")
         versions = await terminal.run("definition", "versions", "deep look", "--json")
         shown = await terminal.run("definition", "show", "deep look", "--json")

@@ -1,23 +1,20 @@
 """Schedules on real servers: rows told to Temporal, and what becomes of each fire."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
-import pytest_asyncio
 from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 from temporalio.service import RPCError
 
 from runlane import names
-from runlane.db.pool import Pool
 from runlane.schedules import FireOutcome, timing_of
 from runlane.settings import Settings
 from runlane.sweeps import Part
 from tests.integration.api_world import assert_problem
-from tests.integration.schedule_world import YEARLY, ScheduleWorld, is_found, schedule_world, served
+from tests.integration.schedule_world import YEARLY, ScheduleWorld, is_found, served
 from tests.integration.sweep_world import sweep_world
 from tests.waiting import until
 from workflows.schedules import spec_of
@@ -25,55 +22,53 @@ from workflows.schedules import spec_of
 pytestmark = pytest.mark.integration
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleWorld]:
-    async with schedule_world(settings, pool) as opened:
-        yield opened
-
-
-async def test_schedule_is_told_to_temporal_and_follows_its_row(world: ScheduleWorld) -> None:
-    schedule = await world.create(cron="30 2 * * mon-fri", time_zone="Europe/Berlin", catch_up_s=7200)
-    await world.relay()
-    made = await world.told(schedule)
-    await world.act(schedule, "pause")
-    await world.relay()
-    paused = await world.told(schedule)
-    shown = (await world.caller.http.get(f"/v1/schedules/{schedule}")).json()
-    await world.act(schedule, "resume")
-    await world.relay()
-    resumed = await world.told(schedule)
-    await world.act(schedule, "delete")
-    await world.relay()
+async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create(
+        cron="30 2 * * mon-fri", time_zone="Europe/Berlin", catch_up_s=7200
+    )
+    await schedule_harness.relay()
+    made = await schedule_harness.told(schedule)
+    await schedule_harness.act(schedule, "pause")
+    await schedule_harness.relay()
+    paused = await schedule_harness.told(schedule)
+    shown = (await schedule_harness.caller.http.get(f"/v1/schedules/{schedule}")).json()
+    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.relay()
+    resumed = await schedule_harness.told(schedule)
+    await schedule_harness.act(schedule, "delete")
+    await schedule_harness.relay()
 
     assert made.policy.catchup_window == timedelta(hours=2)
     assert (made.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
     assert (shown["next_fires"], shown["paused_at"] is not None) == ([], True)
     with pytest.raises(RPCError):
-        await world.told(schedule)
-    assert await world.events("scan.schedule.%") == [
+        await schedule_harness.told(schedule)
+    assert await schedule_harness.events("scan.schedule.%") == [
         "scan.schedule.created", "scan.schedule.updated", "scan.schedule.updated", "scan.schedule.deleted",
     ]  # fmt: skip
-    gone = await world.caller.http.get(f"/v1/schedules/{schedule}")
+    gone = await schedule_harness.caller.http.get(f"/v1/schedules/{schedule}")
     assert_problem(gone, 404, "schedule.not_found")
 
 
 async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is_told_again(
-    world: ScheduleWorld,
+    schedule_harness: ScheduleWorld,
 ) -> None:
-    schedule = await world.create()
-    await world.relay()
-    await world.client.get_schedule_handle(names.schedule_id(UUID(schedule))).pause(note="maintenance")
+    schedule = await schedule_harness.create()
+    await schedule_harness.relay()
+    await schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule))).pause(
+        note="maintenance"
+    )
 
-    await world.act(schedule, "pause")
-    await world.act(schedule, "resume")
-    await world.relay()
+    await schedule_harness.act(schedule, "pause")
+    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.relay()
 
-    state = (await world.told(schedule)).state
+    state = (await schedule_harness.told(schedule)).state
     assert (state.paused, state.note) == (True, "maintenance")
 
 
 async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too(
-    world: ScheduleWorld,
+    schedule_harness: ScheduleWorld,
 ) -> None:
     cases: list[tuple[dict[str, object], datetime]] = [
         ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 3, 26, tzinfo=UTC)),
@@ -83,12 +78,14 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
     ]
     plain = {"time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
     for spec, start_at in cases:
-        schedule = await world.create(f"fires {uuid4()}")
-        await world.relay()
+        schedule = await schedule_harness.create(f"fires {uuid4()}")
+        await schedule_harness.relay()
         timing = timing_of(plain | spec, UUID(schedule))
-        wanted = replace(await world.told(schedule), spec=replace(spec_of(timing), start_at=start_at))
-        handle = world.client.get_schedule_handle(f"test/{schedule}")
-        await world.client.create_schedule(handle.id, wanted)
+        wanted = replace(
+            await schedule_harness.told(schedule), spec=replace(spec_of(timing), start_at=start_at)
+        )
+        handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
+        await schedule_harness.client.create_schedule(handle.id, wanted)
         meant = (await handle.describe()).info.next_action_times
         await handle.delete()
 
@@ -96,145 +93,156 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
 
 
 async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_run_once(
-    world: ScheduleWorld,
+    schedule_harness: ScheduleWorld,
 ) -> None:
-    schedule = await world.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
-    await world.relay()
-    handle = world.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
+    schedule = await schedule_harness.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
+    await schedule_harness.relay()
+    handle = schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
     since, until_then = datetime(2026, 1, 1, 3, 30, tzinfo=UTC), datetime(2026, 1, 1, 6, 30, tzinfo=UTC)
     backfill = ScheduleBackfill(since, until_then, overlap=ScheduleOverlapPolicy.ALLOW_ALL)
 
     async def outcomes() -> list[object]:
-        return [entry["outcome"] for entry in await world.ledger(schedule)]
+        return [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
 
-    async with served(world):
+    async with served(schedule_harness):
         await handle.backfill(backfill)
         await until(lambda: is_found(outcomes, ["ran", "buffered", "skipped"]))
-        (ran, *_) = [entry for entry in await world.ledger(schedule) if entry["outcome"] == "ran"]
-        await world.caller.http.post(f"/v1/runs/{ran['run_id']}/cancel")
-        await world.relay()
+        (ran, *_) = [entry for entry in await schedule_harness.ledger(schedule) if entry["outcome"] == "ran"]
+        await schedule_harness.caller.http.post(f"/v1/runs/{ran['run_id']}/cancel")
+        await schedule_harness.relay()
         await until(lambda: is_found(outcomes, ["ran", "ran", "skipped"]))
-        again = await world.fire(schedule, 4)
+        again = await schedule_harness.fire(schedule, 4)
 
-    ledger = await world.ledger(schedule)
+    ledger = await schedule_harness.ledger(schedule)
     assert [entry["due_at"] for entry in ledger] == [f"2026-01-01T0{hour}:00:00Z" for hour in (4, 5, 6)]
-    runs = (await world.caller.http.get("/v1/runs")).json()["items"]
+    runs = (await schedule_harness.caller.http.get("/v1/runs")).json()["items"]
     assert {run["id"] for run in runs} == {entry["run_id"] for entry in ledger} - {None}
     assert {(run["trigger"], run["name"]) for run in runs} == {("schedule", "nightly")}
     assert again.outcome in {FireOutcome.RAN, FireOutcome.SKIPPED}
     assert len(runs) == 2
 
 
-async def test_two_tellings_of_one_fire_start_one_run(world: ScheduleWorld) -> None:
-    schedule = await world.create()
+async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
 
-    first, second = await asyncio.gather(world.fire(schedule), world.fire(schedule))
+    first, second = await asyncio.gather(schedule_harness.fire(schedule), schedule_harness.fire(schedule))
 
     assert first == second
     assert first.outcome is FireOutcome.RAN
-    assert await world.api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
+    assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
 
 
-async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(world: ScheduleWorld) -> None:
-    replacing = await world.create("replacing", overlap="cancel_other")
-    both = await world.create("both", overlap="allow")
+async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    replacing = await schedule_harness.create("replacing", overlap="cancel_other")
+    both = await schedule_harness.create("both", overlap="allow")
 
-    fired = [await world.fire(schedule, hour) for schedule in (replacing, both) for hour in (0, 1)]
+    fired = [await schedule_harness.fire(schedule, hour) for schedule in (replacing, both) for hour in (0, 1)]
 
     status = {
-        row["id"]: row["status"] for row in await world.api.pool.fetch("SELECT id, status FROM job_histories")
+        row["id"]: row["status"]
+        for row in await schedule_harness.api.pool.fetch("SELECT id, status FROM job_histories")
     }
     assert [status[each.run_id] for each in fired] == ["cancelled", "accepted", "accepted", "accepted"]
 
 
 async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_nothing(
-    world: ScheduleWorld,
+    schedule_harness: ScheduleWorld,
 ) -> None:
-    schedule = await world.create(overlap="cancel_other")
-    first = await world.fire(schedule, 0)
-    await world.api.pool.execute("UPDATE targets SET deleted_at = clock_timestamp()")
+    schedule = await schedule_harness.create(overlap="cancel_other")
+    first = await schedule_harness.fire(schedule, 0)
+    await schedule_harness.api.pool.execute("UPDATE targets SET deleted_at = clock_timestamp()")
 
-    second = await world.fire(schedule, 1)
+    second = await schedule_harness.fire(schedule, 1)
 
     assert second.outcome is FireOutcome.SKIPPED
     assert second.reason is not None
     assert second.reason.startswith("run.no_target")
-    status = await world.api.pool.fetchval("SELECT status FROM job_histories WHERE id = $1", first.run_id)
+    status = await schedule_harness.api.pool.fetchval(
+        "SELECT status FROM job_histories WHERE id = $1", first.run_id
+    )
     assert status == "accepted"
 
 
-async def test_fire_of_a_deleted_schedule_starts_nothing(world: ScheduleWorld) -> None:
-    schedule = await world.create()
-    await world.act(schedule, "delete")
+async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
+    await schedule_harness.act(schedule, "delete")
 
-    fired = await world.fire(schedule)
+    fired = await schedule_harness.fire(schedule)
 
     assert fired.outcome is None
-    assert await world.api.pool.fetchval("SELECT count(*) FROM job_histories") == 0
+    assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 0
 
 
 async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_schedule_is_told_again(
-    world: ScheduleWorld, settings: Settings
+    schedule_harness: ScheduleWorld, settings: Settings
 ) -> None:
-    schedule = await world.create(cron="0 * * * *", catch_up_s=60)
-    await world.relay()
-    await world.client.get_schedule_handle(names.schedule_id(UUID(schedule))).delete()
-    await world.api.pool.execute(
+    schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60)
+    await schedule_harness.relay()
+    await schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule))).delete()
+    await schedule_harness.api.pool.execute(
         "UPDATE schedules SET expected_at = date_trunc('hour', clock_timestamp()) - interval '5 hours'"
     )
 
-    async with sweep_world(settings, world.api.pool) as sweeps:
+    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
         report = await sweeps.sweep(Part.MISSED_FIRES)
         again = await sweeps.sweep(Part.MISSED_FIRES)
-    await world.relay()
+    await schedule_harness.relay()
 
-    ledger = await world.ledger(schedule)
+    ledger = await schedule_harness.ledger(schedule)
     assert (report.changed, again.changed) == (1, 0)
     assert {entry["outcome"] for entry in ledger} == {"missed"}
     assert len(ledger) in {5, 6}
     assert all("catch-up" in str(entry["reason"]) for entry in ledger)
-    assert not (await world.told(schedule)).state.paused
-    assert await world.events("scan.schedule.missed") == ["scan.schedule.missed"]
+    assert not (await schedule_harness.told(schedule)).state.paused
+    assert await schedule_harness.events("scan.schedule.missed") == ["scan.schedule.missed"]
 
 
 async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_stays(
-    world: ScheduleWorld, settings: Settings
+    schedule_harness: ScheduleWorld, settings: Settings
 ) -> None:
-    schedule = await world.create(cron="0 * * * *", catch_up_s=60, ends_at="2099-01-01T00:00:00Z")
-    await world.api.pool.execute("UPDATE schedules SET expected_at = '2026-01-01T00:00Z'")
-    await world.api.pool.execute(
+    schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60, ends_at="2099-01-01T00:00:00Z")
+    await schedule_harness.api.pool.execute("UPDATE schedules SET expected_at = '2026-01-01T00:00Z'")
+    await schedule_harness.api.pool.execute(
         """UPDATE schedules SET spec = spec || '{"ends_at": "2026-01-01T02:00:00Z"}'"""
     )
-    await world.fire(schedule, 1)
+    await schedule_harness.fire(schedule, 1)
 
-    async with sweep_world(settings, world.api.pool) as sweeps:
+    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
         await sweeps.sweep(Part.MISSED_FIRES)
 
-    outcomes = [entry["outcome"] for entry in await world.ledger(schedule)]
+    outcomes = [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
     assert outcomes == ["missed", "ran", "missed"]
-    data = await world.api.pool.fetchval("SELECT data FROM outbox WHERE type = 'scan.schedule.missed'")
+    data = await schedule_harness.api.pool.fetchval(
+        "SELECT data FROM outbox WHERE type = 'scan.schedule.missed'"
+    )
     assert data["fires"] == 2
-    assert await world.api.pool.fetchval("SELECT expected_at FROM schedules") is None
+    assert await schedule_harness.api.pool.fetchval("SELECT expected_at FROM schedules") is None
 
 
-async def test_bad_schedule_is_refused_with_all_its_faults_at_once(world: ScheduleWorld) -> None:
+async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harness: ScheduleWorld) -> None:
     body = {
         "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "targets": [str(uuid4())],
         "definition": {"name": "x", "jobs": {"a": {"run": "nothing"}}},
     }  # fmt: skip
 
-    answer = await world.caller.http.post("/v1/schedules", json=body)
+    answer = await schedule_harness.caller.http.post("/v1/schedules", json=body)
 
     problem = assert_problem(answer, 422, "schedule.invalid")
     assert problem["fields"].keys() == {"cron", "time_zone", "targets", "jobs.a.run"}  # type: ignore[attr-defined]
 
 
-async def test_name_is_taken_once_and_another_workspace_sees_nothing(world: ScheduleWorld) -> None:
-    schedule = await world.create()
-    body = {"name": "nightly", "definition": "domain_discovery", "targets": [world.target]} | YEARLY
+async def test_name_is_taken_once_and_another_workspace_sees_nothing(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
+    body = {
+        "name": "nightly",
+        "definition": "domain_discovery",
+        "targets": [schedule_harness.target],
+    } | YEARLY
 
-    twin = await world.caller.http.post("/v1/schedules", json=body)
-    async with world.api.caller("theirs") as theirs:
+    twin = await schedule_harness.caller.http.post("/v1/schedules", json=body)
+    async with schedule_harness.api.caller("theirs") as theirs:
         listed = (await theirs.http.get("/v1/schedules")).json()["items"]
         shown = await theirs.http.get(f"/v1/schedules/{schedule}")
         ledger = await theirs.http.get(f"/v1/schedules/{schedule}/firings")

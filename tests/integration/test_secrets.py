@@ -24,6 +24,7 @@ from tests.integration.api_world import ApiWorld, Caller, assert_problem, open_a
 from tests.integration.scan_host import enrol
 from tests.integration.worker_world import World, core_of, world_of
 from tests.support.cli import Terminal
+from tests.support.factories import insert_target, insert_workspace
 from tests.unit.probe_servers import Reply, Request, page, serve_http
 
 pytestmark = pytest.mark.integration
@@ -54,7 +55,7 @@ async def everything_written(pool: Pool) -> str:
 
 
 async def test_secret_is_set_replaced_listed_and_removed_but_never_shown(
-    caller: Caller, pool: Pool, world: ApiWorld
+    caller: Caller, pool: Pool, api: ApiWorld
 ) -> None:
     first = await caller.http.put("/v1/secrets/site", json={"value": VALUE, "reason": "for the shop"})
     again = await caller.http.put("/v1/secrets/site", json={"value": f"{VALUE}2"})
@@ -80,22 +81,22 @@ async def test_secret_is_set_replaced_listed_and_removed_but_never_shown(
 
 
 async def test_others_neither_see_a_secret_nor_set_one_without_the_scope(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await caller.http.put("/v1/secrets/site", json={"value": VALUE})
 
-    async with world.caller("theirs") as theirs, world.caller_of(caller.workspace_id, ["runs:write"]) as runs:
+    async with api.caller("theirs") as theirs, api.caller_of(caller.workspace_id, ["runs:write"]) as runs:
         seen = (await theirs.http.get("/v1/secrets")).json()["items"]
         refused = await runs.http.put("/v1/secrets/site", json={"value": VALUE})
         foreign = await theirs.http.delete("/v1/secrets/site")
-    api = await asyncpg.connect(settings.database_api_url)
+    conn = await asyncpg.connect(settings.database_api_url)
     try:
-        await api.execute("SELECT set_config('runlane.workspace', $1, false)", str(caller.workspace_id))
-        assert await api.fetchval("SELECT name FROM secrets") == "site"
+        await conn.execute("SELECT set_config('runlane.workspace', $1, false)", str(caller.workspace_id))
+        assert await conn.fetchval("SELECT name FROM secrets") == "site"
         with pytest.raises(asyncpg.InsufficientPrivilegeError):
-            await api.fetchval("SELECT ciphertext FROM secrets")
+            await conn.fetchval("SELECT ciphertext FROM secrets")
     finally:
-        await api.close()
+        await conn.close()
 
     assert seen == []
     assert_problem(refused, 403, "key.scope")
@@ -120,10 +121,7 @@ async def test_start_that_refers_to_an_unknown_secret_is_refused(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
-    target_id = await pool.fetchval(
-        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test') RETURNING id",
-        workspace_id,
-    )
+    target_id = await insert_target(pool, workspace_id, "domain", "a.test")
     start = StartRun(workspace_id, definition, [target_id], "t")
 
     async with pool.acquire() as conn:
@@ -139,10 +137,7 @@ async def dispatched(pool: Pool, workspace_id: UUID) -> UUID:
     """A run of one job with a secret, dispatched; its dispatch."""
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
     async with pool.acquire() as conn, conn.transaction():
-        target_id = await conn.fetchval(
-            "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test') RETURNING id",
-            workspace_id,
-        )
+        target_id = await insert_target(conn, workspace_id, "domain", "a.test")
         run_id = (await start_run(conn, StartRun(workspace_id, definition, [target_id], "t"))).run_id
         dispatch_id: UUID = await conn.fetchval(
             """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
@@ -223,7 +218,7 @@ async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
     pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(secrets, "ROTATED_AT_ONCE", 1)
-    other = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    other = await insert_workspace(pool, "other")
     for each in (workspace_id, other):
         await set_secret(pool, settings, each)
     before = await pool.fetchval("SELECT DISTINCT key_id FROM secrets")
@@ -240,11 +235,11 @@ async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
 
 
 async def test_secrets_on_the_command_line_come_from_a_file_and_are_not_shown(
-    world: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
     (tmp_path / "value").write_text(f"{VALUE}\n")
-    async with served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         done = await terminal.run("secret", "set", "site", "--file", str(tmp_path / "value"), "--json")
         listed = await terminal.run("secret", "list")
         refused = await terminal.run("secret", "rotate")
@@ -280,11 +275,7 @@ async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_a
         definition = parse_definition({"name": "t", "jobs": {"ports": ports, "web": web}})
         async with running.scan_worker(), running.pool.acquire() as conn:
             async with conn.transaction():
-                target_id = await conn.fetchval(
-                    """INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'ip', '127.0.0.1')
-                       RETURNING id""",
-                    running.workspace_id,
-                )
+                target_id = await insert_target(conn, running.workspace_id, "ip", "127.0.0.1")
                 start = StartRun(running.workspace_id, definition, [target_id], "t")
                 run_id = (await start_run(conn, start)).run_id
                 await conn.execute("UPDATE commands SET due_at = clock_timestamp()")

@@ -21,6 +21,7 @@ from runlane.settings import Settings
 from runlane.sweeps import Retention
 from tests.integration.api_world import ApiWorld, assert_problem, open_api, served
 from tests.integration.inboxes import add_key, failed, number, tell
+from tests.support.factories import insert_workspace
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -119,13 +120,13 @@ async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
 
 
 async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_none_twice(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     sent = [failed(workspace_id) for _ in range(1_000)]
     async with (
-        served(world.app) as one,
+        served(api.app) as one,
         open_api(away, pool) as other_world,
         served(other_world.app) as other,
     ):
@@ -147,7 +148,7 @@ async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_no
 
 @pytest.mark.parametrize("stream", [EVENTS, NOTIFICATIONS])
 async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read_all_again(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
@@ -158,7 +159,7 @@ async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read
         await tell(pool, sent[start:end])
 
     async with (
-        served(world.app) as one,
+        served(api.app) as one,
         open_api(away, pool) as other_world,
         served(other_world.app) as other,
     ):
@@ -183,12 +184,12 @@ async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read
 
 
 async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_missed(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     """The oldest row has a number far behind those that the reader has seen, and nothing was pruned."""
     key = await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
         async with reading(reader):
             await until(lambda: reader.names() == ["ready"])
@@ -207,7 +208,7 @@ async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_m
 
 
 async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_is_not(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     await tell(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
@@ -218,7 +219,7 @@ async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_i
         assert await pruning.prune_rows(conn, rule, 4) == 4
         assert await pruning.prune_rows(conn, rule, 4) == 2
 
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         early, late = Reader(f"{url}{NOTIFICATIONS}", key), Reader(f"{url}{NOTIFICATIONS}", key)
         early.last_id, late.last_id = str(newest - 1), str(newest)
         async with reading(early), reading(late):
@@ -230,13 +231,13 @@ async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_i
 
 
 async def test_notifications_reach_their_recipient_and_nobody_else(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    theirs = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('theirs') RETURNING id")
+    theirs = await insert_workspace(pool, "theirs")
     keys = [await add_key(pool, settings, workspace_id, name) for name in ("ann", "ben")]
     keys.append(await add_key(pool, settings, theirs, "ann"))
     run_id = uuid4()
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         ann, ben, other = (Reader(f"{url}{NOTIFICATIONS}", key) for key in keys)
         events = Reader(f"{url}{EVENTS}?severity=medium", keys[2])
         async with reading(ann), reading(ben), reading(other), reading(events):
@@ -258,14 +259,14 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
 
 
 async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "BACKLOG", 300)
     monkeypatch.setattr(streams, "SEND_S", 0.5)
     key = await add_key(pool, settings, workspace_id, "ann")
-    hub = world.app.state.resources.events
+    hub = api.app.state.resources.events
     sent = [failed(workspace_id, error="long enough " * 160) for _ in range(3_000)]
-    async with served(world.app) as url, idling(url, key) as slow:
+    async with served(api.app) as url, idling(url, key) as slow:
         quick = Reader(f"{url}{EVENTS}?type=job", key)
         async with reading(quick):
             await until(lambda: quick.seen and len(hub._followers) == 2)
@@ -282,11 +283,11 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
 
 
 async def test_stream_ends_when_its_key_is_revoked(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "KEY_S", 0.05)
     key = await add_key(pool, settings, workspace_id, "ann")
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
         async with reading(reader) as task:
             await until(lambda: reader.seen)
@@ -299,13 +300,13 @@ async def test_stream_ends_when_its_key_is_revoked(
 
 @pytest.mark.parametrize("last_id", ["nonsense", "-1", "999999", "1"])
 async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_from_there(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     await number(pool, [failed(workspace_id) for _ in range(20)])
     await pool.execute("UPDATE bus_state SET pruned_seq = 10")
     sent = [failed(workspace_id) for _ in range(3)]
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         reader = Reader(f"{url}{EVENTS}", key, last_id=last_id)
         async with reading(reader):
             await until(lambda: reader.seen)
@@ -317,12 +318,12 @@ async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_f
 
 
 async def test_idle_stream_says_how_far_the_feed_has_come(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "PING_S", 0.05)
-    theirs = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('theirs') RETURNING id")
+    theirs = await insert_workspace(pool, "theirs")
     key = await add_key(pool, settings, workspace_id, "ann")
-    async with served(world.app) as url:
+    async with served(api.app) as url:
         reader = Reader(f"{url}{EVENTS}?type=job", key)
         async with reading(reader):
             await until(lambda: reader.seen)
@@ -334,18 +335,18 @@ async def test_idle_stream_says_how_far_the_feed_has_come(
 
 
 async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
-    world: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MOST_OF_WORKSPACE", 1)
     key = await add_key(pool, settings, workspace_id, "ann")
     jobs = await add_key(pool, settings, workspace_id, "jobs", ["jobs:read"])
-    async with served(world.app) as url, world.anybody(key) as http, world.anybody(jobs) as stranger:
+    async with served(api.app) as url, api.anybody(key) as http, api.anybody(jobs) as stranger:
         reader = Reader(f"{url}{EVENTS}", key)
         async with reading(reader):
             await until(lambda: reader.seen)
             assert_problem(await http.get(EVENTS), 409, "stream.too_many")
             for path in (EVENTS, NOTIFICATIONS):
                 assert_problem(await stranger.get(path), 403, "key.scope")
-        hub = world.app.state.resources.events
+        hub = api.app.state.resources.events
         await until(lambda: not hub._followers)
         assert hub._following is None

@@ -13,7 +13,7 @@ from runlane.sweeps import Part
 from runlane.tools import Category
 from tests.integration.merge_world import World, picture
 from tests.integration.sweep_world import SweepWorld
-from tests.integration.test_merge_pictures import PORTS, URL
+from tests.support.scan_records import PORTS, URL
 
 pytestmark = pytest.mark.integration
 

@@ -1,14 +1,11 @@
 """Import of targets: all of a file or none, every fault at once, twice the same as once."""
 
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from runlane.db.pool import Pool
-from runlane.settings import Settings
-from tests.integration.api_world import ApiWorld, assert_problem, open_api, served
+from tests.integration.api_world import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
@@ -16,16 +13,10 @@ pytestmark = pytest.mark.integration
 ROWS = "SELECT value, tags FROM targets ORDER BY value"
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    async with open_api(settings.model_copy(update={"temporal_address": "127.0.0.1:1"}), pool) as opened:
-        yield opened
-
-
-async def test_every_wrong_line_is_named_and_nothing_is_added(world: ApiWorld, pool: Pool) -> None:
+async def test_every_wrong_line_is_named_and_nothing_is_added(api: ApiWorld, pool: Pool) -> None:
     text = 'value,tags\nexample.com,shop\n10.0.0.1\n\n-x\nb.example.com,"BAD"\na,b,c\n"open'
 
-    async with world.caller("ours") as ours:
+    async with api.caller("ours") as ours:
         done = await ours.http.post("/v1/targets/import", json={"format": "csv", "text": text})
         many = await ours.http.post("/v1/targets/import", json={"text": "\n" * 10_001})
 
@@ -41,7 +32,7 @@ async def test_every_wrong_line_is_named_and_nothing_is_added(world: ApiWorld, p
     assert await pool.fetch(ROWS) == []
 
 
-async def test_repeated_import_changes_nothing_and_adds_tags(world: ApiWorld, pool: Pool) -> None:
+async def test_repeated_import_changes_nothing_and_adds_tags(api: ApiWorld, pool: Pool) -> None:
     text = "\n".join(
         (
             '{"value": "EXAMPLE.com.", "tags": ["b"]}',
@@ -50,7 +41,7 @@ async def test_repeated_import_changes_nothing_and_adds_tags(world: ApiWorld, po
         )
     )
 
-    async with world.caller("ours") as ours, world.caller("theirs") as theirs:
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
         answers = [await ours.http.post("/v1/targets/import", json={"text": text}) for _ in range(2)]
         more = await ours.http.post(
             "/v1/targets/import", json={"format": "csv", "text": "example.com,c a\n8.8.8.8"}
@@ -72,14 +63,14 @@ async def test_repeated_import_changes_nothing_and_adds_tags(world: ApiWorld, po
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'target.created'") == 3
 
 
-async def test_ten_thousand_lines_from_the_command_line(world: ApiWorld, pool: Pool, tmp_path: Path) -> None:
+async def test_ten_thousand_lines_from_the_command_line(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
     file = tmp_path / "targets.csv"
     file.write_text("\n".join(f"host-{n}.example.com,big" for n in range(10_000)), encoding="utf-8")
     wrong = tmp_path / "wrong.ndjson"
     wrong.write_text("{}\n[]\n", encoding="utf-8")
 
-    async with world.caller("ours") as ours, served(world.app) as url:
-        terminal = Terminal(url, ours.key, tmp_path, world.settings)
+    async with api.caller("ours") as ours, served(api.app) as url:
+        terminal = Terminal(url, ours.key, tmp_path, api.settings)
         done = await terminal.run("target", "import", str(file), "--json")
         refused = await terminal.run("target", "import", str(wrong))
 

@@ -12,6 +12,7 @@ from runlane.db.runs import close_run
 from runlane.db.workspaces import WorkspaceRules, allow_networks, set_rules
 from runlane.jobs import RunVerb
 from tests.integration.merge_world import World
+from tests.support.factories import insert_run_target
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
 
@@ -36,12 +37,7 @@ async def scanned(world: World, jobs: Mapping[str, list[tuple[str, str | None]]]
     made = {}
     for name, ends in jobs.items():
         made[name] = target_id = await world.add_target("domain", name)
-        await world.pool.execute(
-            "INSERT INTO run_targets (workspace_id, run_id, target_id) VALUES ($1, $2, $3)",
-            world.workspace_id,
-            world.run_id,
-            target_id,
-        )
+        await insert_run_target(world.pool, world.workspace_id, world.run_id, target_id)
         for status, cause in ends:
             await world.pool.execute(
                 """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, category, toolset, target_id,

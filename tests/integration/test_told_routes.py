@@ -12,7 +12,7 @@ import pytest
 from runlane.db.keys import NewKey, Scope, check_pepper, create_key
 from runlane.db.pool import Pool
 from tests.integration.api_world import ApiWorld, Caller
-from tests.integration.test_api_tenancy_routes import DEFINITION, MANIFEST, operations, things_of
+from tests.support.api_resources import DEFINITION, MANIFEST, operations, things_of
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -149,17 +149,17 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
 
 
 @asynccontextmanager
-async def operator(world: ApiWorld, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
-    pepper = check_pepper(world.settings.key_pepper.get_secret_value())
+async def operator(api: ApiWorld, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with world.anybody(key.plaintext) as http:
+    async with api.anybody(key.plaintext) as http:
         yield http
 
 
-async def scene(world: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
+async def scene(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
     """One thing of each kind, with two deliveries that have ended and a lane."""
-    things = await things_of(world, caller)
+    things = await things_of(api, caller)
     await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('audit')")
     delivered = """
     INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body, state,
@@ -197,11 +197,11 @@ def described(route: str) -> str:
 
 
 async def test_every_request_that_changes_something_is_told(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    things = await scene(world, caller, pool)
+    things = await scene(api, caller, pool)
     silent, refused = [], {}
-    async with operator(world, pool) as ops:
+    async with operator(api, pool) as ops:
         for route, body in CALLS:
             method, path = route.split(" ")
             client = ops if path.startswith("/v1/platform/") else caller.http
@@ -221,8 +221,8 @@ async def test_every_request_that_changes_something_is_told(
     assert not silent
 
 
-def test_every_operation_is_called_or_has_a_reason_not_to_be(world: ApiWorld) -> None:
-    changing = {f"{method} {path}" for method, path in operations(world) if method != "GET"}
+def test_every_operation_is_called_or_has_a_reason_not_to_be(api: ApiWorld) -> None:
+    changing = {f"{method} {path}" for method, path in operations(api) if method != "GET"}
     called = {described(route) for route, _ in CALLS}
 
     assert called | SILENT.keys() | ELSEWHERE.keys() == changing

@@ -1,17 +1,14 @@
 """Runs that events start: gathered, capped, filtered, and only by definitions that say so."""
 
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 import pytest
 import pytest_asyncio
 import structlog.testing
-from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
 from activities.results import EndedBatch, ResultActivities, SettleInput
-from lanes.commands import relay_once
 from lanes.triggers import start_triggered
 from runlane.db import gathering
 from runlane.db.acts import Act
@@ -19,48 +16,27 @@ from runlane.db.definitions import save_definition
 from runlane.db.gathering import MAX_HOPS, Finder
 from runlane.db.lane_status import read_bus
 from runlane.db.pool import Pool
-from runlane.db.runs import Owner, close_run, load
 from runlane.definitions import parse_definition
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import VulnerabilityDetected
-from runlane.jobs import RunVerb
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.integration.api_world import ApiWorld, Caller, assert_problem
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import Done, enrol
-from workflows.dispatching import Limits
+from tests.support.triggers import STEP, end_runs, hops_of, relay, save
 
 pytestmark = pytest.mark.integration
 
-STEP = {"look": {"run": "dnsprobe"}}
-
 
 @pytest_asyncio.fixture
-async def caller(world: ApiWorld) -> AsyncIterator[Caller]:
-    async with world.caller("ours") as ours:
+async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
+    async with api.caller("ours") as ours:
         yield ours
 
 
-async def save(caller: Caller, name: str, **keys: object) -> str:
-    """Saves a definition; returns its id."""
-    body = {"definition": {"name": name, "jobs": STEP, **keys}}
-    answer = await caller.http.put("/v1/definitions", json=body)
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["id"])
-
-
-async def relay(world: ApiWorld, settings: Settings) -> None:
-    """One round of both relays once everything gathered is due."""
-    await world.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
-    await world.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
-    await start_triggered(world.pool)
-    client = await Client.connect(settings.temporal_address)
-    await relay_once(world.pool, client, Limits())
-
-
 async def test_new_targets_start_one_run_of_each_matching_definition_that_says_its_cause(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     first, second = (
         await save(caller, "first", on="target.created"),
@@ -68,15 +44,15 @@ async def test_new_targets_start_one_run_of_each_matching_definition_that_says_i
     )
     await save(caller, "other")
     gone = await save(caller, "gone", on="target.created")
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         await save(theirs, "foreign", on="target.created")
-    targets = {await world.add_target(caller, f"t{number}.lab.test") for number in range(3)}
+    targets = {await api.add_target(caller, f"t{number}.lab.test") for number in range(3)}
     await caller.http.delete(f"/v1/definitions/{gone}")
 
-    await relay(world, settings)
-    await relay(world, settings)
+    await relay(api, settings)
+    await relay(api, settings)
 
-    rows = await world.pool.fetch("SELECT * FROM job_histories")
+    rows = await api.pool.fetch("SELECT * FROM job_histories")
     assert {row["definition_id"] for row in rows} == {UUID(first), UUID(second)}
     assert {row["workspace_id"] for row in rows} == {caller.workspace_id}
     assert len(rows) == 2
@@ -87,106 +63,106 @@ async def test_new_targets_start_one_run_of_each_matching_definition_that_says_i
 
 
 async def test_import_of_many_targets_is_one_run_of_those_that_are_new(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
-    await world.add_target(caller, "known.lab.test")
+    await api.add_target(caller, "known.lab.test")
     await save(caller, "scan", on="target.created")
     text = "value\nknown.lab.test\n" + "".join(f"t{number}.lab.test\n" for number in range(50))
     imported = await caller.http.post("/v1/targets/import", json={"text": text, "format": "csv"})
 
-    await relay(world, settings)
+    await relay(api, settings)
 
     assert imported.json()["added"] == 50, imported.text
-    assert await world.pool.fetchval("SELECT count(*) FROM job_histories") == 1
-    assert await world.pool.fetchval("SELECT count(*) FROM run_targets") == 50
+    assert await api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
+    assert await api.pool.fetchval("SELECT count(*) FROM run_targets") == 50
 
 
 async def test_targets_after_a_triggered_run_are_gathered_anew(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
-    await world.add_target(caller, "a.lab.test")
-    await relay(world, settings)
-    await world.add_target(caller, "b.lab.test")
+    await api.add_target(caller, "a.lab.test")
+    await relay(api, settings)
+    await api.add_target(caller, "b.lab.test")
 
-    await relay(world, settings)
+    await relay(api, settings)
 
-    assert await world.pool.fetchval("SELECT count(*) FROM job_histories") == 2
+    assert await api.pool.fetchval("SELECT count(*) FROM job_histories") == 2
 
 
 async def test_what_was_gathered_for_a_definition_that_no_event_starts_any_more_starts_nothing_later(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "watch", on=["target.created"])
-    await world.add_target(caller, "before.test")
+    await api.add_target(caller, "before.test")
     await save(caller, "watch")
     await save(caller, "watch", on=["target.created"])
-    await world.add_target(caller, "after.test")
+    await api.add_target(caller, "after.test")
 
-    await relay(world, settings)
-    await relay(world, settings)
+    await relay(api, settings)
+    await relay(api, settings)
 
-    rows = await world.pool.fetch("SELECT t.value FROM run_targets r JOIN targets t ON t.id = r.target_id")
+    rows = await api.pool.fetch("SELECT t.value FROM run_targets r JOIN targets t ON t.id = r.target_id")
     assert [row["value"] for row in rows] == ["after.test"]
 
 
 async def test_triggered_run_without_room_waits_until_there_is_some(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
-    run = await world.start_run(caller, await world.add_target(caller))
-    await world.pool.execute("UPDATE workspaces SET max_open_runs = 1")
+    run = await api.start_run(caller, await api.add_target(caller))
+    await api.pool.execute("UPDATE workspaces SET max_open_runs = 1")
 
-    await relay(world, settings)
-    waiting = await world.pool.fetch(
+    await relay(api, settings)
+    waiting = await api.pool.fetch(
         "SELECT attempts, error FROM commands WHERE kind = 'trigger' AND done_at IS NULL"
     )
     await caller.http.post(f"/v1/runs/{run}/cancel")
-    await relay(world, settings)
+    await relay(api, settings)
 
     assert [(row["attempts"], bool(row["error"])) for row in waiting] == [(1, True)]
-    assert await world.pool.fetchval("SELECT count(*) FROM job_histories WHERE trigger = 'event'") == 1
+    assert await api.pool.fetchval("SELECT count(*) FROM job_histories WHERE trigger = 'event'") == 1
 
 
 async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_says_so(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
-    target = UUID(await world.add_target(caller))
+    target = UUID(await api.add_target(caller))
 
-    async with world.pool.acquire() as conn:
+    async with api.pool.acquire() as conn:
         for hops in range(MAX_HOPS + 2):
             await gathering.gather(conn, caller.workspace_id, "target.created", [target], hops=hops)
-    await relay(world, settings)
+    await relay(api, settings)
 
-    assert sorted(await hops_of(world)) == [1, 2, 3]
-    stopped = await world.pool.fetch("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
+    assert sorted(await hops_of(api)) == [1, 2, 3]
+    stopped = await api.pool.fetch("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert [(row["data"]["name"], row["data"]["reason"], row["data"]["targets"]) for row in stopped] == [
         ("scan", "hop_limit", 1)
     ]
-    assert await world.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
+    assert await api.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_definition_that_starts_itself_stops_at_the_hop_limit_and_says_so(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "again", on=[{"event": "workflow.run.completed", "definitions": "again"}])
     await save(caller, "other", on=[{"event": "workflow.run.completed", "definitions": ["unknown"]}])
-    body = {"definition": "again", "targets": [await world.add_target(caller)]}
+    body = {"definition": "again", "targets": [await api.add_target(caller)]}
     await caller.http.post("/v1/runs", json=body)
 
-    while await end_runs(world):
-        await relay(world, settings)
+    while await end_runs(api):
+        await relay(api, settings)
 
-    assert sorted(await hops_of(world)) == [0, 1, 2, 3]
-    stopped = await world.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
+    assert sorted(await hops_of(api)) == [0, 1, 2, 3]
+    stopped = await api.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert (stopped["name"], stopped["cause"], stopped["reason"]) == (
         "again", "workflow.run.completed", "hop_limit",
     )  # fmt: skip
 
 
 async def test_finding_starts_the_definitions_whose_filters_it_fits(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
     fitting = {
@@ -207,21 +183,21 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
         await save(caller, name, on=[on])
     await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})
     await caller.http.post("/v1/target-groups", json={"name": "labs", "tags": ["lab"]})
-    target = await world.add_target(caller)
-    await world.pool.execute("UPDATE targets SET tags = '{shop}'")
-    run_id = UUID(await world.start_run(caller, target))
-    asset_id = await world.pool.fetchval("SELECT id FROM assets")
-    await world.pool.execute("DELETE FROM pending_triggers")
+    target = await api.add_target(caller)
+    await api.pool.execute("UPDATE targets SET tags = '{shop}'")
+    run_id = UUID(await api.start_run(caller, target))
+    asset_id = await api.pool.fetchval("SELECT id FROM assets")
+    await api.pool.execute("DELETE FROM pending_triggers")
 
     finder = Finder(caller.workspace_id, run_id, "webcheck")
-    async with world.pool.acquire() as conn, conn.transaction():
+    async with api.pool.acquire() as conn, conn.transaction():
         await gathering.gather_found(conn, finder, [_finding(caller, asset_id)])
-    await relay(world, settings)
+    await relay(api, settings)
 
-    rows = await world.pool.fetch("SELECT name, hops FROM job_histories WHERE trigger = 'event'")
+    rows = await api.pool.fetch("SELECT name, hops FROM job_histories WHERE trigger = 'event'")
     assert {row["name"] for row in rows} == fitting.keys()
     assert {row["hops"] for row in rows} == {1}
-    causes = await world.pool.fetch("SELECT DISTINCT created_by FROM job_histories WHERE trigger = 'event'")
+    causes = await api.pool.fetch("SELECT DISTINCT created_by FROM job_histories WHERE trigger = 'event'")
     assert [row["created_by"] for row in causes] == [f"event {event}"]
 
 
@@ -252,41 +228,41 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
 
 
 async def test_trigger_that_is_refused_for_good_says_so_and_lets_go(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
-    await world.add_target(caller)
-    await world.pool.execute("UPDATE workflow_definitions SET body = jsonb_set(body, '{jobs}', '{}')")
+    await api.add_target(caller)
+    await api.pool.execute("UPDATE workflow_definitions SET body = jsonb_set(body, '{jobs}', '{}')")
 
-    await relay(world, settings)
+    await relay(api, settings)
 
-    stopped = await world.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
+    stopped = await api.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert (stopped["cause"], stopped["reason"]) == ("target.created", "definition.invalid")
-    assert await world.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
+    assert await api.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
 async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds_up_no_other(
-    world: ApiWorld, caller: Caller, settings: Settings
+    api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     poisonous = await save(caller, "poisonous", on="target.created")
     await save(caller, "good", on="target.created")
-    await world.add_target(caller)
-    await start_triggered(world.pool)
-    await world.pool.execute(
+    await api.add_target(caller)
+    await start_triggered(api.pool)
+    await api.pool.execute(
         "UPDATE commands SET payload = payload || '{\"hops\": \"none\"}' WHERE payload ->> 'definition' = $1",
         poisonous,
     )
 
     with structlog.testing.capture_logs() as lines:
         for _ in range(3):
-            await relay(world, settings)
+            await relay(api, settings)
 
-    assert await world.pool.fetchval("SELECT array_agg(name) FROM job_histories") == ["good"]
+    assert await api.pool.fetchval("SELECT array_agg(name) FROM job_histories") == ["good"]
     assert [line["kind"] for line in lines if line["event"] == "command_put_aside"] == ["trigger"] * 3
-    (aside,) = await world.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
+    (aside,) = await api.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
     assert aside["attempts"] == 3
     assert aside["error"].startswith("ValueError")
-    async with world.pool.acquire() as conn:
+    async with api.pool.acquire() as conn:
         assert (await read_bus(conn)).commands_aside == 1
 
 
@@ -302,27 +278,10 @@ def _finding(caller: Caller, asset_id: UUID) -> Envelope:
     )
 
 
-async def hops_of(world: ApiWorld) -> list[int]:
-    """Distances of all runs from a person."""
-    return [row["hops"] for row in await world.pool.fetch("SELECT hops FROM job_histories")]
-
-
-async def end_runs(world: ApiWorld) -> int:
-    """Ends all open runs as if they had nothing to do; answers how many."""
-    rows = await world.pool.fetch("SELECT id FROM job_histories WHERE closed_at IS NULL")
-    for row in rows:
-        async with world.pool.acquire() as conn, conn.transaction():
-            await load(conn, row["id"], Owner("workflow", datetime.now(UTC)))
-            await conn.execute("DELETE FROM jobs WHERE run_id = $1", row["id"])
-            await conn.execute("UPDATE run_steps SET status = 'completed', closed_at = clock_timestamp()")
-            await close_run(conn, row["id"], RunVerb.COMPLETE)
-    return len(rows)
-
-
-async def test_definitions_of_another_workspace_are_not_there(world: ApiWorld, caller: Caller) -> None:
+async def test_definitions_of_another_workspace_are_not_there(api: ApiWorld, caller: Caller) -> None:
     definition = await save(caller, "scan")
 
-    async with world.caller("theirs") as theirs:
+    async with api.caller("theirs") as theirs:
         listed = (await theirs.http.get("/v1/definitions")).json()["items"]
         deleted = await theirs.http.delete(f"/v1/definitions/{definition}")
 

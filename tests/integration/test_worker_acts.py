@@ -13,9 +13,9 @@ from runlane.db.pool import Pool
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem, served
 from tests.integration.scan_host import enrol
-from tests.integration.test_bound_workers import operator
 from tests.integration.worker_host import dispatch, has, joined_host, open_stream
 from tests.integration.worker_world import World, core_of, is_true, world_of
+from tests.support.api_keys import operator
 from tests.support.cli import Terminal
 from tests.waiting import until
 
@@ -88,7 +88,7 @@ async def test_host_that_is_started_again_stays_drained(live: World) -> None:
 
 
 async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
-    world: ApiWorld, caller: Caller, pool: Pool
+    api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     host = await enrol(pool, caller.workspace_id)
     path = f"/v1/workers/{host.worker_id}"
@@ -114,7 +114,7 @@ async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
     assert [row["action"] for row in await pool.fetch(ACTS)] == [
         "worker.drain", "worker.undrain", "worker.revoke", "worker.delete",
     ]  # fmt: skip
-    async with world.caller_of(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
+    async with api.caller_of(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
         assert_problem(await reader.http.post(f"{path}/drain"), 403, "key.scope")
     assert_problem(await caller.http.post(f"/v1/workers/{uuid4()}/drain"), 404, "worker.not_found")
 
@@ -135,12 +135,12 @@ async def test_attempts_refer_to_a_worker_that_was_deleted(live: World) -> None:
 
 
 async def test_workers_are_managed_from_the_command_line(
-    world: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     own = str((await enrol(pool, caller.workspace_id)).worker_id)
     shared = str((await enrol(pool, caller.workspace_id, is_shared=True)).worker_id)
-    async with served(world.app) as url, world.caller_of(caller.workspace_id) as other:
-        terminal = Terminal(url, other.key, tmp_path, world.settings)
+    async with served(api.app) as url, api.caller_of(caller.workspace_id) as other:
+        terminal = Terminal(url, other.key, tmp_path, api.settings)
         drained = await terminal.run("worker", "drain", own[-8:], "--reason", "patches")
         shown = await terminal.run("worker", "show", own, "--json")
         undrained = await terminal.run("worker", "undrain", own, "--json")

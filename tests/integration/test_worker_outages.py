@@ -11,10 +11,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.db import invariants
-from runlane.db.pool import Pool
-from runlane.settings import Settings
 from runlane.stack.supervisor import Stack
-from tests.integration.worker_world import World, core_of, is_false, is_true, world_of
+from tests.integration.worker_world import World, is_false, is_true
 from tests.support.databases import Database
 from tests.waiting import until
 
@@ -44,59 +42,53 @@ async def _administer(url: str, statement: str) -> None:
     await admin.close()
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world, core_of(world.settings):
-        yield world
+async def test_api_restart_is_not_noticed_by_what_runs(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+
+        await full_deployment.stop_api()
+        await full_deployment.start_api()
+
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_api_restart_is_not_noticed_by_what_runs(world: World) -> None:
-    async with world.scan_worker():
-        run_id = await world.start_run(3, {"sleep_ms": 3_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 3))
+async def test_results_wait_for_an_api_that_is_away(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
 
-        await world.stop_api()
-        await world.start_api()
-
-        assert await world.closed(run_id) == "completed"
-    assert await world.attempts(run_id) == {"completed": 3}
-
-
-async def test_results_wait_for_an_api_that_is_away(world: World) -> None:
-    async with world.scan_worker():
-        run_id = await world.start_run(3, {"sleep_ms": 3_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 3))
-
-        await world.stop_api()
-        spool = world.folder / "one" / "spool"
+        await full_deployment.stop_api()
+        spool = full_deployment.folder / "one" / "spool"
         await until(lambda: is_true(_packages(spool)))
-        await world.start_api()
+        await full_deployment.start_api()
 
-        assert await world.closed(run_id) == "completed"
+        assert await full_deployment.closed(run_id) == "completed"
         await until(lambda: is_false(_packages(spool)))
-    assert await world.attempts(run_id) == {"completed": 3}
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_temporal_restart_is_survived(world: World, stack: Stack) -> None:
-    async with world.scan_worker():
-        run_id = await world.start_run(3, {"sleep_ms": 3_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 3))
+async def test_temporal_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
 
         await stack.recovered("temporal", stack.kill("temporal"))
 
-        assert await world.closed(run_id) == "completed"
-    assert await world.attempts(run_id) == {"completed": 3}
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_database_restart_is_survived(world: World, stack: Stack) -> None:
-    async with world.scan_worker():
-        run_id = await world.start_run(3, {"sleep_ms": 3_000})
-        await until(lambda: world.has_status(run_id, "in_progress", 3))
+async def test_database_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
 
         await stack.recovered("postgres", stack.kill("postgres"))
 
-        assert await world.closed(run_id) == "completed"
-    assert await world.attempts(run_id) == {"completed": 3}
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
 async def _packages(folder: Path) -> list[Path]:

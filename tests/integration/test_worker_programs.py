@@ -14,15 +14,13 @@ from pathlib import Path
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
-from runlane.db.pool import Pool
 from runlane.db.starting import StartRun, start_run
 from runlane.definitions import parse_definition
 from runlane.scan.join import JoinFailed
 from runlane.scan.worker import run_scan_worker
-from runlane.settings import Settings
-from tests.integration.worker_world import World, core_of, world_of
+from tests.integration.worker_world import World
+from tests.support.factories import insert_target
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -39,12 +37,6 @@ print('{{"ip": "127.0.0.')
 NAMES = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")
 
 
-@pytest_asyncio.fixture
-async def world(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world, core_of(world.settings):
-        yield world
-
-
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder in front of PATH with the programs of the tool set `projectdiscovery`."""
@@ -58,58 +50,57 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @asynccontextmanager
-async def worker_with(world: World, **toolsets: int) -> AsyncIterator[None]:
+async def worker_with(full_deployment: World, **toolsets: int) -> AsyncIterator[None]:
     stop = asyncio.Event()
-    settings = replace(world.scan_settings(), toolsets=toolsets)
+    settings = replace(full_deployment.scan_settings(), toolsets=toolsets)
     worker = asyncio.create_task(run_scan_worker(settings, stop))
     try:
-        await until(lambda: worker.done() or world.is_online("one"))
+        await until(lambda: worker.done() or full_deployment.is_online("one"))
         yield
     finally:
         stop.set()
         await worker
 
 
-async def scan_ports(world: World, *addresses: str) -> UUID:
+async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
     """Starts a run of naabu over so many targets."""
     definition = parse_definition(
         {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": "8080"}}}}
     )
-    async with world.pool.acquire() as conn, conn.transaction():
+    async with full_deployment.pool.acquire() as conn, conn.transaction():
         targets = [
-            await conn.fetchval(
-                "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'ip', $2) RETURNING id",
-                world.workspace_id,
-                address,
-            )
-            for address in addresses
+            await insert_target(conn, full_deployment.workspace_id, "ip", address) for address in addresses
         ]
-        started = await start_run(conn, StartRun(world.workspace_id, definition, targets, "test"))
+        started = await start_run(conn, StartRun(full_deployment.workspace_id, definition, targets, "test"))
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id
 
 
-async def test_what_a_foreign_program_finds_reaches_the_inventory(world: World, programs: Path) -> None:
-    async with worker_with(world, probe=1, projectdiscovery=1):
-        run_id = await scan_ports(world, "127.0.0.5", "127.0.0.6")
+async def test_what_a_foreign_program_finds_reaches_the_inventory(
+    full_deployment: World, programs: Path
+) -> None:
+    async with worker_with(full_deployment, probe=1, projectdiscovery=1):
+        run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
 
-        assert await world.closed(run_id) == "completed"
+        assert await full_deployment.closed(run_id) == "completed"
 
-    ports = await world.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
+    ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
     assert [tuple(row) for row in ports] == [("127.0.0.5", 8080), ("127.0.0.6", 8080)]
-    attempts = await world.pool.fetch(
+    attempts = await full_deployment.pool.fetch(
         "SELECT argv[1] AS program, tool_version, is_complete, staged_error FROM job_attempts"
     )
     unreadable = "1 parts of the output could not be read: a line of output is no JSON"
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
 
 
-async def test_worker_tells_which_tools_it_carries_in_which_version(world: World, programs: Path) -> None:
+async def test_worker_tells_which_tools_it_carries_in_which_version(
+    full_deployment: World, programs: Path
+) -> None:
     (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
     (programs / "nmap").chmod(0o755)
 
-    async with worker_with(world, probe=1, projectdiscovery=2, nmap=3):
-        row = await world.pool.fetchrow("SELECT toolsets, slots, tools FROM workers")
+    async with worker_with(full_deployment, probe=1, projectdiscovery=2, nmap=3):
+        row = await full_deployment.pool.fetchrow("SELECT toolsets, slots, tools FROM workers")
 
     assert row is not None
     assert sorted(row["toolsets"]) == ["probe", "projectdiscovery"]
@@ -118,10 +109,10 @@ async def test_worker_tells_which_tools_it_carries_in_which_version(world: World
 
 
 async def test_worker_with_none_of_its_programs_ends_with_the_reason(
-    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    full_deployment: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    settings = replace(world.scan_settings(), toolsets={"projectdiscovery": 1})
+    settings = replace(full_deployment.scan_settings(), toolsets={"projectdiscovery": 1})
 
     with pytest.raises(JoinFailed, match="none of its tool sets"):
         await run_scan_worker(settings, asyncio.Event())

@@ -16,6 +16,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
 from tests.integration.worker_world import World, world_of
+from tests.support.factories import insert_target
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -59,10 +60,7 @@ async def scan(world: World, port: int) -> UUID:
         {"name": "test", "jobs": {"ports": {"run": "portprobe", "config": {"ports": str(port)}}}}
     )
     async with world.pool.acquire() as conn, conn.transaction():
-        target_id = await conn.fetchval(
-            "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'ip', '127.0.0.1') RETURNING id",
-            world.workspace_id,
-        )
+        target_id = await insert_target(conn, world.workspace_id, "ip", "127.0.0.1")
         started = await start_run(conn, StartRun(world.workspace_id, definition, [target_id], "test"))
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id

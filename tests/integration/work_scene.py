@@ -29,6 +29,7 @@ from runlane.db.work.rows import (
     Which,
 )
 from runlane.work.states import GRACE, LEASE
+from tests.support.factories import insert_workspace
 
 KIND: Final = "render_doc"
 OTHER: Final = "extract_assertions"
@@ -142,7 +143,7 @@ class Queue:
 
 async def another_workspace(pool: Pool) -> Queue:
     """The queue as somebody else uses it."""
-    workspace_id: UUID = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('other') RETURNING id")
+    workspace_id: UUID = await insert_workspace(pool, "other")
     return Queue(pool, workspace_id)
 
 

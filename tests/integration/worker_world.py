@@ -24,6 +24,7 @@ from runlane.scan.worker import run_scan_worker
 from runlane.settings import Settings
 from runlane.worker import run_core, run_results
 from tests.integration.api_world import open_app, served
+from tests.support.factories import insert_workspace
 from tests.waiting import WAIT_S, until
 
 
@@ -236,9 +237,7 @@ async def world_of(settings: Settings, pool: Pool, folder: Path) -> AsyncIterato
     served = settings.model_copy(
         update={"api_port": port, "api_url": f"http://127.0.0.1:{port}", "gateway_port": free_port()}
     )
-    workspace_id = await pool.fetchval(
-        "INSERT INTO workspaces (name, allowed_networks) VALUES ('test', '{127.0.0.0/8}') RETURNING id"
-    )
+    workspace_id = await insert_workspace(pool, "test", ["127.0.0.0/8"])
     async with pool.acquire() as conn:
         pepper = settings.key_pepper.get_secret_value().encode()
         key = await create_key(conn, NewKey("enrol", workspace_id, [Scope.WORKER_JOIN]), pepper)

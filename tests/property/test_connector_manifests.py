@@ -9,7 +9,7 @@ from runlane.errors import Invalid
 from runlane.tools.adapters.adapter import Each, ToolJob, Workplace
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import read_options
-from tests.unit.test_connectors import MANIFEST
+from tests.support.manifests import MANIFEST
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20),

@@ -25,6 +25,7 @@ from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
 from tests.integration.run_world import RunWorld
 from tests.replay.shapes import SHAPES, Execution, Shape
+from tests.support.factories import insert_workspace
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"
@@ -67,9 +68,7 @@ class Recorder:
         return {name: await self._history(execution) for name, execution in played.executions.items()}
 
     async def _world(self, name: str) -> RunWorld:
-        workspace_id = await self.pool.fetchval(
-            "INSERT INTO workspaces (name, allowed_networks) VALUES ($1, '{127.0.0.0/8}') RETURNING id", name
-        )
+        workspace_id = await insert_workspace(self.pool, name, ["127.0.0.0/8"])
         world = RunWorld(self.pool, self.owner_url, self.temporal, self.storage, workspace_id)
         return replace(world, workflows=self.workflows)
 

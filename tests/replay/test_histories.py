@@ -5,44 +5,19 @@ A history is stored once for each shape and never edited. Where one does not rep
 """
 
 import re
-from collections.abc import Sequence
 from typing import Final
 
 import pytest
 from temporalio import workflow
-from temporalio.client import WorkflowHistory
-from temporalio.worker import Replayer
 
 from tests.replay.planted import HastyRunWorkflow
-from tests.replay.record import FOLDER, IDENTITY, MANIFEST, digest_of
+from tests.replay.record import IDENTITY, MANIFEST, digest_of
 from tests.replay.shapes import SHAPES
+from tests.support.histories import STORED, replay, type_of
 from workflows.registration import WORKFLOWS
 from workflows.shard import StepShard
 
-STORED: Final = {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.json"))}
 _OF_A_MACHINE: Final = re.compile(r'"stackTrace"|Traceback|\.py\b|://|password|"\d+@')
-
-
-def history_of(text: str) -> WorkflowHistory:
-    """A history from its JSON, under the id of its workflow."""
-    history = WorkflowHistory.from_json("unnamed", text)
-    started = history.events[0].workflow_execution_started_event_attributes
-    return WorkflowHistory(started.workflow_id, history.events)
-
-
-def type_of(text: str) -> str:
-    """The workflow type of a history."""
-    started = history_of(text).events[0].workflow_execution_started_event_attributes
-    return started.workflow_type.name
-
-
-async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
-    """Replays in the sandbox that the SDK sets up by itself.
-
-    In debug mode nothing looks at the clock: the SDK takes a workflow task of 2 s for a deadlock, and on a
-    busy machine the replay of a whole history may last as long.
-    """
-    await Replayer(workflows=workflows, debug_mode=True).replay_workflow(history_of(text))
 
 
 @pytest.mark.parametrize("name", STORED)

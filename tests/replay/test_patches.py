@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.replay.description import describe
-from tests.replay.test_histories import STORED, history_of
+from tests.support.histories import STORED, history_of
 from workflows import patches
 from workflows.patches import PATCHES
 

@@ -19,8 +19,8 @@ from tests.replay.description import describe
 from tests.replay.planted import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
 from tests.replay.shapes import SHAPES, Shape
-from tests.replay.test_histories import STORED, history_of, replay, type_of
 from tests.support.databases import Database
+from tests.support.histories import STORED, history_of, replay, type_of
 from workflows.shard import StepShard
 
 pytestmark = pytest.mark.integration

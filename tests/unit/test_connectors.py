@@ -14,32 +14,8 @@ from runlane.tools import FansOut, MalformedRecord, Shape, Toolset
 from runlane.tools.adapters.adapter import Command, Each, Ended, Reader, ToolJob, Workplace
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import faults, read_options
+from tests.support.manifests import DIGEST, MANIFEST
 from tests.support.paths import ROOT
-
-DIGEST = f"sha256:{'0a' * 32}"
-
-MANIFEST: dict[str, object] = {
-    "slug": "nmap-image",
-    "name": "nmap",
-    "version": "7.93",
-    "category": "ports_scanner",
-    "fans_out": "assets",
-    "image": "registry.example:5000/tools/nmap",
-    "digest": DIGEST,
-    "entrypoint": ["/usr/bin/nmap"],
-    "argv": ["-n", "{ipv6}", "{option:banners}", "-T{option:timing}", "-p", "{ports}", "--", "{address}"],
-    "ipv6": ["-6"],
-    "input": "argv",
-    "output": "nmap-xml",
-    "network": "targets",
-    "options": {
-        "ports": {"type": "ports"},
-        "timing": {"type": "whole", "low": 1, "high": 5, "default": 4},
-        "banners": {"type": "flag", "default": True, "argv": ["--script", "banner"]},
-        "order": {"type": "choice", "of": ["fast", "slow"], "default": "slow"},
-    },
-    "limits": {"memory_mb": 128, "timeout_s": 60, "parallelism": 3, "max_batch": 6},
-}
 
 ECHO: dict[str, object] = {
     "slug": "echo",

@@ -1,0 +1,26 @@
+"""API keys and clients for tests of scan workers."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from uuid import UUID
+
+import httpx2
+
+from runlane.db.keys import NewKey, Scope, create_key
+from tests.integration.worker_world import World
+
+
+async def key_of(world: World, network_id: UUID | None, *scopes: Scope) -> str:
+    """A key of the workspace; for a network, one to enrol with."""
+    pepper = world.settings.key_pepper.get_secret_value().encode()
+    new = NewKey("k", world.workspace_id, scopes or [Scope.WORKER_JOIN], network_id=network_id)
+    async with world.pool.acquire() as conn, conn.transaction():
+        return (await create_key(conn, new, pepper)).plaintext
+
+
+@asynccontextmanager
+async def operator(world: World) -> AsyncIterator[httpx2.AsyncClient]:
+    """Somebody who may do everything in the workspace."""
+    headers = {"Authorization": f"Bearer {await key_of(world, None, *Scope)}"}
+    async with httpx2.AsyncClient(base_url=world.settings.api_url, trust_env=False, headers=headers) as http:
+        yield http

@@ -1,0 +1,34 @@
+"""Load and replay the recorded workflow histories."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from temporalio.client import WorkflowHistory
+from temporalio.worker import Replayer
+
+from tests.replay.record import FOLDER
+from workflows.registration import WORKFLOWS
+
+STORED: Final = {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.json"))}
+
+
+def history_of(text: str) -> WorkflowHistory:
+    """A history from its JSON, under the id of its workflow."""
+    history = WorkflowHistory.from_json("unnamed", text)
+    started = history.events[0].workflow_execution_started_event_attributes
+    return WorkflowHistory(started.workflow_id, history.events)
+
+
+def type_of(text: str) -> str:
+    """The workflow type of a history."""
+    started = history_of(text).events[0].workflow_execution_started_event_attributes
+    return started.workflow_type.name
+
+
+async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
+    """Replays in the sandbox that the SDK sets up by itself.
+
+    In debug mode nothing looks at the clock: the SDK takes a workflow task of 2 s for a deadlock, and on a
+    busy machine the replay of a whole history may last as long.
+    """
+    await Replayer(workflows=workflows, debug_mode=True).replay_workflow(history_of(text))

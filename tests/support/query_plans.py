@@ -1,0 +1,11 @@
+"""Inspect PostgreSQL query plans."""
+
+from runlane.db.pool import Pool
+
+
+async def plan(pool: Pool, sql: str, *args: object) -> str:
+    """The plan that is used once statistics say that finished rows outnumber live ones by far."""
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
+        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)
+    return "\n".join(row[0] for row in rows)
