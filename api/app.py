@@ -5,9 +5,11 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib.metadata import version
 
 from fastapi import APIRouter, Depends, FastAPI
+from fastapi.responses import RedirectResponse
+from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
 
-from api import problems
+from api import openapi, problems
 from api.deps import reject_unknown_query
 from api.gate import OPENAPI, Gate
 from api.mcp.server import McpEndpoint
@@ -56,12 +58,14 @@ from runlane.settings import Settings
 
 def create_app(settings: Settings) -> FastAPI:
     """Builds the application; its lifespan opens the connections (`app.state.resources`) and closes them."""
-    app = FastAPI(
+    app = FastAPIOffline(
         title="Runlane",
         version=version("runlane"),
-        description="A durable job registry, event bridge and work queue on Temporal.",
+        description=openapi.DESCRIPTION,
         lifespan=lifespan(settings),
-        docs_url=None,
+        generate_unique_id_function=lambda route: route.name,
+        static_url="/docs/static",
+        swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
         redoc_url=None,
         openapi_url=OPENAPI,
         # A slash too many is a wrong address, not a redirect that drops the body.
@@ -76,6 +80,8 @@ def create_app(settings: Settings) -> FastAPI:
     app.include_router(_v1())
     agents = McpEndpoint(limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, agents, methods=["POST"]))
+    app.add_route("/", lambda _request: RedirectResponse("docs"), include_in_schema=False)
+    openapi.install(app)
     return app
 
 

@@ -27,7 +27,9 @@ from runlane.events import Actor
 
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 
-_bearer = HTTPBearer(auto_error=False, scheme_name="api key", description="`rl_…`, an API key")
+SECURITY_SCHEME: Final = "ApiKey"
+
+_bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description="`rl_…`, an API key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,18 +122,24 @@ async def _admitted(
     return admitted(request)
 
 
-Caller = Annotated[Principal, Depends(_admitted)]
+def caller_with(scope: Scope) -> params.Security:
+    """Return a dependency on the authenticated caller that lists `scope` in the OpenAPI document."""
+    return params.Security(_admitted, scopes=[scope.value])
 
 
 def _access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access]]:
-    async def access_of(request: Request, principal: Caller) -> AsyncIterator[Access]:
+    async def access_of(
+        request: Request, principal: Annotated[Principal, caller_with(scope)]
+    ) -> AsyncIterator[Access]:
         async with open_access(request, principal, scope) as access:
             yield access
 
     return access_of
 
 
-async def _open_platform(request: Request, principal: Caller) -> AsyncIterator[PlatformAccess]:
+async def _open_platform(
+    request: Request, principal: Annotated[Principal, caller_with(Scope.PLATFORM_ADMIN)]
+) -> AsyncIterator[PlatformAccess]:
     principal.require(Scope.PLATFORM_ADMIN)
     async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
         yield PlatformAccess(conn, principal)

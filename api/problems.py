@@ -35,21 +35,6 @@ _HTTP_DETAILS: Final = {400: "the body cannot be read as JSON"}
 _RPC_REFUSED: Final = -32600
 """JSON-RPC 2.0, section 5.1: the request cannot be answered as it is."""
 
-_SCHEMA: Final = {
-    "type": "object",
-    "title": "Problem",
-    "required": ["type", "title", "status", "detail", "code", "request_id"],
-    "properties": {
-        "type": {"type": "string"},
-        "title": {"type": "string"},
-        "status": {"type": "integer"},
-        "detail": {"type": "string", "description": "for people"},
-        "code": {"type": "string", "description": "stable, for programs"},
-        "request_id": {"type": "string"},
-        "fields": {"type": "object", "additionalProperties": {"type": "string"}},
-    },
-}
-
 Responses: TypeAlias = dict[int | str, dict[str, Any]]
 """OpenAPI entries by HTTP status, as FastAPI takes them."""
 
@@ -92,12 +77,8 @@ def install(app: FastAPI) -> None:
 
 
 def problems(*kinds: type[RunlaneError]) -> Responses:
-    """Makes the OpenAPI entries for errors that a route may answer."""
-    entries: Responses = {}
-    for kind in kinds:
-        text = (kind.__doc__ or "").partition("\n")[0]
-        entries[kind.status] = {"description": text, "content": {MEDIA_TYPE: {"schema": _SCHEMA}}}
-    return entries
+    """Declare the errors that a route can return; `api.openapi` links them to the shared responses."""
+    return {kind.status: {} for kind in kinds}
 
 
 def problem_of(error: Exception, path: str) -> Problem:

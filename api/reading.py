@@ -8,10 +8,10 @@ from uuid import UUID
 from fastapi import Depends
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from api.deps import Caller, Opened, workspace_of
+from api.deps import Opened, caller_with, workspace_of
 from api.resources import Resources
 from runlane.db.engine import workspace_transaction
-from runlane.db.keys import Scope
+from runlane.db.keys import Principal, Scope
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class JobReader:
         return workspace_transaction(self.resources.engine, self.workspace_id)
 
 
-def _job_reader(principal: Caller, opened: Opened) -> JobReader:
+def _job_reader(principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], opened: Opened) -> JobReader:
     return JobReader(opened, workspace_of(principal, Scope.JOBS_READ))
 
 

@@ -7,7 +7,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.schemas import Answer, Printable
 from runlane.jobs import RunStatus
-from runlane.statistics import MAX_DAYS, Granularity, Kind
+from runlane.statistics import MAX_DAYS, Granularity, StatisticKind
 
 
 class StatisticQuery(BaseModel):
@@ -29,7 +29,9 @@ class StatisticPoint(Answer):
     """What a metric was in one period; a period in which nothing was counted has no point."""
 
     metric: str
-    kind: Kind = Field(description="counter: added up over the period; gauge: the last snapshot of it")
+    kind: StatisticKind = Field(
+        description="counter: added up over the period; gauge: the last snapshot of it"
+    )
     since: date = Field(description="the first day of the period, in UTC")
     value: int
 

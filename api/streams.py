@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
-from fastapi.responses import StreamingResponse
-from starlette.types import Message, Send
+from fastapi.sse import format_sse_event
 
 from api.feeds import CHUNK, Farewell, FeedHub, Follower
 from api.resources import Resources
@@ -26,9 +25,6 @@ PING_S: Final = 15.0
 KEY_S: Final = 5.0
 """Time between looks at the key: a stream does not outlive it for longer."""
 
-SEND_S: Final = 30.0
-"""A client that takes nothing for so long is sent away."""
-
 LONGEST_S: Final = 3_600.0
 """Whoever follows longer has to ask again."""
 
@@ -39,37 +35,6 @@ MOST_MISSED: Final = 50_000
 """Numbers of a feed that are looked through for what was missed; who missed more reads the list."""
 
 _AT_ONCE: Final = 100
-
-_HEADERS: Final = {
-    "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",
-    "X-Content-Type-Options": "nosniff",
-}
-_RESYNC: Final = b"event: resync\ndata: {}\n"
-
-
-class FeedResponse(StreamingResponse):
-    """A stream that a client which does not read ends: it holds no place of others."""
-
-    def __init__(self, events: AsyncGenerator[bytes, None]) -> None:
-        super().__init__(events, media_type="text/event-stream", headers=_HEADERS)
-        self._events = events
-
-    async def stream_response(self, send: Send) -> None:
-        """Sends until the end; what a client has not taken in time, it learns when it reads again."""
-
-        async def send_in_time(message: Message) -> None:
-            async with asyncio.timeout(SEND_S):
-                await send(message)
-
-        try:
-            await super().stream_response(send_in_time)
-        except TimeoutError:
-            await self._events.aclose()
-            log.info("stream_client_is_slow")
-            await send({"type": "http.response.body", "body": _RESYNC + b"\n", "more_body": False})
-        finally:
-            await self._events.aclose()
 
 
 @dataclass(slots=True)
@@ -102,11 +67,11 @@ class FeedStream:
     async def _events(self) -> AsyncGenerator[bytes, None]:
         ends_at = self.loop.time() + LONGEST_S
         async with self.hub.following(self.wanted, self.resume) as follower:
-            yield b"retry: %d\n" % RETRY_MS + b"\n"
+            yield format_sse_event(retry=RETRY_MS)
             if self.resume is None:
-                yield b"event: ready\nid: %d\ndata: {}\n\n" % follower.start
+                yield format_sse_event(event="ready", id=str(follower.start), data_str="{}")
             elif self._is_unknown(self.resume, follower):
-                yield _resync(follower.start)
+                yield resync_event(follower.start)
             else:
                 async for chunk in self._missed(self.resume, follower.start):
                     yield chunk
@@ -125,7 +90,7 @@ class FeedStream:
             wanted = [self._event(item) for item in items if self.wanted.takes(item)]
             if wanted:
                 yield b"".join(wanted)
-        yield b"id: %d\n\n" % until
+        yield format_sse_event(id=str(until))
 
     async def _live(self, follower: Follower, ends_at: float) -> AsyncIterator[bytes]:
         key_at = self.loop.time()
@@ -140,12 +105,12 @@ class FeedStream:
                 yield b"".join(self._event(item) for item in items)
                 said_at = self.loop.time()
             if farewell is Farewell.BEHIND:
-                yield _resync(self.hub.at)
+                yield resync_event(self.hub.at)
             if farewell is not None:
                 return
             if self.loop.time() - said_at >= PING_S and follower.items.empty():
                 # a sign of life, and how far the feed has come: nothing up to there was for this caller
-                yield b": \nid: %d\n\n" % self.hub.at
+                yield format_sse_event(comment="", id=str(self.hub.at))
                 said_at = self.loop.time()
 
     async def _next(self, follower: Follower, for_s: float) -> tuple[list[FeedItem], Farewell | None]:
@@ -167,9 +132,9 @@ class FeedStream:
             return await keys.is_valid(conn, self.principal.key_id)
 
     def _event(self, item: FeedItem) -> bytes:
-        name = self.hub.feed.name.encode()
-        return b"event: %b\nid: %d\ndata: %b\n\n" % (name, item.position, item.body)
+        return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())
 
 
-def _resync(position: int) -> bytes:
-    return _RESYNC + b"id: %d\n\n" % position
+def resync_event(position: int | None = None) -> bytes:
+    """Encode the event that tells a client to reload, and optionally the position to resume from."""
+    return format_sse_event(event="resync", data_str="{}", id=None if position is None else str(position))

@@ -31,7 +31,7 @@ class WaitCheck(Answer):
     text: str
 
 
-class Why(Answer):
+class PendingReason(Answer):
     """The one reason for which jobs are pending, and every check in order."""
 
     reason: Reason
@@ -48,14 +48,14 @@ class JobWhy(Answer):
     status: JobStatus
     as_of: datetime | None
     text: str = Field(description="in one sentence, also of a job that does not wait")
-    explanation: Why | None = Field(description="of a pending job")
+    explanation: PendingReason | None = Field(description="of a pending job")
 
 
 class WaitGroup(Answer):
     """Pending jobs that wait for the same thing."""
 
     jobs: int
-    explanation: Why
+    explanation: PendingReason
 
 
 class StepWhy(Answer):

@@ -68,7 +68,7 @@ READ: Final = frozenset(COUNTED) | _TARGET | _ASSET | _RUN
 """Types of events that change a statistic or a summary."""
 
 
-class Kind(StrEnum):
+class StatisticKind(StrEnum):
     """How the days of a metric make a week or a month: counts are added, of gauges the last one stays."""
 
     COUNTER = "counter"
@@ -83,7 +83,7 @@ class Granularity(StrEnum):
     MONTH = "month"
 
 
-def _metrics() -> dict[str, Kind]:
+def _metrics() -> dict[str, StatisticKind]:
     counters = [each for each in COUNTED.values() if not each.startswith("findings.")]
     counters += [
         f"{each}.{severity}"
@@ -92,10 +92,12 @@ def _metrics() -> dict[str, Kind]:
         for severity in Severity
     ]
     gauges = [f"live.{each}" for each in SUMMED] + [f"live.findings.{severity}" for severity in Severity]
-    return dict.fromkeys(counters, Kind.COUNTER) | dict.fromkeys(["live.targets", *gauges], Kind.GAUGE)
+    return dict.fromkeys(counters, StatisticKind.COUNTER) | dict.fromkeys(
+        ["live.targets", *gauges], StatisticKind.GAUGE
+    )
 
 
-METRICS: Final[Mapping[str, Kind]] = MappingProxyType(_metrics())
+METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(_metrics())
 """Every metric there is."""
 
 

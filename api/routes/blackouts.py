@@ -73,14 +73,14 @@ class Windows(Answer):
 
 
 @router.get("")
-async def index(access: ReadRuns) -> Windows:
+async def list_blackouts(access: ReadRuns) -> Windows:
     """Lists the blackout windows of the workspace."""
     found = await blackouts.list_windows(driver(access.conn), access.workspace_id)
     return Windows.model_validate({"items": found})
 
 
 @router.post("", status_code=201, responses=problems(NotFound, Conflict))
-async def create(access: WriteRuns, body: NewWindow) -> Window:
+async def create_blackout(access: WriteRuns, body: NewWindow) -> Window:
     """Adds a window. While it is open, jobs that it covers wait; what runs is finished or given back."""
     about = (body.target_id, body.group, body.tag)
     wanted = blackouts.NewWindow(access.workspace_id, _when(body), *about, body.policy, body.network)
@@ -89,7 +89,7 @@ async def create(access: WriteRuns, body: NewWindow) -> Window:
 
 
 @router.delete("/{window_id}", responses=problems(NotFound))
-async def remove(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
+async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
     """Removes a window; jobs that it held go on at once."""
     act = access.act(reason)
     row = await blackouts.remove_window(driver(access.conn), access.workspace_id, window_id, act)

@@ -40,7 +40,7 @@ class Profile(Answer):
 
 
 @router.put("", responses=problems(Conflict))
-async def save(access: WriteRuns, body: NewProfile) -> Profile:
+async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
     """Saves options under a tool and a name; runs that have begun keep what they began with."""
     wanted = config_profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
     row = await config_profiles.save_profile(driver(access.conn), wanted, access.act(body.reason))
@@ -48,14 +48,16 @@ async def save(access: WriteRuns, body: NewProfile) -> Profile:
 
 
 @router.get("")
-async def index(access: ReadRuns, query: Paging) -> PageOf[Profile]:
+async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profile]:
     """Lists profiles; sorts by `created_at`, `name` or `tool`."""
     page = await config_profiles.list_profiles(access.conn, access.workspace_id, query.page)
     return PageOf[Profile].model_validate(page, from_attributes=True)
 
 
 @router.delete("/{profile_id}", responses=problems(NotFound))
-async def delete(access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None) -> Profile:
+async def delete_config_profile(
+    access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
+) -> Profile:
     """Deletes a profile; a later start that names it is refused."""
     act = access.act(reason)
     row = await config_profiles.delete_profile(driver(access.conn), access.workspace_id, profile_id, act)

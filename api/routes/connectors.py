@@ -21,14 +21,14 @@ Slug = Annotated[
 
 
 @router.get("/connectors")
-async def index(access: ReadRuns) -> Connectors:
+async def list_connectors(access: ReadRuns) -> Connectors:
     """Lists the connectors that steps of the workspace may name, those of the platform included."""
     found = await connectors.list_connectors(driver(access.conn), access.workspace_id)
     return Connectors.model_validate({"items": found})
 
 
 @router.post("/connectors", responses=problems(Conflict))
-async def add(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
+async def save_connector(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
     """Adds a connector of the workspace, or puts a new manifest in place of its old one.
 
     The same once more changes nothing. Only the workspace's own workers run it, and only where the host's
@@ -40,14 +40,14 @@ async def add(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
 
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
-async def show(access: ReadRuns, slug: Slug) -> Connector:
+async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
     """Shows the connector that steps of the workspace mean by a name."""
     row = await connectors.show_connector(driver(access.conn), access.workspace_id, slug)
     return Connector.model_validate(row)
 
 
 @router.post("/connectors/{slug}/disable", responses=problems(NotFound))
-async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+async def disable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace off: nothing new of it is begun, what runs is finished."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(
@@ -57,7 +57,7 @@ async def disable(access: WriteRuns, slug: Slug, body: Why | None = None) -> Con
 
 
 @router.post("/connectors/{slug}/enable", responses=problems(NotFound))
-async def enable(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+async def enable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace on again: jobs that waited go on."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(driver(access.conn), access.workspace_id, slug, act, enabled=True)
@@ -65,13 +65,13 @@ async def enable(access: WriteRuns, slug: Slug, body: Why | None = None) -> Conn
 
 
 @router.get("/platform/connectors")
-async def platform_index(access: ForPlatform) -> Connectors:
+async def list_platform_connectors(access: ForPlatform) -> Connectors:
     """Lists the connectors that every workspace has; needs a platform key."""
     return Connectors.model_validate({"items": await connectors.list_connectors(access.conn, None)})
 
 
 @router.post("/platform/connectors", responses=problems(Conflict))
-async def platform_add(access: ForPlatform, body: NewConnector) -> ConnectorChanged:
+async def save_platform_connector(access: ForPlatform, body: NewConnector) -> ConnectorChanged:
     """Adds a connector for every workspace, as above. Needs a platform key."""
     wanted = connectors.NewConnector(None, _manifest(body))
     row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
@@ -79,7 +79,9 @@ async def platform_add(access: ForPlatform, body: NewConnector) -> ConnectorChan
 
 
 @router.post("/platform/connectors/{slug}/disable", responses=problems(NotFound))
-async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+async def disable_platform_connector(
+    access: ForPlatform, slug: Slug, body: Why | None = None
+) -> ConnectorChanged:
     """Switches a connector of the platform off, in every workspace. Needs a platform key."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(access.conn, None, slug, act, enabled=False)
@@ -87,7 +89,9 @@ async def platform_disable(access: ForPlatform, slug: Slug, body: Why | None = N
 
 
 @router.post("/platform/connectors/{slug}/enable", responses=problems(NotFound))
-async def platform_enable(access: ForPlatform, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+async def enable_platform_connector(
+    access: ForPlatform, slug: Slug, body: Why | None = None
+) -> ConnectorChanged:
     """Switches a connector of the platform on again. Needs a platform key."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(access.conn, None, slug, act, enabled=True)

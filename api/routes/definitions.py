@@ -48,7 +48,7 @@ class DefinitionVersion(Answer):
 
 
 @router.put("", responses=problems(Conflict))
-async def save(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
+async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
     """Saves a definition under its name, as a new version if there is one of that name."""
     conn, workspace_id = driver(access.conn), access.workspace_id
     definition = await definitions.read_definition(conn, workspace_id, body.definition)
@@ -57,21 +57,23 @@ async def save(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
 
 
 @router.get("")
-async def index(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
+async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
     """Lists saved definitions; sorts by `created_at` or `name`."""
     page = await definitions.list_definitions(access.conn, access.workspace_id, query.page)
     return PageOf[SavedDefinition].model_validate(page, from_attributes=True)
 
 
 @router.get("/{definition_id}", responses=problems(NotFound))
-async def show(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
+async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
     """Shows a saved definition in its newest version."""
     row = await definitions.get_definition(driver(access.conn), access.workspace_id, definition_id)
     return SavedDefinition.model_validate(row)
 
 
 @router.get("/{definition_id}/versions", responses=problems(NotFound))
-async def versions(access: ReadRuns, definition_id: DefinitionId, query: Paging) -> PageOf[DefinitionVersion]:
+async def list_definition_versions(
+    access: ReadRuns, definition_id: DefinitionId, query: Paging
+) -> PageOf[DefinitionVersion]:
     """Lists the last 100 versions of a saved definition, the newest first; sorts by `version`."""
     await definitions.get_definition(driver(access.conn), access.workspace_id, definition_id)
     page = await definitions.list_versions(access.conn, access.workspace_id, definition_id, query.page)
@@ -79,7 +81,7 @@ async def versions(access: ReadRuns, definition_id: DefinitionId, query: Paging)
 
 
 @router.delete("/{definition_id}", responses=problems(NotFound))
-async def delete(
+async def delete_definition(
     access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
 ) -> SavedDefinition:
     """Deletes a saved definition; its runs go on."""

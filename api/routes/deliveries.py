@@ -20,7 +20,7 @@ DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
 
 
 @router.get("/{delivery_id}", responses=problems(NotFound))
-async def show(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
+async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
     """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
     found = await delivery_log.get_delivery(driver(access.conn), access.workspace_id, delivery_id)
     shown = DeliveryInFull.model_validate(found)
@@ -35,7 +35,9 @@ async def show(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInF
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def replay(access: WriteIntegrations, delivery_id: DeliveryId, body: Why | None = None) -> Delivery:
+async def replay_delivery(
+    access: WriteIntegrations, delivery_id: DeliveryId, body: Why | None = None
+) -> Delivery:
     """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
     act = access.act(reason_of(body))
     again = await delivery_log.replay(driver(access.conn), access.workspace_id, delivery_id, act)

@@ -8,6 +8,7 @@ from fastapi import APIRouter, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.deps import ReadJobs
+from api.openapi import binary_response
 from api.problems import problems
 from api.reading import JobReader, JobReading
 from api.view_schemas import AttemptDetail, Items, JobErrorDetail
@@ -34,14 +35,14 @@ class ResultQuery(BaseModel):
 
 
 @router.get("/{job_id}/attempts", responses=problems(NotFound))
-async def attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
+async def list_job_attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
     """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
     rows = await attempts_of_job(driver(access.conn), access.workspace_id, job_id)
     return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
 @router.get("/{job_id}/errors", responses=problems(NotFound))
-async def errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
+async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
     """Lists the errors of a job, the last first, with what it had found until then."""
     rows = await errors_of_job(driver(access.conn), access.workspace_id, job_id)
     return Items[JobErrorDetail].model_validate({"items": [dict(row) for row in rows]})
@@ -50,9 +51,11 @@ async def errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
 @router.get(
     "/{job_id}/result",
     response_class=Response,
-    responses={200: {"content": {"application/x-ndjson": {}}}, **problems(NotFound, Conflict)},
+    responses=binary_response("application/x-ndjson") | problems(NotFound, Conflict),
 )
-async def result(reader: JobReading, job_id: JobId, query: Annotated[ResultQuery, Query()]) -> Response:
+async def download_job_result(
+    reader: JobReading, job_id: JobId, query: Annotated[ResultQuery, Query()]
+) -> Response:
     """Downloads what an attempt staged, as it is, while it is kept: lines of this job only."""
     async with reader.transaction() as conn:
         kept = await kept_result(driver(conn), reader.workspace_id, job_id, query.attempt)

@@ -19,14 +19,14 @@ ExclusionId = Annotated[UUID, Path(description="id of an exclusion")]
 
 
 @router.get("/exclusions")
-async def index(access: ReadRuns) -> Exclusions:
+async def list_exclusions(access: ReadRuns) -> Exclusions:
     """Lists what the workspace does not scan, the exclusions of the platform included."""
     found = await exclusions.list_exclusions(driver(access.conn), access.workspace_id)
     return Exclusions.model_validate({"items": found})
 
 
 @router.post("/exclusions", responses=problems(NotFound, Conflict))
-async def create(access: WriteRuns, body: NewExclusion) -> ExclusionSet:
+async def create_exclusion(access: WriteRuns, body: NewExclusion) -> ExclusionSet:
     """Excludes a domain, host, network or port at once. Repeated, it changes nothing.
 
     Jobs that wait for it are skipped, those in progress are cancelled.
@@ -38,7 +38,9 @@ async def create(access: WriteRuns, body: NewExclusion) -> ExclusionSet:
 
 
 @router.delete("/exclusions/{exclusion_id}", responses=problems(NotFound))
-async def remove(access: WriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None) -> Exclusion:
+async def delete_exclusion(
+    access: WriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None
+) -> Exclusion:
     """Removes an exclusion of the workspace. Jobs that it ended stay ended."""
     act = access.act(reason)
     row = await exclusions.remove_exclusion(driver(access.conn), access.workspace_id, exclusion_id, act)
@@ -46,13 +48,13 @@ async def remove(access: WriteRuns, exclusion_id: ExclusionId, reason: ReasonQue
 
 
 @router.get("/platform/exclusions")
-async def platform_index(access: ForPlatform) -> Exclusions:
+async def list_platform_exclusions(access: ForPlatform) -> Exclusions:
     """Lists what no workspace may scan; needs a platform key."""
     return Exclusions.model_validate({"items": await exclusions.list_exclusions(access.conn, None)})
 
 
 @router.post("/platform/exclusions", responses=problems(Conflict))
-async def platform_create(access: ForPlatform, body: NewPlatformExclusion) -> ExclusionSet:
+async def create_platform_exclusion(access: ForPlatform, body: NewPlatformExclusion) -> ExclusionSet:
     """Excludes something in every workspace, as above. Needs a platform key."""
     wanted = exclusions.NewExclusion(None, body.kind, body.value)
     return ExclusionSet.model_validate(
@@ -64,7 +66,7 @@ async def platform_create(access: ForPlatform, body: NewPlatformExclusion) -> Ex
     "/platform/exclusions/{exclusion_id}",
     responses=problems(NotFound),
 )
-async def platform_remove(
+async def delete_platform_exclusion(
     access: ForPlatform, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
     """Removes an exclusion of the platform. Needs a platform key."""

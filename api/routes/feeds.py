@@ -6,11 +6,12 @@ from fastapi import APIRouter, Header, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.deps import Caller, Opened
+from api.deps import Opened, caller_with
 from api.feeds import FeedHub
 from api.problems import problems
 from api.resources import Resources
-from api.streams import FeedResponse, FeedStream
+from api.sse import EventStreamResponse
+from api.streams import FeedStream, resync_event
 from runlane.db.feeds import Wanted
 from runlane.db.keys import Principal, Scope
 from runlane.errors import Conflict, Forbidden, Unavailable
@@ -49,10 +50,16 @@ FeedOf = Annotated[FeedQuery, Query()]
     "/events/stream",
     tags=["events"],
     response_class=StreamingResponse,
-    responses={200: {"content": {"text/event-stream": {}}}, **problems(Conflict, Unavailable)},
+    responses={
+        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
+        **problems(Conflict, Unavailable),
+    },
 )
-async def events(
-    principal: Caller, opened: Opened, query: FeedOf, last_event_id: LastEventId = None
+async def stream_events(
+    principal: Annotated[Principal, caller_with(Scope.EVENTS_READ)],
+    opened: Opened,
+    query: FeedOf,
+    last_event_id: LastEventId = None,
 ) -> StreamingResponse:
     """Streams the events of the workspace. Who comes back with the last id misses none and gets none twice.
 
@@ -66,10 +73,16 @@ async def events(
     "/notifications/stream",
     tags=["notifications"],
     response_class=StreamingResponse,
-    responses={200: {"content": {"text/event-stream": {}}}, **problems(Conflict, Unavailable)},
+    responses={
+        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
+        **problems(Conflict, Unavailable),
+    },
 )
-async def notifications(
-    principal: Caller, opened: Opened, query: FeedOf, last_event_id: LastEventId = None
+async def stream_notifications(
+    principal: Annotated[Principal, caller_with(Scope.NOTIFICATIONS_READ)],
+    opened: Opened,
+    query: FeedOf,
+    last_event_id: LastEventId = None,
 ) -> StreamingResponse:
     """Streams the caller's notifications as they are written; a digest that grew comes again.
 
@@ -92,7 +105,9 @@ def _stream(
     wanted = Wanted(principal.workspace_id, recipient, tuple(query.type), query.severity)
     hub.require_room(wanted)
     resume = _number(last_event_id if last_event_id is not None else query.last_event_id)
-    return FeedResponse(FeedStream(opened, hub, principal, wanted, resume).events())
+    return EventStreamResponse(
+        FeedStream(opened, hub, principal, wanted, resume).events(), on_timeout=resync_event()
+    )
 
 
 def _number(text: str | None) -> int | None:

@@ -13,7 +13,7 @@ router = APIRouter(tags=["health"])
 
 
 @router.get("/platform/metrics", response_class=Response)
-async def metrics(access: ForPlatform) -> Response:
+async def get_metrics(access: ForPlatform) -> Response:
     """Answers figures in the text format of Prometheus; needs a platform key."""
     bus = await lane_status.read_bus(access.conn)
     text = render([*figures_of(bus), *publish_figures(), *await work_figures(access.conn)])

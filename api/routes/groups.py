@@ -19,7 +19,7 @@ from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.events import EVENT_CATALOG
 
-router = APIRouter(prefix="/target-groups", tags=["groups"])
+router = APIRouter(prefix="/target-groups", tags=["target groups"])
 
 SIZE: Final = answered("name", "members", "targets", "changed")
 """What an event says of a group, beside what was asked for."""
@@ -80,7 +80,7 @@ class GroupChanged(GroupDetail):
 
 
 @router.get("")
-async def index(access: ReadTargets, query: Paging) -> PageOf[Group]:
+async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group]:
     """Lists groups; sorts by `created_at` or `name`."""
     page = await groups.list_groups(access.conn, access.workspace_id, query.page)
     return PageOf[Group].model_validate(page, from_attributes=True)
@@ -88,7 +88,7 @@ async def index(access: ReadTargets, query: Paging) -> PageOf[Group]:
 
 @router.post("", status_code=201, responses=problems(Conflict))
 @emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=SIZE))
-async def create(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
+async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
     """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
     conn, creator = driver(access.conn), access.principal.name
     made = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
@@ -96,7 +96,7 @@ async def create(access: WriteTargets, body: NewGroup, response: Response) -> Gr
 
 
 @router.get("/{group_id}", responses=problems(NotFound))
-async def show(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
+async def get_target_group(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
     """Shows one group and how many targets are in it."""
     found = await groups.get_group(driver(access.conn), access.workspace_id, group_id)
     return _tagged(GroupDetail.model_validate(found), response)
@@ -107,7 +107,7 @@ async def show(access: ReadTargets, group_id: GroupId, response: Response) -> Gr
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE))
-async def edit(
+async def update_target_group(
     access: WriteTargets, group_id: GroupId, body: EditedGroup, response: Response, if_match: IfMatch = None
 ) -> GroupDetail:
     """Renames a group, or gives it another rule. `If-Match` is its `ETag`."""
@@ -118,14 +118,16 @@ async def edit(
 
 @router.delete("/{group_id}", responses=problems(NotFound, Conflict))
 @emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject, metadata=SIZE))
-async def delete(access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None) -> GroupDetail:
+async def delete_target_group(
+    access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
+) -> GroupDetail:
     """Deletes a group that no schedule and no blackout window is about; its targets stay."""
     done = await groups.delete_group(driver(access.conn), access.workspace_id, group_id)
     return GroupDetail.model_validate(done)
 
 
 @router.get("/{group_id}/targets", responses=problems(NotFound))
-async def targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
+async def list_target_group_targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
     """Lists the targets that are in a group now; sorts by `value` or `created_at`."""
     await groups.get_group(driver(access.conn), access.workspace_id, group_id)
     page = await groups.list_targets_of(access.conn, access.workspace_id, group_id, query.page)
@@ -134,7 +136,9 @@ async def targets(access: ReadTargets, group_id: GroupId, query: Paging) -> Page
 
 @router.post("/{group_id}/members", responses=problems(NotFound))
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
-async def add(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> GroupChanged:
+async def add_target_group_members(
+    access: WriteTargets, group_id: GroupId, body: GroupMembers
+) -> GroupChanged:
     """Takes targets into a group: all that are named or, if one is not there, none. Repeatable."""
     members = groups.Members(body.targets, body.values, body.tags)
     done = await groups.add_members(driver(access.conn), access.workspace_id, group_id, members)
@@ -144,7 +148,9 @@ async def add(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> Gr
 # A POST, because up to 10,000 members need a request body, which DELETE does not define.
 @router.post("/{group_id}/members/remove", responses=problems(NotFound))
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
-async def remove(access: WriteTargets, group_id: GroupId, body: GroupMembers) -> GroupChanged:
+async def remove_target_group_members(
+    access: WriteTargets, group_id: GroupId, body: GroupMembers
+) -> GroupChanged:
     """Takes members out of a group; what is not in it is passed over."""
     members = groups.Members(body.targets, body.values, body.tags)
     done = await groups.remove_members(driver(access.conn), access.workspace_id, group_id, members)

@@ -18,13 +18,13 @@ PATIENCE_S: Final = 2.0
 
 
 @router.get("/healthz")
-async def healthz() -> Health:
+async def check_liveness() -> Health:
     """Answers while the process lives."""
     return Health(status="ok")
 
 
 @router.get("/readyz", responses={503: {"model": Health}}, response_model_exclude_defaults=True)
-async def readyz(opened: Opened, response: Response) -> Readiness:
+async def check_readiness(opened: Opened, response: Response) -> Readiness:
     """Answers 200 while the database does and has the schema; Temporal may be away, runs are accepted.
 
     A lane that somebody has paused is a warning: what it does waits, requests do not.

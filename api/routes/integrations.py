@@ -39,7 +39,7 @@ IntegrationId = Annotated[UUID, Path(description="id of an integration")]
 
 
 @router.get("")
-async def index(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
+async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
     """Lists integrations; sorts by `created_at` or `name`."""
     page = await integrations.list_integrations(access.conn, access.workspace_id, query.page)
     found = PageOf[Integration].model_validate(page, from_attributes=True)
@@ -47,7 +47,7 @@ async def index(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
 
 
 @router.post("", status_code=201, responses=problems(Conflict))
-async def connect(
+async def create_integration(
     access: WriteIntegrations, opened: Opened, body: NewIntegration, response: Response
 ) -> ConnectedIntegration:
     """Connects an endpoint. The key that its deliveries are signed with is shown here and never again."""
@@ -70,7 +70,9 @@ async def connect(
 
 
 @router.get("/{integration_id}", responses=problems(NotFound))
-async def show(access: ReadIntegrations, integration_id: IntegrationId, response: Response) -> Integration:
+async def get_integration(
+    access: ReadIntegrations, integration_id: IntegrationId, response: Response
+) -> Integration:
     """Shows one integration; to keys that may not change it, of addresses the host and a hint."""
     found = await integrations.get_integration(driver(access.conn), _place(access, integration_id))
     return _seen_by(access, _tagged(found, response))
@@ -80,7 +82,7 @@ async def show(access: ReadIntegrations, integration_id: IntegrationId, response
     "/{integration_id}",
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
-async def edit(
+async def update_integration(
     access: WriteIntegrations,
     opened: Opened,
     integration_id: IntegrationId,
@@ -107,7 +109,7 @@ async def edit(
 
 
 @router.delete("/{integration_id}", responses=problems(NotFound))
-async def disconnect(
+async def delete_integration(
     access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
@@ -117,7 +119,7 @@ async def disconnect(
 
 
 @router.post("/{integration_id}/disable", responses=problems(NotFound))
-async def disable(
+async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: Why | None = None
 ) -> Integration:
     """Switches an integration off: what it would get is noted as skipped. Repeatable."""
@@ -127,7 +129,7 @@ async def disable(
 
 
 @router.post("/{integration_id}/enable", responses=problems(NotFound))
-async def enable(
+async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: Why | None = None
 ) -> Integration:
     """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
@@ -137,7 +139,7 @@ async def enable(
 
 
 @router.post("/{integration_id}/rotate", responses=problems(NotFound, Conflict))
-async def rotate(
+async def rotate_signing_key(
     access: WriteIntegrations, opened: Opened, integration_id: IntegrationId, response: Response
 ) -> ConnectedIntegration:
     """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
@@ -151,7 +153,7 @@ async def rotate(
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def send_test(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
+async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
     """Sends a test, which is no event; what became of it is shown by its delivery. One attempt."""
     sent = await delivery_log.send_test(driver(access.conn), _place(access, integration_id))
     return Delivery.model_validate(sent)
@@ -162,7 +164,7 @@ async def send_test(access: WriteIntegrations, integration_id: IntegrationId) ->
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def replay(
+async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: Replay
 ) -> ReplayedDeliveries:
     """Has what was made since a time delivered once more, oldest first, under the same ids."""
@@ -177,7 +179,7 @@ async def replay(
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def backfill(
+async def backfill_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: Backfill
 ) -> ReplayedDeliveries:
     """Has events from before it was connected delivered to it, oldest first, as far as they are kept.
@@ -191,7 +193,7 @@ async def backfill(
 
 
 @router.get("/{integration_id}/deliveries", responses=problems(NotFound))
-async def deliveries(
+async def list_deliveries(
     access: ReadIntegrations, integration_id: IntegrationId, query: Paging
 ) -> PageOf[Delivery]:
     """Lists what was delivered to an integration, or is to be; sorts by `created_at`."""

@@ -19,14 +19,9 @@ from api.inventory_schemas import (
 )
 from api.problems import problems
 from api.schemas import PageOf
+from runlane.db import inventory_queries
 from runlane.db.engine import driver
-from runlane.db.inventory_queries import (
-    InventoryFilter,
-    list_assets,
-    list_findings,
-    list_services,
-    list_urls,
-)
+from runlane.db.inventory_queries import InventoryFilter
 from runlane.db.judging import FindingStatus, judge
 from runlane.errors import NotFound
 
@@ -66,41 +61,41 @@ Wanted = Annotated[InventoryQuery, Query()]
 
 
 @router.get("/assets")
-async def assets(access: ReadInventory, query: Wanted) -> PageOf[Asset]:
+async def list_assets(access: ReadInventory, query: Wanted) -> PageOf[Asset]:
     """Lists names and addresses; sorts by `created_at`, `last_seen` or `value`."""
-    page = await list_assets(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await inventory_queries.list_assets(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Asset].model_validate(page, from_attributes=True)
 
 
 @router.get("/services")
-async def services(access: ReadInventory, query: Wanted) -> PageOf[Service]:
+async def list_services(access: ReadInventory, query: Wanted) -> PageOf[Service]:
     """Lists open ports and what answers there; sorts by `created_at`, `last_seen` or `port`."""
-    page = await list_services(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await inventory_queries.list_services(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Service].model_validate(page, from_attributes=True)
 
 
 @router.get("/urls")
-async def urls(access: ReadInventory, query: Wanted) -> PageOf[Url]:
+async def list_urls(access: ReadInventory, query: Wanted) -> PageOf[Url]:
     """Lists URLs; sorts by `created_at` or `last_seen`."""
-    page = await list_urls(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await inventory_queries.list_urls(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Url].model_validate(page, from_attributes=True)
 
 
 @router.get("/findings")
-async def findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
+async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
     """Lists findings; sorts by `created_at`, `last_seen` or `severity`."""
-    page = await list_findings(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await inventory_queries.list_findings(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Finding].model_validate(page, from_attributes=True)
 
 
 @router.post("/findings/status", responses=problems(NotFound))
-async def judge_many(access: WriteInventory, body: Judgements) -> FindingsJudged:
+async def triage_findings(access: WriteInventory, body: Judgements) -> FindingsJudged:
     """Says how findings are, all of them or, if one is not there, none. Repeatable."""
     return await _judge(access, body, body.findings)
 
 
 @router.post("/findings/{finding_id}/status", responses=problems(NotFound))
-async def judge_one(
+async def triage_finding(
     access: WriteInventory, finding_id: Annotated[UUID, Path(description="id of a finding")], body: Judgement
 ) -> FindingsJudged:
     """Says how a finding is. Scans that see it again leave it so; what is resolved they open again."""

@@ -21,14 +21,11 @@ from api.deps import IdempotencyKey, PageQuery, ReadJobs, WriteJobs, WriteRuns, 
 from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import Job, JobDetail, PageOf
-from runlane.db import idempotency, operations, priorities
-from runlane.db.cancel import cancel_job
+from runlane.db import cancel, idempotency, operations, priorities, queries, remerge
 from runlane.db.engine import driver
 from runlane.db.idempotency import Answer
 from runlane.db.operations import Which
-from runlane.db.queries import JobFilter, get_job, list_jobs
-from runlane.db.remerge import remerge_job
-from runlane.db.reruns import rerun_job
+from runlane.db.queries import JobFilter
 from runlane.errors import Conflict, NotFound
 from runlane.jobs import JobStatus
 
@@ -52,14 +49,14 @@ class JobQuery(PageQuery):
 
 
 @router.get("")
-async def index(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
+async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
     """Lists jobs; sorts by `created_at`, `due_at` or `priority`."""
-    page = await list_jobs(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await queries.list_jobs(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Job].model_validate(page, from_attributes=True)
 
 
 @router.post("/cancel", status_code=202, responses=problems(NotFound, Conflict))
-async def cancel_many(
+async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
     """Cancels every job that fits and has not ended, in portions; `Location` shows how far it is."""
@@ -77,21 +74,21 @@ async def cancel_many(
 
 
 @router.get("/{job_id}", responses=problems(NotFound))
-async def show(access: ReadJobs, job_id: JobId) -> JobDetail:
+async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
     """Shows one job with its input, its attempts and its errors."""
-    return JobDetail.model_validate(await get_job(access.conn, access.workspace_id, job_id))
+    return JobDetail.model_validate(await queries.get_job(access.conn, access.workspace_id, job_id))
 
 
 @router.post("/{job_id}/cancel", responses=problems(NotFound, Conflict))
-async def cancel(access: WriteJobs, job_id: JobId, body: Why | None = None) -> JobCancelled:
+async def cancel_job(access: WriteJobs, job_id: JobId, body: Why | None = None) -> JobCancelled:
     """Cancels a job, final at once. Its process dies; others of its batch go on."""
     act = access.act(reason_of(body))
-    is_changed = await cancel_job(driver(access.conn), access.workspace_id, job_id, act)
+    is_changed = await cancel.cancel_job(driver(access.conn), access.workspace_id, job_id, act)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
 
 
 @router.post("/{job_id}/priority", responses=problems(NotFound, Conflict))
-async def prioritise(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
+async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
     act = access.act(body.reason)
     done = await priorities.prioritise_job(
@@ -105,7 +102,7 @@ async def prioritise(access: WriteJobs, job_id: JobId, body: NewPriority) -> Pri
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def remerge(
+async def remerge_job(
     access: WriteRuns,
     job_id: JobId,
     reruns: Reruns,
@@ -117,7 +114,9 @@ async def remerge(
     conn, act = driver(access.conn), access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
 
-    return await reruns.answer(conn, request, lambda: remerge_job(conn, access.workspace_id, job_id, act))
+    return await reruns.answer(
+        conn, request, lambda: remerge.remerge_job(conn, access.workspace_id, job_id, act)
+    )
 
 
 @router.post(
@@ -125,7 +124,7 @@ async def remerge(
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rerun(
+async def rerun_job(
     access: WriteRuns,
     job_id: JobId,
     reruns: Reruns,
@@ -138,5 +137,5 @@ async def rerun(
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
 
     return await reruns.answer(
-        conn, request, lambda: rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
+        conn, request, lambda: reruns.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
     )

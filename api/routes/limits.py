@@ -13,20 +13,20 @@ from runlane.db import limit_rules
 from runlane.db.engine import driver
 from runlane.errors import NotFound
 
-router = APIRouter(tags=["limits"])
+router = APIRouter(tags=["job limits"])
 
 LimitId = Annotated[UUID, Path(description="id of a limit")]
 
 
 @router.get("/job-limits")
-async def index(access: ReadRuns) -> Limits:
+async def list_job_limits(access: ReadRuns) -> Limits:
     """Lists the limits that count in the workspace, those of tool sets everywhere included."""
     found = await limit_rules.list_limits(driver(access.conn), access.workspace_id)
     return Limits.model_validate({"items": found})
 
 
 @router.put("/job-limits")
-async def put(access: WriteRuns, body: NewLimit) -> LimitSet:
+async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
     """Limits the workspace, or one tool set in it, from the next dispatch and claim on."""
     wanted = limit_rules.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await limit_rules.set_limit(driver(access.conn), wanted, access.act(body.reason))
@@ -34,7 +34,7 @@ async def put(access: WriteRuns, body: NewLimit) -> LimitSet:
 
 
 @router.delete("/job-limits/{limit_id}", responses=problems(NotFound))
-async def remove(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
+async def delete_job_limit(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
     """Removes a limit of the workspace."""
     act = access.act(reason)
     row = await limit_rules.remove_limit(driver(access.conn), access.workspace_id, limit_id, act)
@@ -42,20 +42,22 @@ async def remove(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = Non
 
 
 @router.get("/platform/job-limits")
-async def platform_index(access: ForPlatform) -> Limits:
+async def list_platform_job_limits(access: ForPlatform) -> Limits:
     """Lists the limits of tool sets everywhere; needs a platform key."""
     return Limits.model_validate({"items": await limit_rules.list_limits(access.conn, None)})
 
 
 @router.put("/platform/job-limits")
-async def platform_put(access: ForPlatform, body: NewToolsetLimit) -> LimitSet:
+async def set_platform_job_limit(access: ForPlatform, body: NewToolsetLimit) -> LimitSet:
     """Limits a tool set in all workspaces together. Needs a platform key."""
     wanted = limit_rules.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return LimitSet.model_validate(await limit_rules.set_limit(access.conn, wanted, access.act(body.reason)))
 
 
 @router.delete("/platform/job-limits/{limit_id}", responses=problems(NotFound))
-async def platform_remove(access: ForPlatform, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
+async def delete_platform_job_limit(
+    access: ForPlatform, limit_id: LimitId, reason: ReasonQuery = None
+) -> LimitSet:
     """Removes a limit of a tool set everywhere. Needs a platform key."""
     act = access.act(reason)
     return LimitSet.model_validate(await limit_rules.remove_limit(access.conn, None, limit_id, act))

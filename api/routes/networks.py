@@ -53,14 +53,14 @@ class Network(Answer):
 
 
 @router.get("")
-async def index(access: ReadTargets, query: Paging) -> PageOf[Network]:
+async def list_networks(access: ReadTargets, query: Paging) -> PageOf[Network]:
     """Lists networks; sorts by `created_at` or `name`."""
     page = await networks.list_networks(access.conn, access.workspace_id, query.page)
     return PageOf[Network].model_validate(page, from_attributes=True)
 
 
 @router.post("", status_code=201, responses=problems(Conflict))
-async def create(access: WriteWorkers, body: NewNetwork, response: Response) -> Network:
+async def create_network(access: WriteWorkers, body: NewNetwork, response: Response) -> Network:
     """Makes a network. Its CIDRs do not overlap; those of another network may be the same."""
     made = await networks.create_network(
         driver(access.conn), access.workspace_id, body.name, body.cidrs, access.act(None)
@@ -69,7 +69,7 @@ async def create(access: WriteWorkers, body: NewNetwork, response: Response) -> 
 
 
 @router.get("/{network_id}", responses=problems(NotFound))
-async def show(access: ReadTargets, network_id: NetworkId, response: Response) -> Network:
+async def get_network(access: ReadTargets, network_id: NetworkId, response: Response) -> Network:
     """Shows one network."""
     found = await networks.get_network(driver(access.conn), access.workspace_id, network_id)
     return _tagged(Network.model_validate(found), response)
@@ -79,7 +79,7 @@ async def show(access: ReadTargets, network_id: NetworkId, response: Response) -
     "/{network_id}",
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
-async def edit(
+async def update_network(
     access: WriteWorkers,
     network_id: NetworkId,
     body: EditedNetwork,
@@ -95,7 +95,7 @@ async def edit(
 
 
 @router.delete("/{network_id}", responses=problems(NotFound, Conflict))
-async def delete(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
+async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
     """Deletes a network that no target, worker, valid key or rule refers to."""
     act = access.act(reason)
     done = await networks.delete_network(driver(access.conn), access.workspace_id, network_id, act)

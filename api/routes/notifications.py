@@ -37,7 +37,7 @@ MuteId = Annotated[UUID, Path(description="id of a mute")]
 
 
 @router.get("")
-async def index(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
+async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
     """Lists the caller's notifications, the newest first; by `-updated_at`, a digest moves as it grows."""
     whose = (access.workspace_id, access.principal.name)
     page = await inboxes.list_inbox(access.conn, *whose, query.page, only_unread=query.unread)
@@ -45,33 +45,33 @@ async def index(access: ReadNotifications, query: Inbox) -> PageOf[Notification]
 
 
 @router.get("/count")
-async def count(access: ReadNotifications) -> Unread:
+async def count_unread_notifications(access: ReadNotifications) -> Unread:
     """Says how many of the caller's notifications are unread."""
     unread = await inboxes.count_unread(driver(access.conn), access.workspace_id, access.principal.name)
     return Unread(unread=unread)
 
 
 @router.post("/read")
-async def read(access: ReadNotifications, body: Marking) -> Marked:
+async def mark_notifications_read(access: ReadNotifications, body: Marking) -> Marked:
     """Marks notifications of the caller as read. Repeated, it changes nothing."""
     return await _mark(access, body, is_read=True)
 
 
 @router.post("/unread")
-async def unread(access: ReadNotifications, body: Marking) -> Marked:
+async def mark_notifications_unread(access: ReadNotifications, body: Marking) -> Marked:
     """Marks notifications of the caller as unread. Repeated, it changes nothing."""
     return await _mark(access, body, is_read=False)
 
 
 @router.get("/rules")
-async def list_rules(access: ReadNotifications) -> Rules:
+async def list_notification_rules(access: ReadNotifications) -> Rules:
     """Lists the rules of the workspace."""
     found = await notification_rules.list_rules(driver(access.conn), access.workspace_id)
     return Rules.model_validate({"items": found})
 
 
 @router.put("/rules", responses=problems(NotFound, Conflict))
-async def save_rule(access: WriteNotifications, body: NewRule) -> Rule:
+async def save_notification_rule(access: WriteNotifications, body: NewRule) -> Rule:
     """Makes a rule, or replaces the one of that name."""
     wanted = notification_rules.NewRule(
         access.workspace_id, body.name, body.types, body.severity, body.target_id, body.group,
@@ -82,7 +82,9 @@ async def save_rule(access: WriteNotifications, body: NewRule) -> Rule:
 
 
 @router.delete("/rules/{rule_id}", responses=problems(NotFound))
-async def remove_rule(access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None) -> Rule:
+async def delete_notification_rule(
+    access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None
+) -> Rule:
     """Removes a rule; without one called `default`, the workspace has the default rule again."""
     act = access.act(reason)
     row = await notification_rules.remove_rule(driver(access.conn), access.workspace_id, rule_id, act)
@@ -97,7 +99,7 @@ async def list_mutes(access: ReadNotifications) -> Mutes:
 
 
 @router.post("/mutes", status_code=201, responses=problems(NotFound, Conflict))
-async def mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
+async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
     """Mutes a rule, a type of events or a target for everybody in the workspace, for a while."""
     about = rules_of.Mute(body.rule, body.type, body.target_id)
     wanted = notification_rules.NewMute(access.workspace_id, about, timedelta(seconds=body.for_s))
@@ -106,7 +108,7 @@ async def mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
 
 
 @router.delete("/mutes/{mute_id}", responses=problems(NotFound))
-async def unmute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
+async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
     """Ends a mute before its time."""
     act = access.act(reason)
     row = await notification_rules.unmute(driver(access.conn), access.workspace_id, mute_id, act)

@@ -19,14 +19,14 @@ PauseId = Annotated[UUID, Path(description="id of a pause")]
 
 
 @router.get("/pauses")
-async def index(access: ReadRuns) -> Pauses:
+async def list_pauses(access: ReadRuns) -> Pauses:
     """Lists the pauses in force, those of everything included."""
     found = await pauses.active(driver(access.conn), access.workspace_id)
     return Pauses.model_validate({"items": found})
 
 
 @router.post("/pauses")
-async def pause(access: WriteRuns, body: PauseToolset | None = None) -> Pause:
+async def create_pause(access: WriteRuns, body: PauseToolset | None = None) -> Pause:
     """Stops dispatch of the workspace, or of one of its tool sets; what runs is finished."""
     body = body or PauseToolset()
     wanted = NewPause(access.workspace_id, toolset=body.toolset)
@@ -35,7 +35,7 @@ async def pause(access: WriteRuns, body: PauseToolset | None = None) -> Pause:
 
 
 @router.delete("/pauses/{pause_id}", responses=problems(NotFound))
-async def lift(access: WriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
+async def delete_pause(access: WriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """Lets dispatch go on, unless another pause still stops it."""
     act = access.act(reason)
     done = await pauses.lift(driver(access.conn), access.workspace_id, pause_id, act)
@@ -43,20 +43,20 @@ async def lift(access: WriteRuns, pause_id: PauseId, reason: ReasonQuery = None)
 
 
 @router.get("/platform/pauses")
-async def platform_index(access: ForPlatform) -> Pauses:
+async def list_platform_pauses(access: ForPlatform) -> Pauses:
     """Lists the pauses of everything; needs a platform key."""
     return Pauses.model_validate({"items": await pauses.active(access.conn, None)})
 
 
 @router.post("/platform/pauses")
-async def platform_pause(access: ForPlatform, body: Why | None = None) -> Pause:
+async def create_platform_pause(access: ForPlatform, body: Why | None = None) -> Pause:
     """Stops dispatch in every workspace, for maintenance; what runs is finished. Needs a platform key."""
     done = await pauses.pause(access.conn, NewPause(None), access.act(reason_of(body)))
     return Pause.model_validate(done.row)
 
 
 @router.delete("/platform/pauses/{pause_id}", responses=problems(NotFound))
-async def platform_lift(access: ForPlatform, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
+async def delete_platform_pause(access: ForPlatform, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """Ends the maintenance. Needs a platform key."""
     act = access.act(reason)
     done = await pauses.lift(access.conn, None, pause_id, act)

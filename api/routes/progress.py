@@ -17,7 +17,7 @@ RunId = Annotated[UUID, Path(description="id of a run")]
 
 
 @router.get("/{run_id}/progress", responses=problems(NotFound))
-async def show(access: ReadRuns, opened: Opened, run_id: RunId) -> RunProgress:
+async def get_run_progress(access: ReadRuns, opened: Opened, run_id: RunId) -> RunProgress:
     """Counts the jobs of a run by step and status, and estimates when each step and the run ends."""
     found = await progress_of(access.conn, access.workspace_id, run_id, opened.tallies)
     return RunProgress.model_validate(found, from_attributes=True)

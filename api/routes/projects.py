@@ -81,14 +81,14 @@ class ProjectAsset(Answer):
 
 
 @router.get("")
-async def index(access: ReadTargets, query: Paging) -> PageOf[Project]:
+async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
     """Lists projects; sorts by `created_at` or `name`."""
     page = await projects.list_projects(access.conn, access.workspace_id, query.page)
     return PageOf[Project].model_validate(page, from_attributes=True)
 
 
 @router.post("", status_code=201, responses=problems(NotFound, Conflict))
-async def create(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
+async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
     conn, act = driver(access.conn), access.act(None)
     made = await projects.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
@@ -96,7 +96,7 @@ async def create(access: WriteTargets, body: NewProject, response: Response) -> 
 
 
 @router.get("/{project_id}", responses=problems(NotFound))
-async def show(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
+async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
     """Shows one project."""
     found = await projects.get_project(driver(access.conn), access.workspace_id, project_id)
     return _tagged(found, response)
@@ -106,7 +106,7 @@ async def show(access: ReadTargets, project_id: ProjectId, response: Response) -
     "/{project_id}",
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
-async def edit(
+async def update_project(
     access: WriteTargets,
     project_id: ProjectId,
     body: EditedProject,
@@ -121,7 +121,9 @@ async def edit(
 
 
 @router.delete("/{project_id}", responses=problems(NotFound))
-async def delete(access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None) -> ProjectDetail:
+async def delete_project(
+    access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
+) -> ProjectDetail:
     """Deletes a project; its assets and its runs stay."""
     act = access.act(reason)
     done = await projects.delete_project(driver(access.conn), access.workspace_id, project_id, act)
@@ -129,7 +131,9 @@ async def delete(access: WriteTargets, project_id: ProjectId, reason: ReasonQuer
 
 
 @router.get("/{project_id}/assets", responses=problems(NotFound))
-async def assets(access: ReadTargets, project_id: ProjectId, query: Paging) -> PageOf[ProjectAsset]:
+async def list_project_assets(
+    access: ReadTargets, project_id: ProjectId, query: Paging
+) -> PageOf[ProjectAsset]:
     """Lists the assets that are in a project now; sorts by `value` or `since`."""
     await projects.get_project(driver(access.conn), access.workspace_id, project_id)
     page = await projects.list_assets_of(access.conn, access.workspace_id, project_id, query.page)

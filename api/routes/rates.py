@@ -16,7 +16,7 @@ from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 from runlane.rates import MAX_RATE
 
-router = APIRouter(tags=["rates"])
+router = APIRouter(tags=["rate limits"])
 
 RateId = Annotated[UUID, Path(description="id of a rate")]
 PerSecond = Annotated[int, Field(ge=1, le=MAX_RATE, description="packets or requests a second")]
@@ -60,14 +60,14 @@ class Rates(Answer):
 
 
 @router.get("/rate-limits")
-async def index(access: ReadRuns) -> Rates:
+async def list_rate_limits(access: ReadRuns) -> Rates:
     """Lists the rates that count in the workspace, that of the platform included."""
     found = await rate_rules.list_rates(driver(access.conn), access.workspace_id)
     return Rates.model_validate({"items": found})
 
 
 @router.put("/rate-limits", responses=problems(NotFound, Conflict))
-async def put(access: WriteRuns, body: NewRate) -> Rate:
+async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
     """Sets what is sent at most a second, for jobs that are claimed from now on."""
     wanted = rate_rules.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
     row = await rate_rules.set_rate(driver(access.conn), wanted, access.act(body.reason))
@@ -75,7 +75,7 @@ async def put(access: WriteRuns, body: NewRate) -> Rate:
 
 
 @router.delete("/rate-limits/{rate_id}", responses=problems(NotFound))
-async def remove(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
+async def delete_rate_limit(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Removes a rate of the workspace."""
     act = access.act(reason)
     row = await rate_rules.remove_rate(driver(access.conn), access.workspace_id, rate_id, act)
@@ -83,20 +83,22 @@ async def remove(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None)
 
 
 @router.get("/platform/rate-limits")
-async def platform_index(access: ForPlatform) -> Rates:
+async def list_platform_rate_limits(access: ForPlatform) -> Rates:
     """Shows what every target is sent at most; needs a platform key."""
     return Rates.model_validate({"items": await rate_rules.list_rates(access.conn, None)})
 
 
 @router.put("/platform/rate-limits")
-async def platform_put(access: ForPlatform, body: NewPlatformRate) -> Rate:
+async def set_platform_rate_limit(access: ForPlatform, body: NewPlatformRate) -> Rate:
     """Sets what every single target is sent at most, which no workspace lifts. Needs a platform key."""
     wanted = rate_rules.NewRate(None, body.per_second)
     return Rate.model_validate(await rate_rules.set_rate(access.conn, wanted, access.act(body.reason)))
 
 
 @router.delete("/platform/rate-limits/{rate_id}", responses=problems(NotFound))
-async def platform_remove(access: ForPlatform, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
+async def delete_platform_rate_limit(
+    access: ForPlatform, rate_id: RateId, reason: ReasonQuery = None
+) -> Rate:
     """Removes the rate of the platform. Needs a platform key."""
     act = access.act(reason)
     return Rate.model_validate(await rate_rules.remove_rate(access.conn, None, rate_id, act))

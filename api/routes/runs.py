@@ -14,13 +14,12 @@ from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import NewRun, PageOf, Printable, Run, RunCancelled, RunDetail, RunRef
 from api.view_schemas import Moment, RunPlan
-from runlane.db import pauses, priorities
-from runlane.db.cancel import cancel_run
+from runlane.db import cancel, pauses, priorities, run_requests
 from runlane.db.engine import driver
 from runlane.db.pauses import NewPause
-from runlane.db.reruns import rerun_run
-from runlane.db.run_requests import ROUTE, RunRequest, accept_run, resume_run
-from runlane.db.views.runs import RunFilter, get_run, list_runs
+from runlane.db.run_requests import ROUTE, RunRequest, accept_run
+from runlane.db.views import runs
+from runlane.db.views.runs import RunFilter
 from runlane.errors import Conflict, NotFound
 from runlane.jobs import RunStatus
 from workflows.starting import RunToStart
@@ -47,9 +46,9 @@ class RunQuery(PageQuery):
 
 
 @router.get("")
-async def index(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
+async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
     """Lists runs; sorts by `created_at`, `name`, `status` or `started_by`."""
-    page = await list_runs(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await runs.list_runs(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Run].model_validate(page, from_attributes=True)
 
 
@@ -67,7 +66,7 @@ class StartQuery(BaseModel):
     response_model=RunRef,
     responses={200: {"model": RunPlan, "description": "the plan"}, **problems(NotFound, Conflict)},
 )
-async def start(
+async def start_run(
     access: WriteRuns,
     body: NewRun,
     query: Annotated[StartQuery, Query()],
@@ -92,20 +91,20 @@ async def start(
 
 
 @router.get("/{run_id}", responses=problems(NotFound))
-async def show(access: ReadRuns, opened: Opened, run_id: RunId) -> RunDetail:
+async def get_run(access: ReadRuns, opened: Opened, run_id: RunId) -> RunDetail:
     """Shows one run with its steps and its jobs counted by status."""
-    found = await get_run(access.conn, access.workspace_id, run_id, opened.tallies)
+    found = await runs.get_run(access.conn, access.workspace_id, run_id, opened.tallies)
     return RunDetail.model_validate(found)
 
 
 @router.post("/{run_id}/cancel", responses=problems(NotFound, Conflict))
-async def cancel(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunCancelled:
+async def cancel_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunCancelled:
     """Cancels a run, final at once, and its jobs that have not ended; results in flight are discarded.
 
     Of more than a thousand jobs the rest follows in portions, as an operation; nothing of them is begun.
     """
     act = access.act(reason_of(body))
-    result = await cancel_run(driver(access.conn), access.workspace_id, run_id, act)
+    result = await cancel.cancel_run(driver(access.conn), access.workspace_id, run_id, act)
     return RunCancelled(run_id=run_id, status=RunStatus.CANCELLED, jobs=result.jobs)
 
 
@@ -114,15 +113,15 @@ async def cancel(access: WriteRuns, run_id: RunId, body: Why | None = None) -> R
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def resume(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunRef:
+async def resume_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunRef:
     """Lets an open run go on: lifts its pause, and starts its workflow if it is gone. Else harmless."""
     act = access.act(reason_of(body))
-    status = await resume_run(driver(access.conn), access.workspace_id, run_id, act)
+    status = await run_requests.resume_run(driver(access.conn), access.workspace_id, run_id, act)
     return RunRef(run_id=run_id, status=status)
 
 
 @router.post("/{run_id}/pause", responses=problems(NotFound, Conflict))
-async def pause(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pause:
+async def pause_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pause:
     """Stops dispatch of a run until it is resumed; what runs is finished."""
     wanted = NewPause(access.workspace_id, run_id=run_id)
     done = await pauses.pause(driver(access.conn), wanted, access.act(reason_of(body)))
@@ -130,7 +129,7 @@ async def pause(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pa
 
 
 @router.post("/{run_id}/priority", responses=problems(NotFound, Conflict))
-async def prioritise(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
+async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
     act = access.act(body.reason)
     done = await priorities.prioritise_run(
@@ -144,7 +143,7 @@ async def prioritise(access: WriteRuns, run_id: RunId, body: NewPriority) -> Pri
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rerun(
+async def rerun_run(
     access: WriteRuns,
     run_id: RunId,
     reruns: Reruns,
@@ -157,7 +156,9 @@ async def rerun(
     request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, wanted)
 
     return await reruns.answer(
-        conn, request, lambda: rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step)
+        conn,
+        request,
+        lambda: reruns.rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step),
     )
 
 

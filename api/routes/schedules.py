@@ -27,7 +27,7 @@ FIRED = 200
 
 
 @router.post("", status_code=CREATED, responses=problems(Conflict))
-async def create(
+async def create_schedule(
     access: WriteRuns, body: NewSchedule, response: Response, key: IdempotencyKey = None
 ) -> Schedule:
     """Makes a schedule. What is wrong with it is said all at once."""
@@ -46,14 +46,14 @@ async def create(
 
 
 @router.get("")
-async def index(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
+async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
     """Lists schedules; sorts by `created_at` or `name`."""
     page = await schedules.list_schedules(access.conn, access.workspace_id, query.page)
     return PageOf[Schedule].model_validate(page, from_attributes=True)
 
 
 @router.get("/{schedule_id}", responses=problems(NotFound))
-async def show(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
+async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
     """Shows one schedule and when it fires next."""
     found = await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
     shown = Schedule.model_validate(found)
@@ -65,7 +65,7 @@ async def show(access: ReadRuns, schedule_id: ScheduleId, response: Response) ->
     "/{schedule_id}",
     responses=problems(NotFound, Conflict, Stale, Unconditional),
 )
-async def edit(
+async def update_schedule(
     access: WriteRuns,
     schedule_id: ScheduleId,
     body: EditedSchedule,
@@ -83,7 +83,7 @@ async def edit(
 
 
 @router.post("/{schedule_id}/run", responses=problems(NotFound))
-async def run_now(
+async def trigger_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None, key: IdempotencyKey = None
 ) -> Fire:
     """Fires a schedule now, also a paused one; answers what became of it, as the ledger has it."""
@@ -98,7 +98,7 @@ async def run_now(
 
 
 @router.get("/{schedule_id}/firings", responses=problems(NotFound))
-async def fires(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> PageOf[Fire]:
+async def list_schedule_firings(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> PageOf[Fire]:
     """Lists what became of each fire: ran, skipped, buffered or missed, and why; sorts by `due_at`."""
     await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
     page = await schedules.list_fires(access.conn, access.workspace_id, schedule_id, query.page)
@@ -106,7 +106,7 @@ async def fires(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> Pag
 
 
 @router.post("/{schedule_id}/pause", responses=problems(NotFound))
-async def pause(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
+async def pause_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire no more until it is resumed; its runs go on."""
     act = access.act(reason_of(body))
     done = await schedules.pause_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
@@ -114,7 +114,7 @@ async def pause(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = N
 
 
 @router.post("/{schedule_id}/resume", responses=problems(NotFound))
-async def resume(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
+async def resume_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
     act = access.act(reason_of(body))
     done = await schedules.resume_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
@@ -122,7 +122,7 @@ async def resume(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = 
 
 
 @router.delete("/{schedule_id}", responses=problems(NotFound))
-async def delete(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
+async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Deletes a schedule; its runs go on."""
     act = access.act(reason)
     done = await schedules.delete_schedule(driver(access.conn), access.workspace_id, schedule_id, act)

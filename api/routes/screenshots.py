@@ -8,6 +8,7 @@ from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field
 
 from api.deps import Opened, PageQuery, ReadInventory
+from api.openapi import binary_response
 from api.problems import problems
 from api.schemas import Answer, PageOf
 from runlane.db.inventory_queries import InventoryFilter
@@ -49,7 +50,7 @@ class ScreenshotQuery(PageQuery):
 
 
 @router.get("")
-async def screenshots(
+async def list_screenshots(
     access: ReadInventory, query: Annotated[ScreenshotQuery, Query()]
 ) -> PageOf[Screenshot]:
     """Lists pictures of web services; sorts by `created_at` or `observed_at`."""
@@ -60,9 +61,9 @@ async def screenshots(
 @router.get(
     "/{screenshot_id}/image",
     response_class=Response,
-    responses={200: {"content": {"image/png": {}}}, **problems(NotFound, Conflict)},
+    responses=binary_response("image/png") | problems(NotFound, Conflict),
 )
-async def image(
+async def download_screenshot(
     access: ReadInventory,
     opened: Opened,
     screenshot_id: Annotated[UUID, Path(description="id of a screenshot")],

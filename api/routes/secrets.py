@@ -69,14 +69,14 @@ class SecretsRotated(Answer):
 
 
 @router.get("/secrets")
-async def index(access: ReadRuns) -> Secrets:
+async def list_secrets(access: ReadRuns) -> Secrets:
     """Lists the names of the workspace's secrets."""
     found = await secrets.list_secrets(driver(access.conn), access.workspace_id)
     return Secrets.model_validate({"items": found})
 
 
 @router.put("/secrets/{name}", responses=problems(Conflict))
-async def put(access: WriteSecrets, opened: Opened, name: SecretName, body: NewValue) -> Secret:
+async def set_secret(access: WriteSecrets, opened: Opened, name: SecretName, body: NewValue) -> Secret:
     """Stores a value under a name, in place of the one that was there. Runs refer to it by that name."""
     wanted = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
     act = access.act(body.reason)
@@ -84,7 +84,7 @@ async def put(access: WriteSecrets, opened: Opened, name: SecretName, body: NewV
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
-async def remove(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
+async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Removes a secret; jobs that refer to it fail when they are claimed."""
     act = access.act(reason)
     row = await secrets.remove_secret(driver(access.conn), access.workspace_id, name, act)
@@ -92,7 +92,7 @@ async def remove(access: WriteSecrets, name: SecretName, reason: ReasonQuery = N
 
 
 @router.post("/platform/secrets/rotate")
-async def rotate(access: ForPlatform, opened: Opened) -> SecretsRotated:
+async def reencrypt_secrets(access: ForPlatform, opened: Opened) -> SecretsRotated:
     """Encrypts every secret that has an older key with the newest one. Needs a platform key; repeatable."""
     rotated = await secrets.rotate(access.conn, opened.keyring)
     rotated += await integration_secrets.rotate(access.conn, opened.keyring)

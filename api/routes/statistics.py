@@ -22,7 +22,7 @@ _SEVERITIES = ("info", "low", "medium", "high", "critical")
 
 
 @router.get("/statistics")
-async def index(access: ReadInventory, query: Annotated[StatisticQuery, Query()]) -> Statistics:
+async def get_statistics(access: ReadInventory, query: Annotated[StatisticQuery, Query()]) -> Statistics:
     """Lists what was counted on each day, week or month."""
     asked = statistics.Asked(choose(query.metric), query.days, query.until, query.by)
     points = await statistics.read(driver(access.conn), access.workspace_id, asked)
@@ -30,7 +30,7 @@ async def index(access: ReadInventory, query: Annotated[StatisticQuery, Query()]
 
 
 @router.get("/workspace/summary")
-async def of_workspace(access: ReadInventory) -> WorkspaceSummary:
+async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
     """Says what is known of the workspace: live assets, open findings, jobs of today by outcome."""
     conn = driver(access.conn)
     row = await summaries.of_workspace(conn, access.workspace_id)
@@ -39,7 +39,7 @@ async def of_workspace(access: ReadInventory) -> WorkspaceSummary:
 
 
 @router.get("/targets/{target_id}/summary", responses=problems(NotFound))
-async def of_target(access: ReadInventory, target_id: TargetId) -> TargetSummary:
+async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
     """Says what is known of a target: live assets, open findings, its newest run."""
     row = await summaries.of_target(driver(access.conn), access.workspace_id, target_id)
     run = {name: row[f"run_{name}"] for name in ("name", "status", "created_at", "closed_at")}
@@ -48,7 +48,7 @@ async def of_target(access: ReadInventory, target_id: TargetId) -> TargetSummary
 
 
 @router.post("/platform/summaries/rebuild")
-async def rebuild(access: ForPlatform) -> Rebuilt:
+async def rebuild_summaries(access: ForPlatform) -> Rebuilt:
     """Has the summaries of all targets of all workspaces made anew; needs a platform key. Repeatable."""
     return Rebuilt(marked=await summaries.rebuild(access.conn))
 

@@ -1,7 +1,7 @@
 """The live tail of a job, as server-sent events."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass, field
 from typing import Annotated, Final
 from uuid import UUID
@@ -9,9 +9,11 @@ from uuid import UUID
 import orjson
 from fastapi import APIRouter, Path
 from fastapi.responses import StreamingResponse
+from fastapi.sse import format_sse_event
 
 from api.problems import problems
 from api.reading import JobReader, JobReading
+from api.sse import EventStreamResponse
 from api.tails import Onlooker, Piece
 from runlane.db import tails
 from runlane.db.engine import driver
@@ -33,21 +35,18 @@ LAST_LINES_S: Final = 1.5
 LONGEST_S: Final = 3_600.0
 """Whoever looks longer has to ask again, with a key that is valid then."""
 
-_HEADERS: Final = {
-    "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",
-    "X-Content-Type-Options": "nosniff",
-}
-
 JobId = Annotated[UUID, Path(description="id of a job")]
 
 
 @router.get(
     "/{job_id}/tail",
     response_class=StreamingResponse,
-    responses={200: {"content": {"text/event-stream": {}}}, **problems(NotFound, Conflict, Unavailable)},
+    responses={
+        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
+        **problems(NotFound, Conflict, Unavailable),
+    },
 )
-async def tail(reader: JobReading, job_id: JobId) -> StreamingResponse:
+async def tail_job(reader: JobReading, job_id: JobId) -> StreamingResponse:
     """Streams what a job writes while it runs: events `state`, `line` and, last of all, `end`.
 
     Lines have numbers within their attempt; a gap means that some were written faster than they were read.
@@ -55,7 +54,7 @@ async def tail(reader: JobReading, job_id: JobId) -> StreamingResponse:
     view = _Tail(reader, job_id)
     await view.look()
     reader.resources.tails.require_room(reader.workspace_id)
-    return StreamingResponse(view.events(), media_type="text/event-stream", headers=_HEADERS)
+    return EventStreamResponse(view.events(), on_timeout=_event("end", {"status": None}))
 
 
 @dataclass(slots=True)
@@ -77,7 +76,7 @@ class _Tail:
             raise NotFound("no such job", code="job.not_found")
         return looked
 
-    async def events(self) -> AsyncIterator[bytes]:
+    async def events(self) -> AsyncGenerator[bytes, None]:
         ends_at = self.loop.time() + LONGEST_S
         async with self.reader.resources.tails.looking_at(self.job_id, self.reader.workspace_id) as onlooker:
             while self.loop.time() < ends_at:
@@ -95,7 +94,7 @@ class _Tail:
                     yield event
                 if is_over or self.is_sent_away:
                     break
-                yield b": \n\n"
+                yield format_sse_event(comment="")
             yield _event("end", {"status": self.looked.status if self.looked else None})
 
     async def _ask(self, looked: Looked) -> None:
@@ -132,4 +131,4 @@ class _Tail:
 
 
 def _event(name: str, data: dict[str, object]) -> bytes:
-    return b"event: %b\ndata: %b\n\n" % (name.encode(), orjson.dumps(data))
+    return format_sse_event(event=name, data_str=orjson.dumps(data).decode())

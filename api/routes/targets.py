@@ -23,12 +23,11 @@ from api.schemas import (
     TargetImport,
     TargetsImported,
 )
-from runlane.db import tagging, targets
+from runlane.db import tagging, target_imports, target_moves, targets
 from runlane.db.engine import driver
 from runlane.db.tagging import Tagging
-from runlane.db.target_imports import GivenFile, import_targets
-from runlane.db.target_moves import move_target
-from runlane.db.targets import TargetFilter, add_target, get_target, list_targets
+from runlane.db.target_imports import GivenFile
+from runlane.db.targets import TargetFilter, add_target
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/targets", tags=["targets"])
@@ -66,16 +65,16 @@ class Retagged(Answer):
     changed: int = Field(description="targets whose tags are others now")
 
 
-@router.get("")
-async def index(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
+@router.get("", responses=problems(NotFound))
+async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
     """Lists targets; sorts by `created_at` or `value`."""
     wanted = TargetFilter(query.value, query.tag, query.network)
-    page = await list_targets(access.conn, access.workspace_id, wanted, query.page)
+    page = await targets.list_targets(access.conn, access.workspace_id, wanted, query.page)
     return PageOf[Target].model_validate(page, from_attributes=True)
 
 
 @router.post("", status_code=201, responses=problems(NotFound, Conflict))
-async def create(access: WriteTargets, body: NewTarget) -> Target:
+async def create_target(access: WriteTargets, body: NewTarget) -> Target:
     """Adds a target. Addresses that are not public must be in a network that the workspace allows.
 
     In an internal network (`network`) it may be a name, or an address of that network and no other.
@@ -86,19 +85,19 @@ async def create(access: WriteTargets, body: NewTarget) -> Target:
 
 
 @router.post("/import", responses=problems(NotFound))
-async def import_file(access: WriteTargets, body: TargetImport) -> TargetsImported:
+async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImported:
     """Adds the targets of a file of up to 10,000 lines: all of them or, if a line is wrong, none.
 
     `faults` has every line that is wrong. Repeated, it changes nothing.
     """
     conn = driver(access.conn)
     given = GivenFile(body.text, body.format, body.network)
-    done = await import_targets(conn, access.workspace_id, given, access.actor)
+    done = await target_imports.import_targets(conn, access.workspace_id, given, access.actor)
     return TargetsImported.model_validate(done, from_attributes=True)
 
 
 @router.post("/tags", responses=problems(NotFound))
-async def retag(access: WriteTargets, body: Retag) -> Retagged:
+async def update_target_tags(access: WriteTargets, body: Retag) -> Retagged:
     """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
     wanted = Tagging(body.targets, body.groups, body.tags, body.add, body.remove)
     changed = await tagging.retag(driver(access.conn), access.workspace_id, wanted, access.act(body.reason))
@@ -106,13 +105,15 @@ async def retag(access: WriteTargets, body: Retag) -> Retagged:
 
 
 @router.get("/{target_id}", responses=problems(NotFound))
-async def show(access: ReadTargets, target_id: TargetId) -> Target:
+async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
     """Shows one target."""
-    return Target.model_validate(await get_target(access.conn, access.workspace_id, target_id))
+    return Target.model_validate(await targets.get_target(access.conn, access.workspace_id, target_id))
 
 
 @router.post("/{target_id}/network", responses=problems(NotFound, Conflict))
-async def move(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
+async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
     conn, act = driver(access.conn), access.act(body.reason)
-    return Target.model_validate(await move_target(conn, access.workspace_id, target_id, body.network, act))
+    return Target.model_validate(
+        await target_moves.move_target(conn, access.workspace_id, target_id, body.network, act)
+    )

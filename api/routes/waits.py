@@ -29,7 +29,7 @@ class WhyQuery(BaseModel):
 
 
 @router.get("/jobs/{job_id}/pending-reasons", tags=["jobs"], responses=problems(NotFound))
-async def of_job(access: ReadJobs, opened: Opened, job_id: JobId) -> JobWhy:
+async def get_job_pending_reasons(access: ReadJobs, opened: Opened, job_id: JobId) -> JobWhy:
     """Says why a job is pending: one reason, and everything that was looked at."""
     async with opened.system_pool.acquire() as conn:
         found = await why_job(conn, access.workspace_id, job_id)
@@ -37,14 +37,14 @@ async def of_job(access: ReadJobs, opened: Opened, job_id: JobId) -> JobWhy:
 
 
 @router.get("/backlog", tags=["jobs"])
-async def longest(access: ReadJobs) -> Items[WaitingHead]:
+async def get_backlog(access: ReadJobs) -> Items[WaitingHead]:
     """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
     found = await heads(driver(access.conn), access.workspace_id)
     return Items(items=[WaitingHead.model_validate(each, from_attributes=True) for each in found])
 
 
 @router.get("/runs/{run_id}/pending-reasons", tags=["runs"], responses=problems(NotFound))
-async def of_run(
+async def get_run_pending_reasons(
     access: ReadRuns, opened: Opened, run_id: RunId, query: Annotated[WhyQuery, Query()]
 ) -> RunWhy:
     """Says what the pending jobs of a run wait for, step by step."""

@@ -39,14 +39,14 @@ ItemPath = Annotated[ItemId, Path(description="id of a work item, or `work_item:
 
 
 @router.get("")
-async def index(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
+async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
     """Lists work items; sorts by `created_at`."""
     page = await lists.list_items(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[WorkItem].model_validate(page, from_attributes=True)
 
 
 @router.post("", status_code=201, responses=problems(Conflict))
-async def enqueue(
+async def enqueue_work_items(
     access: WriteWorkItems, opened: Opened, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
     """Enqueues work items with what they wait for, all of them or none; answers in their order."""
@@ -63,27 +63,29 @@ async def enqueue(
 
 
 @router.get("/counts")
-async def counts(access: ReadWorkItems) -> WorkCounts:
+async def count_work_items(access: ReadWorkItems) -> WorkCounts:
     """Counts all work items by lane, kind and state."""
     found = await lists.count_items(driver(access.conn), access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
 @router.get("/kinds")
-async def kinds(_: ReadWorkItems, opened: Opened) -> Items[WorkKind]:
+async def list_work_kinds(_: ReadWorkItems, opened: Opened) -> Items[WorkKind]:
     """Lists the kinds of work that this installation knows, and whether it does them."""
     return Items(items=kinds_of(opened.registry, opened.settings.work_limits))
 
 
 @router.get("/dead-letters")
-async def dead_letters(access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]) -> PageOf[WorkLetter]:
+async def list_work_dead_letters(
+    access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]
+) -> PageOf[WorkLetter]:
     """Lists each time that an item failed for good; sorts by `created_at`. A retry is the redrive."""
     page = await letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
     return PageOf[WorkLetter].model_validate(page, from_attributes=True)
 
 
 @router.post("/retry")
-async def retry_many(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
+async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
     """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
     done = await retrying.retry_many(driver(access.conn), access.workspace_id, body.which, act)
@@ -91,7 +93,7 @@ async def retry_many(access: WriteWorkItems, body: FailedWork) -> WorkItemsChang
 
 
 @router.post("/cancel")
-async def cancel_many(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
+async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
     """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
     done = await cancelling.cancel(driver(access.conn), access.workspace_id, body.which, act)
@@ -99,14 +101,16 @@ async def cancel_many(access: WriteWorkItems, body: OpenWork) -> WorkItemsChange
 
 
 @router.get("/{item_id}", responses=problems(NotFound))
-async def show(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
+async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Shows a work item with its history, what it waits for and what holds it up, archived or not."""
     found = await lists.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
 
 @router.post("/{item_id}/retry", responses=problems(NotFound, Conflict))
-async def retry(access: WriteWorkItems, item_id: ItemPath, body: Why | None = None) -> WorkItemChanged:
+async def retry_work_item(
+    access: WriteWorkItems, item_id: ItemPath, body: Why | None = None
+) -> WorkItemChanged:
     """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
     act = access.act(reason_of(body))
     await retrying.retry(driver(access.conn), access.workspace_id, item_id, act)
@@ -114,7 +118,9 @@ async def retry(access: WriteWorkItems, item_id: ItemPath, body: Why | None = No
 
 
 @router.post("/{item_id}/cancel", responses=problems(NotFound, Conflict))
-async def cancel(access: WriteWorkItems, item_id: ItemPath, body: Why | None = None) -> WorkItemChanged:
+async def cancel_work_item(
+    access: WriteWorkItems, item_id: ItemPath, body: Why | None = None
+) -> WorkItemChanged:
     """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
     act = access.act(reason_of(body))
     is_changed = await cancelling.cancel_one(driver(access.conn), access.workspace_id, item_id, act)

@@ -13,11 +13,12 @@ from api.action_schemas import ReasonQuery, Why, reason_of
 from api.deps import ForPlatform, WriteWorkers
 from api.problems import problems
 from api.schemas import WorkerActed
+from runlane.db import revoking
 from runlane.db.acts import Act
 from runlane.db.draining import drain_worker, undrain_worker
 from runlane.db.engine import driver
 from runlane.db.pool import Connection
-from runlane.db.revoking import delete_worker, revoke_worker
+from runlane.db.revoking import revoke_worker
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(tags=["workers"], responses=problems(NotFound, Conflict))
@@ -45,10 +46,10 @@ def _add(verb: str, deed: _Deed, sentence: str) -> None:
         changed = await deed(access.conn, None, worker_id, access.act(reason_of(body)))
         return WorkerActed(worker_id=worker_id, changed=changed)
 
-    router.post(f"/workers/{{worker_id}}/{verb}", name=verb, description=sentence)(own)
+    router.post(f"/workers/{{worker_id}}/{verb}", name=f"{verb}_worker", description=sentence)(own)
     router.post(
         f"/platform/workers/{{worker_id}}/{verb}",
-        name=f"{verb}_shared",
+        name=f"{verb}_platform_worker",
         description="The same of a shared worker; needs a platform key.",
     )(shared)
 
@@ -58,14 +59,18 @@ for _verb, (_deed, _sentence) in _DEEDS.items():
 
 
 @router.delete("/workers/{worker_id}")
-async def delete(access: WriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
+async def delete_worker(access: WriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
     """Delete an offline or revoked worker. Its past attempts still refer to it."""
-    changed = await delete_worker(driver(access.conn), access.workspace_id, worker_id, access.act(reason))
+    changed = await revoking.delete_worker(
+        driver(access.conn), access.workspace_id, worker_id, access.act(reason)
+    )
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
 @router.delete("/platform/workers/{worker_id}")
-async def delete_shared(access: ForPlatform, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
+async def delete_platform_worker(
+    access: ForPlatform, worker_id: WorkerId, reason: ReasonQuery = None
+) -> WorkerActed:
     """Delete an offline or revoked shared worker."""
-    changed = await delete_worker(access.conn, None, worker_id, access.act(reason))
+    changed = await revoking.delete_worker(access.conn, None, worker_id, access.act(reason))
     return WorkerActed(worker_id=worker_id, changed=changed)

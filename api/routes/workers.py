@@ -9,9 +9,9 @@ from api.action_schemas import Why, reason_of
 from api.deps import ForPlatform, Paging, ReadWorkers, WriteWorkers
 from api.problems import problems
 from api.schemas import PageOf, Worker, WorkerDetail, WorkerRotation
+from runlane.db import queries
 from runlane.db.credentials import ask_rotation
 from runlane.db.engine import driver
-from runlane.db.queries import get_worker, list_workers
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(tags=["workers"])
@@ -20,16 +20,16 @@ WorkerId = Annotated[UUID, Path(description="id of a worker")]
 
 
 @router.get("/workers")
-async def index(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
+async def list_workers(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
     """Lists the workspace's own scan workers; sorts by `joined_at` or `name`."""
-    page = await list_workers(access.conn, access.workspace_id, query.page)
+    page = await queries.list_workers(access.conn, access.workspace_id, query.page)
     return PageOf[Worker].model_validate(page, from_attributes=True)
 
 
 @router.get("/workers/{worker_id}", responses=problems(NotFound))
-async def show(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
+async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     """Shows one scan worker and how many jobs it has in progress. One that was deleted is shown as well."""
-    return WorkerDetail.model_validate(await get_worker(access.conn, access.workspace_id, worker_id))
+    return WorkerDetail.model_validate(await queries.get_worker(access.conn, access.workspace_id, worker_id))
 
 
 @router.post(
@@ -37,7 +37,9 @@ async def show(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:
+async def rotate_worker_token(
+    access: WriteWorkers, worker_id: WorkerId, body: Why | None = None
+) -> WorkerRotation:
     """Has a worker take a new credential within seconds, or when it is back. Repeated, it changes nothing."""
     act = access.act(reason_of(body))
     requested_at = await ask_rotation(driver(access.conn), access.workspace_id, worker_id, act)
@@ -49,7 +51,9 @@ async def rotate(access: WriteWorkers, worker_id: WorkerId, body: Why | None = N
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rotate_shared(access: ForPlatform, worker_id: WorkerId, body: Why | None = None) -> WorkerRotation:
+async def rotate_platform_worker_token(
+    access: ForPlatform, worker_id: WorkerId, body: Why | None = None
+) -> WorkerRotation:
     """The same of a shared worker; needs a platform key."""
     requested_at = await ask_rotation(access.conn, None, worker_id, access.act(reason_of(body)))
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)

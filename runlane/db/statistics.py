@@ -13,7 +13,7 @@ from runlane.db.pool import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.automation_payloads import StatisticSnapshotCreated
 from runlane.events.wire import format_time
-from runlane.statistics import METRICS, Cell, Granularity, Kind
+from runlane.statistics import METRICS, Cell, Granularity, StatisticKind
 
 # A workspace that is gone meanwhile has no statistics.
 _ADD: Final = """
@@ -88,7 +88,7 @@ class Point:
     """What a metric was in the period that begins on a day."""
 
     metric: str
-    kind: Kind
+    kind: StatisticKind
     since: date
     value: int
 
@@ -134,7 +134,9 @@ async def take_snapshots(conn: Connection, limit: int) -> int:
 
 def _point(row: Record) -> Point:
     kind = METRICS[row["metric"]]
-    return Point(row["metric"], kind, row["since"], row["total"] if kind is Kind.COUNTER else row["newest"])
+    return Point(
+        row["metric"], kind, row["since"], row["total"] if kind is StatisticKind.COUNTER else row["newest"]
+    )
 
 
 def _created(workspace_id: UUID, day: date, taken_at: datetime) -> Envelope:

@@ -235,7 +235,7 @@ def test_names_without_end_are_counted_together() -> None:
 
 
 def test_an_emitting_route_keeps_its_signature() -> None:
-    create = next(route for route in router.routes if getattr(route, "name", "") == "create")
+    create = next(route for route in router.routes if getattr(route, "name", "") == "create_target_group")
 
     assert {"access", "body", "response"} <= set(create.endpoint.__annotations__)  # type: ignore[attr-defined]
 

@@ -12,7 +12,7 @@ import httpx2
 import orjson
 import pytest
 
-from api import feeds, streams
+from api import feeds, sse, streams
 from api.feeds import FeedHub
 from runlane.db.keys import revoke_key
 from runlane.db.pool import Pool
@@ -262,7 +262,7 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "BACKLOG", 300)
-    monkeypatch.setattr(streams, "SEND_S", 0.5)
+    monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
     key = await add_key(pool, settings, workspace_id, "ann")
     hub = api.app.state.resources.events
     sent = [failed(workspace_id, error="long enough " * 160) for _ in range(3_000)]

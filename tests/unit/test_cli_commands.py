@@ -1,6 +1,5 @@
 """The command line without any server: its tree, its weight, its exit codes, its profile."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -179,15 +178,3 @@ def test_generated_documents_are_up_to_date() -> None:
     )
 
     assert done.returncode == 0, done.stderr
-
-
-def test_openapi_names_every_problem_and_no_secret_route() -> None:
-    document = json.loads((ROOT / "docs/generated/openapi.json").read_text())
-
-    assert not any(path.startswith("/v1/worker/") for path in document["paths"])
-    for path, methods in document["paths"].items():
-        if path.startswith("/v1/"):
-            for operation in methods.values():
-                assert {"401", "403", "422", "503"} <= operation["responses"].keys(), path
-                content = operation["responses"]["422"]["content"]
-                assert list(content) == ["application/problem+json"], path

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.errors import Invalid
 from runlane.events import LEAVES, BusEvent, Envelope, Lane, is_subscribed
-from runlane.statistics import METRICS, READ, Cell, Kind, choose, count, touched
+from runlane.statistics import METRICS, READ, Cell, StatisticKind, choose, count, touched
 
 WORKSPACE = UUID(int=1)
 NOON = datetime(2026, 12, 1, 12, 0, tzinfo=UTC)
@@ -40,7 +40,7 @@ def test_findings_count_by_severity_and_one_without_is_refused() -> None:
     (cell,) = count([event("vulnerability.detected", severity="high")])
 
     assert cell.metric == "findings.detected.high"
-    assert METRICS[cell.metric] is Kind.COUNTER
+    assert METRICS[cell.metric] is StatisticKind.COUNTER
     for severity in (None, "urgent"):
         with pytest.raises(Invalid):
             count([event("vulnerability.detected", severity=severity)])

@@ -1,0 +1,125 @@
+"""The OpenAPI document: tags, and the error responses that all operations share."""
+
+from typing import Any, Final
+
+from fastapi import FastAPI
+
+from api.deps import SECURITY_SCHEME
+from api.problems import MEDIA_TYPE, Responses
+
+DESCRIPTION: Final = """\
+A durable job registry, event bridge and work queue on Temporal.
+
+Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others
+act on the key's workspace. Errors are RFC 9457 problem documents with a stable `code`.
+"""
+
+TAGS: Final = {
+    "targets": "Domains, addresses and address ranges to scan.",
+    "target groups": "Named sets of targets for runs, schedules and blackout windows.",
+    "networks": "Internal networks that only their own workers can reach.",
+    "projects": "Sets of assets selected by rules.",
+    "definitions": "Saved scan definitions and tool configuration profiles.",
+    "connectors": "Scan tools packaged as container images.",
+    "secrets": "Encrypted, write-only values for scan tools.",
+    "runs": "Start, inspect and control scan runs and their steps.",
+    "jobs": "Inspect, cancel and rerun the jobs of a run.",
+    "operations": "Track and abort bulk operations.",
+    "schedules": "Start runs on a cron expression or an interval.",
+    "pauses": "Temporarily stop dispatching jobs.",
+    "job limits": "Limit job concurrency and start rate.",
+    "rate limits": "Limit the packets or requests sent per second.",
+    "exclusions": "Domains, hosts, networks and ports that must never be scanned.",
+    "blackouts": "Time windows in which scanning is not allowed.",
+    "workers": "Inspect, drain and revoke scan workers.",
+    "inventory": "Assets, services, URLs, findings and screenshots found by scans.",
+    "statistics": "Time series and summaries for workspaces and targets.",
+    "events": "The event log, its consumer lanes and their dead letters.",
+    "notifications": "The caller's inbox, notification rules and mutes.",
+    "integrations": "Deliver events to external systems.",
+    "work items": "Enqueue, inspect, retry and cancel background work.",
+    "health": "Liveness, readiness and metrics.",
+}
+
+_ERRORS: Final = {
+    "400": ("BadRequest", "The request body is not valid JSON."),
+    "401": ("Unauthenticated", "The API key is missing, unknown, expired or revoked."),
+    "403": ("Forbidden", "The API key does not have the required scope."),
+    "404": ("NotFound", "A resource named in the request does not exist in this workspace."),
+    "409": ("Conflict", "The request conflicts with the resource's state or with a request in progress."),
+    "412": ("PreconditionFailed", "The resource has changed since the version in `If-Match`."),
+    "413": ("ContentTooLarge", "The request body exceeds the size limit."),
+    "422": ("ValidationFailed", "A parameter or body field is invalid; see `fields`."),
+    "428": ("PreconditionRequired", "The `If-Match` header is missing."),
+    "503": ("Unavailable", "The service is temporarily unavailable; see the `Retry-After` header."),
+}
+
+_PROBLEM: Final = {
+    "type": "object",
+    "title": "Problem",
+    "description": "An error in the format of RFC 9457.",
+    "required": ["type", "title", "status", "detail", "code", "request_id"],
+    "properties": {
+        "type": {"type": "string"},
+        "title": {"type": "string"},
+        "status": {"type": "integer"},
+        "detail": {"type": "string", "description": "Human-readable explanation."},
+        "code": {"type": "string", "description": "Stable, machine-readable error code."},
+        "request_id": {"type": "string", "description": "Identifies the request in the server's log."},
+        "fields": {
+            "type": "object",
+            "description": "Validation errors by field path.",
+            "additionalProperties": {"type": "string"},
+        },
+    },
+}
+
+
+def binary_response(media_type: str) -> Responses:
+    """Declare a download. The generic type is listed too, because client generators skip unknown ones."""
+    binary = {"schema": {"type": "string", "format": "binary"}}
+    return {200: {"content": {media_type: binary, "application/octet-stream": binary}}}
+
+
+def install(app: FastAPI) -> None:
+    """Extend the application's OpenAPI document when it is first requested."""
+    generate = app.openapi
+
+    def extended() -> dict[str, Any]:
+        document = generate()  # cached by FastAPI
+        if "responses" not in document["components"]:
+            _extend(document)
+        return document
+
+    app.openapi = extended  # type: ignore[method-assign]  # FastAPI's documented extension point
+
+
+def _extend(document: dict[str, Any]) -> None:
+    document["tags"] = [{"name": name, "description": text} for name, text in TAGS.items()]
+    content = {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    document["components"]["schemas"]["Problem"] = _PROBLEM
+    document["components"]["responses"] = {
+        name: {"description": text, "content": content} for name, text in _ERRORS.values()
+    }
+    for path, operations in document["paths"].items():
+        if path.startswith("/v1/"):
+            for operation in operations.values():
+                _reference_errors(operation)
+                _describe_scopes(operation)
+
+
+def _reference_errors(operation: dict[str, Any]) -> None:
+    statuses = operation["responses"].keys() & _ERRORS.keys()
+    if "requestBody" in operation:
+        statuses |= {"400", "413"}
+    if any(parameter["name"] == "Idempotency-Key" for parameter in operation.get("parameters", ())):
+        statuses.add("409")
+    for status in sorted(statuses):
+        operation["responses"][status] = {"$ref": f"#/components/responses/{_ERRORS[status][0]}"}
+
+
+def _describe_scopes(operation: dict[str, Any]) -> None:
+    """Repeat the scopes in the description, because Swagger UI shows them only for OAuth."""
+    (requirement,) = operation["security"]
+    scopes = ", ".join(f"`{scope}`" for scope in requirement[SECURITY_SCHEME])
+    operation["description"] += f"\n\nRequired scope: {scopes}."

@@ -1,0 +1,48 @@
+"""The HTTP response for server-sent events."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final
+
+import structlog
+from fastapi.sse import EventSourceResponse
+from starlette.types import Message, Send
+
+log = structlog.get_logger(__name__)
+
+SEND_TIMEOUT_S: Final = 30.0
+
+_HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "X-Accel-Buffering": "no",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class EventStreamResponse(EventSourceResponse):
+    """Send encoded events, and release the subscription of a client that stops reading.
+
+    Routes return this instead of yielding events, because FastAPI's generator routes have no send timeout.
+    `on_timeout` is the last event that such a client receives if it reads again.
+    """
+
+    def __init__(self, events: AsyncGenerator[bytes, None], *, on_timeout: bytes) -> None:
+        super().__init__(events, headers=_HEADERS)
+        self._events = events
+        self._on_timeout = on_timeout
+
+    async def stream_response(self, send: Send) -> None:
+        """Send events until they end or one send exceeds `SEND_TIMEOUT_S`."""
+
+        async def send_with_timeout(message: Message) -> None:
+            async with asyncio.timeout(SEND_TIMEOUT_S):
+                await send(message)
+
+        try:
+            await super().stream_response(send_with_timeout)
+        except TimeoutError:
+            await self._events.aclose()
+            log.info("stream_client_is_slow")
+            await send({"type": "http.response.body", "body": self._on_timeout, "more_body": False})
+        finally:
+            await self._events.aclose()
