@@ -1,4 +1,4 @@
-"""Runs hand-written SQL inside a migration's transaction."""
+"""Helpers for migrations written in SQL."""
 
 from typing import Any, Final
 
@@ -8,7 +8,7 @@ _CURRENT: Final = "nullif(current_setting('runlane.workspace', true), '')::uuid"
 
 
 def execute(sql: str) -> None:
-    """Runs one or more statements by the simple protocol, in the migration's own transaction."""
+    """Run one or more statements in the migration's transaction, using the simple query protocol."""
     bind = op.get_bind()
     if bind.dialect.driver == "asyncpg" and not op.get_context().as_sql:
         driver: Any = bind.connection.dbapi_connection  # SQLAlchemy types it as any DBAPI connection
@@ -18,7 +18,7 @@ def execute(sql: str) -> None:
 
 
 def secure_tenant(table: str) -> str:
-    """Statements by which the API sees and writes of a table only the rows of its workspace."""
+    """Return SQL that restricts the API role to the rows of its current workspace."""
     own = f"workspace_id = {_CURRENT}"
     return f"""
     ALTER TABLE {table} ENABLE ROW LEVEL SECURITY;

@@ -1,7 +1,6 @@
-"""Workspaces, people, keys, workers and internal networks.
+"""Create workspaces, members, API keys, workers and internal networks.
 
-Every tenant row carries `workspace_id`, and every reference between tenant rows is composite, so that a
-row of one workspace cannot point at a row of another. Ids are drawn by the database (time-ordered).
+Foreign keys between tenant rows include `workspace_id`, so a row cannot refer to another workspace.
 """
 
 from migrations.sql import execute
@@ -20,8 +19,8 @@ CREATE TABLE workspaces (
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   deleted_at timestamptz
 );
-COMMENT ON COLUMN workspaces.allow_shared IS 'whether shared scan workers may take jobs of this workspace';
-COMMENT ON COLUMN workspaces.allowed_networks IS 'non-global networks whose addresses may be targets';
+COMMENT ON COLUMN workspaces.allow_shared IS 'Whether shared scan workers may run its jobs.';
+COMMENT ON COLUMN workspaces.allowed_networks IS 'Non-public networks that targets may be in.';
 
 CREATE TABLE permission_groups (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -58,7 +57,7 @@ CREATE TABLE internal_networks (
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, name)
 );
-COMMENT ON COLUMN internal_networks.cidrs IS 'all that workers of it contact; those of two networks may overlap';
+COMMENT ON COLUMN internal_networks.cidrs IS 'Ranges its workers may contact; networks may overlap.';
 
 CREATE TABLE api_keys (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -76,9 +75,9 @@ CREATE TABLE api_keys (
   CHECK (network_id IS NULL OR (workspace_id IS NOT NULL AND scopes = '{worker:join}')),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
-COMMENT ON COLUMN api_keys.network_id IS 'workers that it enrols are bound to this network';
-COMMENT ON COLUMN api_keys.workspace_id IS 'NULL for platform keys';
-COMMENT ON COLUMN api_keys.digest IS 'HMAC-SHA256 of the key with the pepper of the installation';
+COMMENT ON COLUMN api_keys.network_id IS 'Workers enrolled with this key are bound to this network.';
+COMMENT ON COLUMN api_keys.workspace_id IS 'NULL for platform keys.';
+COMMENT ON COLUMN api_keys.digest IS 'HMAC-SHA256 of the key, using the configured pepper.';
 
 CREATE TABLE workers (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -116,15 +115,15 @@ CREATE TABLE workers (
   UNIQUE (workspace_id, id),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
-COMMENT ON COLUMN workers.next_digest IS 'token that was issued; its first use replaces the old one';
-COMMENT ON COLUMN workers.previous_digest IS 'token that was replaced; good for what goes on until then';
-COMMENT ON COLUMN workers.drained_at IS 'a person has it take nothing new since then, whatever life it is in';
-COMMENT ON COLUMN workers.incarnation IS 'one life of the process: changes with every join';
-COMMENT ON COLUMN workers.slots IS 'jobs at once, by tool set';
-COMMENT ON COLUMN workers.tools IS 'versions of the tools that are foreign programs, as the host found them';
-COMMENT ON COLUMN workers.stream_seen_at IS 'last sign on the control stream; NULL while it is broken';
-COMMENT ON COLUMN workers.not_polling IS 'tool sets for which it takes no work, though it could and some waits';
-COMMENT ON COLUMN workers.deleted_at IS 'soft delete: attempts keep referring to the row';
+COMMENT ON COLUMN workers.next_digest IS 'Newly issued token; its first use replaces the old one.';
+COMMENT ON COLUMN workers.previous_digest IS 'Replaced token, briefly valid for work in progress.';
+COMMENT ON COLUMN workers.drained_at IS 'When an operator drained it; survives restarts.';
+COMMENT ON COLUMN workers.incarnation IS 'Identifies one process start; changes with every join.';
+COMMENT ON COLUMN workers.slots IS 'Concurrency per toolset.';
+COMMENT ON COLUMN workers.tools IS 'Versions of the third-party tools on the host.';
+COMMENT ON COLUMN workers.stream_seen_at IS 'Last control stream activity; NULL if disconnected.';
+COMMENT ON COLUMN workers.not_polling IS 'Toolsets it is not polling despite waiting work.';
+COMMENT ON COLUMN workers.deleted_at IS 'Soft delete, because attempts refer to the row.';
 CREATE INDEX workers_live ON workers (workspace_id) WHERE status IN ('online', 'draining');
 
 CREATE TABLE api_replicas (
@@ -132,14 +131,14 @@ CREATE TABLE api_replicas (
   steady_since timestamptz NOT NULL,
   seen_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON TABLE api_replicas IS 'who confirms control streams: while nobody does, the silence of a worker says nothing';
+COMMENT ON TABLE api_replicas IS 'An API process. Silent workers are declared lost only while one is healthy.';
 
 CREATE TABLE gateway_replicas (
   replica text PRIMARY KEY,
   steady_since timestamptz NOT NULL,
   seen_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON TABLE gateway_replicas IS 'who notes polls: while nobody does, a missing poll says nothing about a worker';
+COMMENT ON TABLE gateway_replicas IS 'A gateway process. Missing polls count against a worker only while one is healthy.';
 
 CREATE TABLE worker_polls (
   worker_id uuid NOT NULL REFERENCES workers ON DELETE CASCADE,
@@ -147,7 +146,7 @@ CREATE TABLE worker_polls (
   polled_at timestamptz NOT NULL,
   PRIMARY KEY (worker_id, toolset)
 );
-COMMENT ON TABLE worker_polls IS 'when a worker last asked for work of a tool set, a few seconds old';
+COMMENT ON TABLE worker_polls IS 'The last poll of a worker for a toolset, accurate to a few seconds.';
 
 CREATE TABLE secrets (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -176,5 +175,4 @@ CREATE TABLE idempotency_keys (
 
 
 def upgrade() -> None:
-    """Creates the tenancy tables."""
     execute(SQL)

@@ -1,9 +1,8 @@
-"""Targets and the inventory: what is known now, and what one run saw.
+"""Create targets and the current inventory.
 
-Current state (assets, ports, services, urls, technologies, vulnerabilities) carries first and last sight and
-never cascades from a run: a run's id there is provenance and becomes NULL when the run goes. Observations
-(port_observations, http_responses, url_observations, screenshots) belong to one run and go with it.
-Source: Job registry, What is recorded.
+Inventory rows outlive the run that discovered them: deleting the run sets their `run_id` to NULL.
+
+Source: job registry specification, "What is recorded".
 """
 
 from migrations.sql import execute
@@ -39,8 +38,8 @@ CREATE TABLE target_groups (
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, name)
 );
-COMMENT ON TABLE target_groups IS 'a named set of targets: its members, and those that its rule fits';
-COMMENT ON COLUMN target_groups.tags IS 'the rule: targets with all of these tags are in it; none: members only';
+COMMENT ON TABLE target_groups IS 'A named set of targets: explicit members plus those matching its tags.';
+COMMENT ON COLUMN target_groups.tags IS 'Also include targets that have all these tags.';
 
 CREATE TABLE target_group_members (
   workspace_id uuid NOT NULL,
@@ -71,8 +70,8 @@ CREATE TABLE assets (
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
   CHECK (first_seen <= last_seen)
 );
-COMMENT ON COLUMN assets.run_id IS 'the run that saw it first';
-COMMENT ON COLUMN assets.missed IS 'complete results in a row whose coverage holds it and that did not see it';
+COMMENT ON COLUMN assets.run_id IS 'The run that discovered it.';
+COMMENT ON COLUMN assets.missed IS 'Consecutive complete scans that covered but did not find it.';
 
 CREATE TABLE ports (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -118,7 +117,7 @@ CREATE TABLE asset_services (
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   CHECK (first_seen <= last_seen)
 );
-COMMENT ON COLUMN asset_services.web_seen_at IS 'last time it answered HTTP; NULL when it never did';
+COMMENT ON COLUMN asset_services.web_seen_at IS 'Last HTTP response; NULL if there never was one.';
 
 CREATE TABLE urls (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -189,11 +188,10 @@ CREATE TABLE vulnerabilities (
   CHECK ((status = 'resolved') = (resolved_at IS NOT NULL))
 );
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
-COMMENT ON COLUMN vulnerabilities.judged IS 'the word of a person that it is so: by, reason, at; none: of scans';
-COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 over asset, check and where it was (port, URL)';
+COMMENT ON COLUMN vulnerabilities.judged IS 'Manual triage (by, reason, at); NULL if scans set the status.';
+COMMENT ON COLUMN vulnerabilities.fingerprint IS 'SHA-256 of the asset, check and location (port, URL).';
 """
 
 
 def upgrade() -> None:
-    """Creates targets and the current state of the inventory."""
     execute(SQL)

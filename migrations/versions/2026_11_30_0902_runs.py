@@ -1,8 +1,4 @@
-"""Tools, definitions, schedules, and runs with their steps, shards and dispatches.
-
-A run is a graph of steps that is frozen at its start. A terminal row has `closed_at`: the constraints say so, so
-that no code path can forget.
-"""
+"""Create tools, definitions, projects, schedules, and runs with their steps, shards and dispatches."""
 
 from migrations.sql import execute
 
@@ -24,8 +20,8 @@ CREATE TABLE tools (
   large_max_batch integer NOT NULL CHECK (large_max_batch BETWEEN max_batch AND 100),
   enabled boolean NOT NULL DEFAULT true
 );
-COMMENT ON COLUMN tools.workspace_id IS 'NULL for tools that every workspace has';
-COMMENT ON COLUMN tools.wall_s IS 'limit of one job';
+COMMENT ON COLUMN tools.workspace_id IS 'NULL for tools available to all workspaces.';
+COMMENT ON COLUMN tools.wall_s IS 'Time limit of one job.';
 
 CREATE TABLE tool_profiles (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -52,7 +48,7 @@ CREATE TABLE connectors (
   UNIQUE (workspace_id, id),
   UNIQUE NULLS NOT DISTINCT (workspace_id, slug)
 );
-COMMENT ON COLUMN connectors.slug IS 'what steps name it by; the tool of a workspace''s own one has another id';
+COMMENT ON COLUMN connectors.slug IS 'Name used in steps; differs from tool_id for workspace connectors.';
 
 CREATE TABLE workflow_definitions (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -78,7 +74,7 @@ CREATE TABLE definition_versions (
   PRIMARY KEY (definition_id, version),
   FOREIGN KEY (workspace_id, definition_id) REFERENCES workflow_definitions (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE definition_versions IS 'what a saved definition said, version by version';
+COMMENT ON TABLE definition_versions IS 'One version of a saved workflow definition.';
 
 CREATE TABLE projects (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -94,10 +90,10 @@ CREATE TABLE projects (
   deleted_at timestamptz,
   UNIQUE (workspace_id, id)
 );
-COMMENT ON COLUMN projects.changed_at IS 'when a person said its rules last';
-COMMENT ON COLUMN projects.due_at IS 'when all assets are to be compared with its rules again';
-COMMENT ON COLUMN projects.looked_up_to IS 'the last asset that was compared; NULL: the first is next';
-COMMENT ON COLUMN projects.is_asked_again IS 'something was changed since the first was: all are compared once more';
+COMMENT ON COLUMN projects.changed_at IS 'When its rules were last edited.';
+COMMENT ON COLUMN projects.due_at IS 'When membership is next evaluated.';
+COMMENT ON COLUMN projects.looked_up_to IS 'Last evaluated asset; NULL before the first.';
+COMMENT ON COLUMN projects.is_asked_again IS 'Inputs changed during the current pass.';
 CREATE UNIQUE INDEX projects_name ON projects (workspace_id, name) WHERE deleted_at IS NULL;
 CREATE INDEX projects_due ON projects (due_at) WHERE deleted_at IS NULL;
 
@@ -112,7 +108,7 @@ CREATE TABLE project_scopes (
   UNIQUE (project_id, kind, value),
   FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE project_scopes IS 'rules of a project: an asset that any of them fits is in it';
+COMMENT ON TABLE project_scopes IS 'A project rule. An asset that matches any rule belongs to the project.';
 
 CREATE TABLE schedules (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -129,8 +125,8 @@ CREATE TABLE schedules (
   deleted_at timestamptz,
   UNIQUE (workspace_id, id)
 );
-COMMENT ON COLUMN schedules.run IS 'what a fire starts: definition, targets, groups, tags, config, priority';
-COMMENT ON COLUMN schedules.expected_at IS 'the first fire that the ledger does not know; NULL: none is expected';
+COMMENT ON COLUMN schedules.run IS 'Run template: definition, targets, groups, tags, config, priority.';
+COMMENT ON COLUMN schedules.expected_at IS 'Earliest firing not yet recorded, if any.';
 CREATE UNIQUE INDEX schedules_name ON schedules (workspace_id, name) WHERE deleted_at IS NULL;
 CREATE INDEX schedules_expected ON schedules (expected_at) WHERE expected_at IS NOT NULL;
 
@@ -147,8 +143,8 @@ CREATE TABLE schedule_fires (
   PRIMARY KEY (schedule_id, due_at),
   FOREIGN KEY (workspace_id, schedule_id) REFERENCES schedules (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN schedule_fires.workflow_id IS 'whom to nudge when a buffered fire may run';
-COMMENT ON COLUMN schedule_fires.asked_by IS 'who wanted it now; NULL: the clock';
+COMMENT ON COLUMN schedule_fires.workflow_id IS 'Workflow to nudge when a buffered firing may run.';
+COMMENT ON COLUMN schedule_fires.asked_by IS 'Set only for manual firings.';
 CREATE INDEX schedule_fires_waiting ON schedule_fires (schedule_id) WHERE outcome = 'buffered';
 
 CREATE TABLE job_histories (
@@ -188,11 +184,11 @@ CREATE TABLE job_histories (
   FOREIGN KEY (workspace_id, rerun_of) REFERENCES job_histories (workspace_id, id)
     ON DELETE SET NULL (rerun_of)
 );
-COMMENT ON COLUMN job_histories.definition IS 'frozen at start: later edits of the definition change nothing';
-COMMENT ON COLUMN job_histories.definition_version IS 'of the saved definition that it was started from';
-COMMENT ON COLUMN job_histories.nudged_at IS 'set by the transaction that asks the workflow to look; cleared by its read';
-COMMENT ON COLUMN job_histories.owner IS 'Temporal run id of the workflow that adopted it last: an older one takes no rows';
-COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'its last job was pruned: it has left the list, its page opens';
+COMMENT ON COLUMN job_histories.definition IS 'Snapshot taken when the run started.';
+COMMENT ON COLUMN job_histories.definition_version IS 'Version of the saved definition it started from.';
+COMMENT ON COLUMN job_histories.nudged_at IS 'Set by a nudge; cleared when the workflow reads the run.';
+COMMENT ON COLUMN job_histories.owner IS 'Temporal run ID of the current workflow; fences older ones.';
+COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed but stay readable by ID.';
 CREATE INDEX job_histories_list ON job_histories (workspace_id, created_at DESC, id DESC);
 CREATE INDEX job_histories_open ON job_histories (created_at) WHERE closed_at IS NULL;
 CREATE INDEX job_histories_open_of ON job_histories (workspace_id) WHERE closed_at IS NULL;
@@ -206,7 +202,7 @@ CREATE TABLE run_targets (
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN run_targets.is_new IS 'the assets that it has by itself are still to be made';
+COMMENT ON COLUMN run_targets.is_new IS 'Its initial assets have not been created yet.';
 CREATE INDEX run_targets_new ON run_targets (run_id, target_id) WHERE is_new;
 
 CREATE TABLE run_steps (
@@ -234,10 +230,10 @@ CREATE TABLE run_steps (
   CHECK ((status IN ('completed', 'failed', 'skipped', 'cancelled')) = (closed_at IS NOT NULL)),
   CHECK (status <> 'running' OR (opened_at IS NOT NULL AND scope_as_of IS NOT NULL))
 );
-COMMENT ON COLUMN run_steps.scope_as_of IS 'frozen when the step opens: what is created later is not in it';
-COMMENT ON COLUMN run_steps.priority IS 'of jobs that are still to be admitted; NULL: that of the run';
-COMMENT ON COLUMN run_steps.jobs_total IS 'jobs admitted so far';
-COMMENT ON COLUMN run_steps.admit_cursor IS 'last subject that has its job; admit goes on behind it';
+COMMENT ON COLUMN run_steps.scope_as_of IS 'Subjects created after this time are out of scope.';
+COMMENT ON COLUMN run_steps.priority IS 'For jobs not yet admitted; NULL inherits from the run.';
+COMMENT ON COLUMN run_steps.jobs_total IS 'Jobs admitted so far.';
+COMMENT ON COLUMN run_steps.admit_cursor IS 'Last admitted subject.';
 
 CREATE TABLE run_needs (
   workspace_id uuid NOT NULL,
@@ -282,7 +278,7 @@ CREATE TABLE dispatches (
   UNIQUE (workspace_id, id),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE dispatches IS 'one batch activity each; its activity id is the id of the row';
+COMMENT ON TABLE dispatches IS 'A batch of jobs. Its ID is also the ID of the Temporal activity that runs it.';
 CREATE INDEX dispatches_call ON dispatches (workflow_run_id, call_number);
 CREATE INDEX dispatches_open ON dispatches (run_id) WHERE closed_at IS NULL;
 CREATE INDEX dispatches_queued ON dispatches (task_queue) WHERE closed_at IS NULL;
@@ -290,5 +286,4 @@ CREATE INDEX dispatches_queued ON dispatches (task_queue) WHERE closed_at IS NUL
 
 
 def upgrade() -> None:
-    """Creates the tables of runs."""
     execute(SQL)

@@ -1,12 +1,10 @@
-"""Jobs, their attempts, staged results and error logs.
+"""Create jobs, attempts, staged results and error logs.
 
-Fences: `jobs.attempt` grows with every claim and is never reset; `jobs.dispatch_id` names the one activity that
-may claim the row; `jobs.failures` counts what is charged to the retry budget. A terminal row has `completed_at`,
-a running one has an owner. Only live rows are indexed for the claim: its cost does not grow with what is
-finished. These indexes say `completed_at IS NULL` and not which states are live: a statement that goes by id
-and guards its state must not match them, or the planner walks a small index full of dead entries instead of
-the primary key. No index knows `status`, `attempt` or `worker_id`, and pages are half full: a claim rewrites
-rows in their own pages and touches no index.
+Writes are fenced by `attempt` and by `dispatch_id`, which names the only activity allowed to claim the job.
+
+Claim indexes cover only unfinished jobs. Their predicate is `completed_at IS NULL` rather than a status list;
+otherwise an update by ID with a status guard could scan such an index, full of dead entries, instead of the
+primary key. `status`, `attempt` and `worker_id` are unindexed and pages half full, so claims are HOT updates.
 """
 
 from migrations.sql import execute
@@ -68,16 +66,16 @@ CREATE TABLE jobs (
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id)
     ON DELETE SET NULL (service_id)
 ) WITH (fillfactor = 50);
-COMMENT ON TABLE jobs IS 'one index serves look-ups by id and the composite references of tenant rows';
-COMMENT ON COLUMN jobs.own_only IS 'it is about an address inside, which shared workers may not contact';
-COMMENT ON COLUMN jobs.subject_id IS 'what the job is about: the target, asset or service it fans out over';
-COMMENT ON COLUMN jobs.spec IS 'frozen input of the tool: target object and options';
-COMMENT ON COLUMN jobs.alone IS 'set after a lost batch: dispatched by itself from then on';
-COMMENT ON COLUMN jobs.attempt IS '0 at admit, +1 with each claim, never reset: the fence of every later write';
-COMMENT ON COLUMN jobs.failures IS 'charged attempts: the retry budget';
-COMMENT ON COLUMN jobs.failures_before IS 'charged attempts of the job that this one re-runs';
-COMMENT ON COLUMN jobs.free_attempts IS 'attempts that ended without blame (lost, released, rejected)';
-COMMENT ON COLUMN jobs.losses IS 'attempts that ended with the loss of their worker; from two on the job is a suspect';
+COMMENT ON TABLE jobs IS 'One tool applied to one subject. The primary key serves both ID lookups and tenant foreign keys.';
+COMMENT ON COLUMN jobs.own_only IS 'Private address: shared workers may not run it.';
+COMMENT ON COLUMN jobs.subject_id IS 'The target, asset or service to scan.';
+COMMENT ON COLUMN jobs.spec IS 'Immutable tool input: target and options.';
+COMMENT ON COLUMN jobs.alone IS 'Dispatched in its own batch, after a batch was lost.';
+COMMENT ON COLUMN jobs.attempt IS 'Fencing token: incremented by each claim, never reset.';
+COMMENT ON COLUMN jobs.failures IS 'Attempts charged to the retry budget.';
+COMMENT ON COLUMN jobs.failures_before IS 'Charged attempts of the job that this one reruns.';
+COMMENT ON COLUMN jobs.free_attempts IS 'Uncharged attempts (lost, released, rejected).';
+COMMENT ON COLUMN jobs.losses IS 'Attempts whose worker was lost; two suggest a poison job.';
 CREATE INDEX jobs_dispatchable ON jobs (run_id, step_id, priority, created_at, id)
   WHERE completed_at IS NULL AND dispatch_id IS NULL;
 CREATE INDEX jobs_dispatched ON jobs (dispatch_id)
@@ -103,8 +101,8 @@ CREATE TABLE job_results (
   CHECK ((body IS NULL) <> (object_key IS NULL)),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE job_results IS 'staged results: one per delivery of a batch; in the row when small, else in the bucket';
-COMMENT ON COLUMN job_results.kept IS 'a merge failed for good: kept for a later merge';
+COMMENT ON TABLE job_results IS 'A staged result of a batch: inline if small, otherwise in object storage.';
+COMMENT ON COLUMN job_results.kept IS 'The merge failed permanently; retained for a re-merge.';
 
 CREATE TABLE uploads (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -118,7 +116,7 @@ CREATE TABLE uploads (
   staged_at timestamptz,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON TABLE uploads IS 'places in the bucket that workers may upload a body to, until their URLs have expired';
+COMMENT ON TABLE uploads IS 'An object key that a worker may upload a result to until its URL expires.';
 CREATE INDEX uploads_outstanding ON uploads (worker_id) WHERE staged_at IS NULL;
 
 CREATE TABLE job_attempts (
@@ -156,10 +154,10 @@ CREATE TABLE job_attempts (
   CHECK ((ended_at IS NULL) = (outcome IS NULL)),
   CHECK ((staged_at IS NULL) = (staged_outcome IS NULL))
 ) WITH (fillfactor = 30);
-COMMENT ON TABLE job_attempts IS 'pages a third full: stage and settle rewrite a row in its own page and touch no index';
-COMMENT ON COLUMN job_attempts.claim_key IS 'identity of the claiming activity task: the same key gets the same answer';
-COMMENT ON COLUMN job_attempts.observed_at IS 'the moment that the result speaks of: when the claim was made';
-COMMENT ON COLUMN job_attempts.body_job_id IS 'whose lines of the result are meant, when they are not its own: a kept result is merged anew';
+COMMENT ON TABLE job_attempts IS 'One claim of a job. A low fill factor lets staging and finalizing use HOT updates.';
+COMMENT ON COLUMN job_attempts.claim_key IS 'Idempotency key of the claiming activity task.';
+COMMENT ON COLUMN job_attempts.observed_at IS 'Observation time of the result, set by the claim.';
+COMMENT ON COLUMN job_attempts.body_job_id IS 'In a re-merge, the job that produced the result.';
 CREATE INDEX job_attempts_dispatch ON job_attempts (dispatch_id);
 CREATE INDEX job_attempts_result ON job_attempts (result_id) WHERE result_id IS NOT NULL;
 
@@ -178,10 +176,9 @@ CREATE TABLE job_error_logs (
   UNIQUE (workspace_id, job_id, digest),
   FOREIGN KEY (workspace_id, job_id) REFERENCES jobs (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN job_error_logs.digest IS 'SHA-256 of outcome and message: the same error of a job is one row';
+COMMENT ON COLUMN job_error_logs.digest IS 'SHA-256 of outcome and message, for deduplication.';
 """
 
 
 def upgrade() -> None:
-    """Creates the tables of jobs."""
     execute(SQL)

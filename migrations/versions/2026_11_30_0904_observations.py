@@ -1,4 +1,4 @@
-"""What one run saw: it goes with the run, while the current state of the inventory stays."""
+"""Create per-run observations, which are deleted with their run, and link the inventory to runs."""
 
 from migrations.sql import execute
 
@@ -81,5 +81,4 @@ ALTER TABLE vulnerabilities ADD FOREIGN KEY (workspace_id, run_id)
 
 
 def upgrade() -> None:
-    """Creates the observations, and the provenance of the current state."""
     execute(SQL)

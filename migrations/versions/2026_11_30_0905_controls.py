@@ -1,4 +1,4 @@
-"""Pauses, limits, exclusions, blackout windows, operations on many jobs, and commands for Temporal."""
+"""Create pauses, limits, exclusions, blackout windows, bulk operations and the Temporal command queue."""
 
 from migrations.sql import execute
 
@@ -36,7 +36,7 @@ CREATE TABLE limits (
   CHECK (workspace_id IS NOT NULL OR toolset IS NOT NULL),
   CHECK (max_in_progress IS NOT NULL OR per_minute IS NOT NULL)
 );
-COMMENT ON TABLE limits IS 'of a workspace, of a tool set in it, or (no workspace) of a tool set everywhere';
+COMMENT ON TABLE limits IS 'A job limit for a workspace, a toolset in a workspace, or a toolset across the platform.';
 
 CREATE TABLE limit_claims (
   limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
@@ -46,7 +46,7 @@ CREATE TABLE limit_claims (
   claimed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   PRIMARY KEY (limit_id, job_id, attempt)
 );
-COMMENT ON TABLE limit_claims IS 'claims that count against a limit; written and pruned under the lock of its row';
+COMMENT ON TABLE limit_claims IS 'A claim that counts against a job limit; written and pruned under the row lock of the limit.';
 
 CREATE TABLE limit_waiters (
   limit_id uuid NOT NULL REFERENCES limits ON DELETE CASCADE,
@@ -56,7 +56,7 @@ CREATE TABLE limit_waiters (
   nudged_at timestamptz,
   PRIMARY KEY (limit_id, workflow_id)
 );
-COMMENT ON TABLE limit_waiters IS 'workflows that found no room; who asks next lets them go first';
+COMMENT ON TABLE limit_waiters IS 'A workflow waiting for capacity under a job limit, served before newcomers.';
 
 CREATE TABLE rates (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -71,7 +71,7 @@ CREATE TABLE rates (
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE rates IS 'what is sent a second: to a target, to a network, by a workspace, or (none) to each target';
+COMMENT ON TABLE rates IS 'A per-second rate limit for a target, network or workspace, or (no workspace) for every target.';
 
 CREATE TABLE rate_shares (
   job_id uuid NOT NULL,
@@ -82,7 +82,7 @@ CREATE TABLE rate_shares (
   per_second integer NOT NULL CHECK (per_second > 0),
   PRIMARY KEY (job_id, attempt)
 );
-COMMENT ON TABLE rate_shares IS 'what a claim may send a second; counts while its attempt is in progress';
+COMMENT ON TABLE rate_shares IS 'The rate granted to a job attempt, counted while the attempt is in progress.';
 CREATE INDEX rate_shares_workspace ON rate_shares (workspace_id);
 
 CREATE TABLE rate_waiters (
@@ -97,8 +97,8 @@ CREATE TABLE rate_waiters (
   FOREIGN KEY (workspace_id, run_id, step_id) REFERENCES run_steps (workspace_id, run_id, step_id)
     ON DELETE CASCADE
 );
-COMMENT ON TABLE rate_waiters IS 'steps that a rate of a target, a network or the workspace (key) leaves too little';
-COMMENT ON COLUMN rate_waiters.passed IS 'shares of it that others were given meanwhile; after some it is the step''s turn';
+COMMENT ON TABLE rate_waiters IS 'A step waiting for a share of the rate limit of the target, network or workspace in `key`.';
+COMMENT ON COLUMN rate_waiters.passed IS 'Shares granted to other steps while this one waited.';
 
 CREATE TABLE worker_losses (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -106,7 +106,7 @@ CREATE TABLE worker_losses (
   live integer NOT NULL,
   lost_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON COLUMN worker_losses.live IS 'workers of its class alive at that moment, this one included';
+COMMENT ON COLUMN worker_losses.live IS 'Live workers of its class at the time, including itself.';
 CREATE INDEX worker_losses_time ON worker_losses (lost_at);
 
 CREATE TABLE outages (
@@ -116,7 +116,7 @@ CREATE TABLE outages (
   ended_at timestamptz,
   CHECK (began_at <= ended_at)
 );
-COMMENT ON TABLE outages IS 'when a server was away: what was lost around then is nobody''s fault';
+COMMENT ON TABLE outages IS 'A period when a server was unavailable. Jobs are not blamed for losses near it.';
 CREATE INDEX outages_open ON outages (server) WHERE ended_at IS NULL;
 
 CREATE TABLE exclusions (
@@ -135,7 +135,7 @@ CREATE TABLE exclusions (
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id),
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE exclusions IS 'what is never scanned: everywhere (no workspace), in a workspace, for one target or in one network';
+COMMENT ON TABLE exclusions IS 'A rule against scanning, for the platform, a workspace, a target or a network.';
 
 CREATE FUNCTION runlane_effective(place inet) RETURNS inet LANGUAGE sql IMMUTABLE PARALLEL SAFE
 RETURN CASE
@@ -147,13 +147,13 @@ RETURN CASE
     get_byte(inet_send(place), 6)::bigint * 16777216 + get_byte(inet_send(place), 7) * 65536
     + get_byte(inet_send(place), 8) * 256 + get_byte(inet_send(place), 9))
   ELSE place END;
-COMMENT ON FUNCTION runlane_effective IS 'the IPv4 address that an IPv4-mapped, NAT64 or 6to4 address stands for';
+COMMENT ON FUNCTION runlane_effective IS 'Return the IPv4 address embedded in an IPv4-mapped, NAT64 or 6to4 address.';
 
 CREATE FUNCTION runlane_is_inside(place text, network text) RETURNS boolean LANGUAGE sql STABLE PARALLEL SAFE
 RETURN CASE WHEN pg_input_is_valid(place, 'inet')
   THEN place::inet <<= network::inet OR runlane_effective(place::inet) <<= network::inet
   ELSE false END;
-COMMENT ON FUNCTION runlane_is_inside IS 'whether a text is an address or network, and that all of it lies in a network';
+COMMENT ON FUNCTION runlane_is_inside IS 'Check that a text is an address or network fully contained in a network.';
 
 CREATE TABLE blackout_windows (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -180,7 +180,7 @@ CREATE TABLE blackout_windows (
   FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
-COMMENT ON COLUMN blackout_windows.policy IS 'what runs when it opens is finished, or cancelled: given back for later';
+COMMENT ON COLUMN blackout_windows.policy IS 'Whether running jobs finish or are requeued.';
 
 CREATE TABLE operations (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -198,8 +198,8 @@ CREATE TABLE operations (
   finished_at timestamptz,
   UNIQUE (workspace_id, id)
 );
-COMMENT ON TABLE operations IS 'one act of a person on many jobs, done in chunks; each counts in its own transaction';
-COMMENT ON COLUMN operations.as_of IS 'jobs written later are not touched';
+COMMENT ON TABLE operations IS 'A bulk action on jobs, applied in chunks of one transaction each.';
+COMMENT ON COLUMN operations.as_of IS 'Jobs created after this time are not affected.';
 CREATE INDEX operations_open ON operations (moved_at) WHERE finished_at IS NULL;
 
 CREATE TABLE commands (
@@ -216,8 +216,8 @@ CREATE TABLE commands (
   aside_at timestamptz,
   done_at timestamptz
 );
-COMMENT ON COLUMN commands.aside_at IS 'since when it fails in a way that nobody foresaw';
-COMMENT ON TABLE commands IS 'what Temporal has to be told; relayed at full speed, with back-off while it is away';
+COMMENT ON COLUMN commands.aside_at IS 'When it began failing with an unexpected error.';
+COMMENT ON TABLE commands IS 'A command to relay to Temporal, retried with back-off while Temporal is unavailable.';
 CREATE INDEX commands_open ON commands (due_at, id) WHERE done_at IS NULL;
 
 CREATE TABLE gathered_targets (
@@ -235,10 +235,10 @@ CREATE TABLE gathered_targets (
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE gathered_targets IS 'an event about a target that starts a run of a definition soon; taken with that start';
-COMMENT ON COLUMN gathered_targets.rule IS 'which entry of the definition''s `on` it fits';
-COMMENT ON COLUMN gathered_targets.run_id IS 'the run that brought the event about; NULL: a person did';
-COMMENT ON COLUMN gathered_targets.project_id IS 'the project whose run it will be; NULL: of none';
+COMMENT ON TABLE gathered_targets IS 'A debounced event about a target, deleted when the run it triggers starts.';
+COMMENT ON COLUMN gathered_targets.rule IS 'Index of the matching `on` entry in the definition.';
+COMMENT ON COLUMN gathered_targets.run_id IS 'The run that caused the event; NULL for a user action.';
+COMMENT ON COLUMN gathered_targets.project_id IS 'Project of the run to start, if any.';
 CREATE INDEX gathered_targets_of ON gathered_targets (definition_id, hops);
 CREATE INDEX gathered_targets_project ON gathered_targets (definition_id, hops, project_id)
   WHERE project_id IS NOT NULL;
@@ -246,5 +246,4 @@ CREATE INDEX gathered_targets_project ON gathered_targets (definition_id, hops, 
 
 
 def upgrade() -> None:
-    """Creates the operator's controls and the command queue."""
     execute(SQL)

@@ -1,7 +1,7 @@
-"""The outbox, the bus's counter, lane bookkeeping and the audit trail.
+"""Create the outbox, bus state, lane checkpoints and the audit log.
 
-The outbox is partitioned by day, so that old days are dropped instead of deleted. `bus_seq` comes from the
-one row of `bus_state`, never from a sequence: a rolled-back transaction must leave no hole in it.
+The outbox is partitioned by day so that retention can drop partitions. `bus_seq` comes from `bus_state`
+rather than a sequence, because a rollback must not leave a gap.
 """
 
 from migrations.sql import execute
@@ -23,9 +23,9 @@ CREATE TABLE outbox (
   bus_seq bigint,
   PRIMARY KEY (created_at, id)
 ) PARTITION BY RANGE (created_at);
-COMMENT ON COLUMN outbox.id IS 'drawn after the row lock of its cause: the order of causes on one subject';
-COMMENT ON COLUMN outbox.attributes IS 'CloudEvents extension attributes: cause, traceparent, actorid ...';
-COMMENT ON COLUMN outbox.bus_seq IS 'place on the bus, given by the leading relay; steps of exactly one';
+COMMENT ON COLUMN outbox.id IS 'Assigned under the row lock of the subject, which orders its events.';
+COMMENT ON COLUMN outbox.attributes IS 'CloudEvents extension attributes.';
+COMMENT ON COLUMN outbox.bus_seq IS 'Gapless bus position, assigned by the leading relay.';
 CREATE INDEX outbox_unsequenced ON outbox (id) WHERE bus_seq IS NULL;
 CREATE INDEX outbox_unsequenced_of_workspace ON outbox (workspace_id, id) WHERE bus_seq IS NULL;
 CREATE INDEX outbox_bus_seq ON outbox (bus_seq) WHERE bus_seq IS NOT NULL;
@@ -45,7 +45,7 @@ BEGIN
                        to_char(day, 'YYYYMMDD'), day::timestamptz, (day + 1)::timestamptz);
         made := made + 1;
       EXCEPTION WHEN check_violation THEN
-        -- the default partition has rows of that day already; the days after it must not suffer for that
+        -- The default partition already has rows for this day. Continue with the next.
         RAISE NOTICE 'events of % stay in the default partition', day;
       END;
     END IF;
@@ -64,9 +64,9 @@ CREATE TABLE bus_state (
   pruned_seq bigint NOT NULL DEFAULT 0,
   updated_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON COLUMN bus_state.published_seq IS 'every event up to here is on the stream: one number, no mark on each row';
-COMMENT ON COLUMN bus_state.epoch IS 'grows when the stream was found empty and started anew at base_seq';
-COMMENT ON COLUMN bus_state.pruned_seq IS 'rows up to here may be gone from the outbox';
+COMMENT ON COLUMN bus_state.published_seq IS 'All events up to here are on the stream.';
+COMMENT ON COLUMN bus_state.epoch IS 'Incremented when an empty stream restarts at base_seq.';
+COMMENT ON COLUMN bus_state.pruned_seq IS 'Outbox rows up to here may have been deleted.';
 INSERT INTO bus_state DEFAULT VALUES;
 
 CREATE TABLE lane_checkpoints (
@@ -82,11 +82,11 @@ CREATE TABLE lane_checkpoints (
   pause_reason text,
   updated_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON COLUMN lane_checkpoints.last_seq IS 'everything up to here was handled';
-COMMENT ON COLUMN lane_checkpoints.read_seq IS 'everything up to here was read; what is missing behind it is a gap';
-COMMENT ON COLUMN lane_checkpoints.start_seq IS 'everything up to here came before the lane was there';
-COMMENT ON COLUMN lane_checkpoints.paused_at IS 'the platform''s operator has stopped it; no other lane waits for that';
-COMMENT ON COLUMN lane_checkpoints.live_at IS 'last sign of the lane''s loop: a lane dead for long leaves the brake';
+COMMENT ON COLUMN lane_checkpoints.last_seq IS 'All events up to here were handled.';
+COMMENT ON COLUMN lane_checkpoints.read_seq IS 'All events up to here were read; used to detect gaps.';
+COMMENT ON COLUMN lane_checkpoints.start_seq IS 'Events up to here predate the lane.';
+COMMENT ON COLUMN lane_checkpoints.paused_at IS 'When an operator paused it; other lanes continue.';
+COMMENT ON COLUMN lane_checkpoints.live_at IS 'A lane with a stale heartbeat exerts no backpressure.';
 
 CREATE FUNCTION runlane_drop_outbox_partition(partition text) RETURNS boolean
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, public SET timezone = 'UTC'
@@ -110,14 +110,14 @@ BEGIN
   IF is_waiting OR newest > handled THEN
     RETURN false;
   END IF;
-  -- the parent first, as every reader and writer does: in the other order two would wait for each other
+  -- Lock the parent first, like all readers and writers, to avoid a deadlock.
   LOCK TABLE ONLY public.outbox IN ACCESS EXCLUSIVE MODE;
   EXECUTE format('DROP TABLE public.%I', partition);
   UPDATE bus_state SET pruned_seq = greatest(pruned_seq, coalesce(newest, 0));
   RETURN true;
 END $$;
 COMMENT ON FUNCTION runlane_drop_outbox_partition IS
-  'drops a day of events that is older than 7 days, published and handled by every live lane; else says false';
+  'Drop a partition older than 7 days once published and handled by all live lanes; otherwise return false.';
 
 CREATE TABLE lane_inbox (
   lane text NOT NULL,
@@ -142,7 +142,7 @@ CREATE TABLE audit_events (
   occurred_at timestamptz NOT NULL,
   recorded_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON TABLE audit_events IS 'append-only; no cascade from workspaces: the trail outlives them';
+COMMENT ON TABLE audit_events IS 'An append-only audit log entry. It outlives its workspace.';
 CREATE INDEX audit_events_list ON audit_events (workspace_id, audit_id DESC);
 CREATE INDEX audit_events_bus ON audit_events (workspace_id, bus_seq);
 CREATE INDEX audit_events_all ON audit_events (bus_seq);
@@ -155,11 +155,11 @@ CREATE TABLE audit_archives (
   sha256 bytea NOT NULL CHECK (length(sha256) = 32),
   archived_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON TABLE audit_archives IS 'what has left audit_events, and in which object it is';
+COMMENT ON TABLE audit_archives IS 'A range of audit events that was moved to object storage.';
 
 CREATE FUNCTION runlane_refuse_change() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-  -- only a function of the owner acts as somebody else than who logged in
+  -- The two roles differ only inside a SECURITY DEFINER function of the owner.
   IF TG_OP = 'DELETE' AND current_user <> session_user THEN
     RETURN NULL;
   END IF;
@@ -185,10 +185,9 @@ BEGIN
   INSERT INTO audit_archives (first_id, last_id, events, object_key, sha256)
   VALUES (first, last, count, key, digest);
 END $$;
-COMMENT ON FUNCTION runlane_drop_archived_audit IS 'the only way to delete audit events: archived ones, after 90 days';
+COMMENT ON FUNCTION runlane_drop_archived_audit IS 'Delete archived audit events older than 90 days. There is no other way to delete them.';
 """
 
 
 def upgrade() -> None:
-    """Creates the outbox and what its readers keep."""
     execute(SQL)

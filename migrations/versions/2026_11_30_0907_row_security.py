@@ -1,9 +1,8 @@
-"""Grants and row-level security of the two service roles.
+"""Set up grants and row-level security.
 
-`runlane_api` sees the rows of the workspace that its transaction named (`SET LOCAL runlane.workspace`), and
-none when it named none. `runlane_system` (core, results, lanes, worker endpoints) bypasses row security.
-Rows without a workspace (built-in tools and definitions, controls of everything) are readable by all and writable by none but the
-system role. The owner role runs migrations only.
+`runlane_api` sees only the workspace selected with `SET LOCAL runlane.workspace`. It can also read, but not
+write, platform rows in the shared tables. `runlane_system` bypasses row-level security. The owner role only
+runs migrations.
 """
 
 from migrations.sql import execute
@@ -39,7 +38,6 @@ def _secure(table: str, readable: str, writable: str) -> str:
 
 
 def upgrade() -> None:
-    """Grants what each role needs and closes the rest."""
     own = f"workspace_id = {CURRENT}"
     statements = [
         "GRANT USAGE ON SCHEMA public TO runlane_api, runlane_system",
@@ -49,7 +47,7 @@ def upgrade() -> None:
         + ", ".join((*TENANT_TABLES, *SHARED_TABLES))
         + " TO runlane_api",
         "GRANT SELECT ON workspaces, bus_state TO runlane_api",
-        # whoever asks for secrets in the name of a person sees their names
+        # The API role may read the metadata of secrets, but not their ciphertext.
         "REVOKE SELECT ON secrets FROM runlane_api",
         "GRANT SELECT (id, workspace_id, name, key_id, created_at, rotated_at) ON secrets TO runlane_api",
         "REVOKE UPDATE, DELETE ON audit_events FROM runlane_api, runlane_system",
@@ -68,6 +66,6 @@ def upgrade() -> None:
         execute(_secure(table, own, own))
     for table in SHARED_TABLES:
         execute(_secure(table, f"workspace_id IS NULL OR {own}", own))
-    # row security binds the owner, too; its function deletes what is archived, and a trigger guards the rest
+    # Row-level security also applies to the owner, whose function deletes archived events.
     execute("CREATE POLICY archive ON audit_events TO CURRENT_USER USING (true)")
     execute(_secure("workspaces", f"id = {CURRENT}", f"id = {CURRENT}"))

@@ -1,8 +1,7 @@
-"""Notifications: rules of who is told what, mutes, and what was told.
+"""Create notifications, rules and mutes.
 
-A recipient is the name of an API key: who rotates a key keeps what was told. `seq` is a place in the order of
-changes: the lane alone draws it, under the lock of its turn, so that a reader who has seen a number has seen all
-before it.
+A recipient is an API key name, so an inbox survives key rotation. Only the lane assigns `seq`, under its
+lock, so values become visible in order.
 """
 
 from migrations.sql import execute, secure_tenant
@@ -33,8 +32,8 @@ CREATE TABLE notification_rules (
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, group_id) REFERENCES target_groups (workspace_id, id)
 );
-COMMENT ON COLUMN notification_rules.event_types IS 'types, or beginnings of types; none: all that may notify';
-COMMENT ON COLUMN notification_rules.recipients IS 'names of API keys; none: all that may read notifications';
+COMMENT ON COLUMN notification_rules.event_types IS 'Types or prefixes; empty matches all.';
+COMMENT ON COLUMN notification_rules.recipients IS 'API key names; empty means all readers.';
 
 CREATE TABLE notification_mutes (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -49,7 +48,7 @@ CREATE TABLE notification_mutes (
   CHECK (num_nonnulls(rule, event_type, target_id) = 1),
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN notification_mutes.rule IS 'name of a rule: the default one has no row';
+COMMENT ON COLUMN notification_mutes.rule IS 'Rule name, because the default rule has no row.';
 CREATE INDEX notification_mutes_list ON notification_mutes (workspace_id, until);
 
 CREATE SEQUENCE notifications_seq;
@@ -75,21 +74,20 @@ CREATE TABLE notifications (
   CHECK (is_digest OR events = 1)
 );
 ALTER SEQUENCE notifications_seq OWNED BY notifications.seq;
-COMMENT ON COLUMN notifications.data IS 'of the first event';
-COMMENT ON COLUMN notifications.event_ids IS 'the first events of a digest';
-COMMENT ON COLUMN notifications.occurred_at IS 'of the newest event';
+COMMENT ON COLUMN notifications.data IS 'Payload of the first event.';
+COMMENT ON COLUMN notifications.event_ids IS 'The first events of a digest.';
+COMMENT ON COLUMN notifications.occurred_at IS 'Time of the newest event.';
 CREATE UNIQUE INDEX notifications_changes ON notifications (seq);
 CREATE INDEX notifications_list ON notifications (workspace_id, recipient, id);
 CREATE INDEX notifications_unread ON notifications (workspace_id, recipient, id) WHERE read_at IS NULL;
 CREATE INDEX notifications_alike ON notifications (workspace_id, recipient, digest_key, created_at);
 
 CREATE TABLE notification_state (is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only), pruned_seq bigint NOT NULL);
-COMMENT ON COLUMN notification_state.pruned_seq IS 'what was told up to this number may be gone, as too old';
+COMMENT ON COLUMN notification_state.pruned_seq IS 'Notifications up to here may have been deleted.';
 """
 
 
 def upgrade() -> None:
-    """Creates the tables and says who may do what with them."""
     execute(SQL)
     execute("INSERT INTO notification_state (pruned_seq) VALUES (0)")
     tables = ", ".join(TENANT_TABLES)

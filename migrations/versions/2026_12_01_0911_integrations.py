@@ -1,4 +1,4 @@
-"""Endpoints outside of the platform, what is delivered to them, and how each attempt went."""
+"""Create integrations, deliveries and delivery attempts."""
 
 from migrations.sql import execute, secure_tenant
 
@@ -33,13 +33,13 @@ CREATE TABLE integrations (
   CHECK ((status = 'disabled') = (disabled_reason IS NOT NULL)),
   CHECK ((failures = 0) = (failing_since IS NULL))
 );
-COMMENT ON COLUMN integrations.events IS 'types, or domains with .*; none: all that is delivered at all';
-COMMENT ON COLUMN integrations.failures IS 'attempts in a row that were not accepted';
-COMMENT ON COLUMN integrations.is_probing IS 'was enabled again, and has accepted nothing since';
-COMMENT ON COLUMN integrations.paused_until IS 'after failures in a row; a success ends it';
-COMMENT ON COLUMN integrations.held_until IS 'as it asked for, or as nothing can be sent; a success does not end it';
+COMMENT ON COLUMN integrations.events IS 'Types or domain.* patterns; empty matches all.';
+COMMENT ON COLUMN integrations.failures IS 'Consecutive failed attempts.';
+COMMENT ON COLUMN integrations.is_probing IS 'Re-enabled, with no successful delivery since.';
+COMMENT ON COLUMN integrations.paused_until IS 'Back-off after failures; a success clears it.';
+COMMENT ON COLUMN integrations.held_until IS 'Retry-After or unable to send; a success keeps it.';
 COMMENT ON COLUMN integrations.called_for IS
-  'a command to deliver is there for this time; whoever begins to deliver empties it';
+  'Due time of the queued deliver command, if any.';
 CREATE UNIQUE INDEX integrations_name ON integrations (workspace_id, name) WHERE deleted_at IS NULL;
 
 CREATE TABLE integration_secrets (
@@ -85,12 +85,12 @@ CREATE TABLE deliveries (
   CHECK ((state = 'pending') = (ended_at IS NULL)),
   FOREIGN KEY (workspace_id, integration_id) REFERENCES integrations (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN deliveries.replay IS 'how often a person wanted the same event delivered again';
+COMMENT ON COLUMN deliveries.replay IS 'Manual redelivery number; 0 for the original.';
 COMMENT ON COLUMN deliveries.digest IS
-  'of what it is a digest: type, run, moment, version of its endpoint; its event is the first one, its body that of the loudest';
-COMMENT ON COLUMN deliveries.losses IS 'attempts whose sender ended before their outcome was known';
-COMMENT ON COLUMN deliveries.taken_at IS 'its last attempt began then, and has no outcome';
-COMMENT ON COLUMN deliveries.due_at IS 'while it is being sent: when nobody is any more';
+  'Digest key: event type, run, window and integration version.';
+COMMENT ON COLUMN deliveries.losses IS 'Attempts whose sender died before recording an outcome.';
+COMMENT ON COLUMN deliveries.taken_at IS 'Start of the attempt in progress.';
+COMMENT ON COLUMN deliveries.due_at IS 'Next attempt, or lease expiry while sending.';
 CREATE INDEX deliveries_pending ON deliveries (integration_id, due_at) WHERE state = 'pending';
 CREATE INDEX deliveries_ordered ON deliveries (integration_id, sequence, id) WHERE state = 'pending';
 CREATE INDEX deliveries_list ON deliveries (integration_id, id DESC);
@@ -120,7 +120,7 @@ CREATE TABLE delivery_windows (
   events integer NOT NULL,
   UNIQUE NULLS NOT DISTINCT (workspace_id, type, run_id)
 );
-COMMENT ON TABLE delivery_windows IS 'how many events of a type and run came since a moment: above a bound they are told as one';
+COMMENT ON TABLE delivery_windows IS 'A count of recent events of one type and run. Above a threshold they become a digest.';
 CREATE INDEX delivery_windows_began ON delivery_windows (began_at);
 """
 
@@ -128,11 +128,10 @@ TENANT_TABLES = ("integrations", "integration_secrets", "deliveries", "delivery_
 
 
 def upgrade() -> None:
-    """Creates the tables, and gives each role what it needs of them."""
     execute(SQL)
     tables = ", ".join(TENANT_TABLES)
     execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO runlane_system, runlane_api")
-    # whoever connects in the name of a person sees that there are secrets, and what they are called
+    # The API role may read the metadata of secrets, but not their ciphertext.
     execute("REVOKE SELECT ON integration_secrets FROM runlane_api")
     shown = "workspace_id, integration_id, name, key_id, created_at, expires_at"
     execute(f"GRANT SELECT ({shown}) ON integration_secrets TO runlane_api")

@@ -1,7 +1,7 @@
-"""Read models of the projection lane: statistics by day, and a summary of each target.
+"""Create daily statistics and target summaries.
 
-A summary is counted from the inventory, not added up from events: those only say that it is stale. `marks` says
-whether it became stale again while it was counted.
+Events only mark a summary stale; it is then recounted from the inventory. The `marks` counter detects an
+invalidation during the recount.
 """
 
 from migrations.sql import execute
@@ -41,9 +41,9 @@ CREATE TABLE target_summaries (
   PRIMARY KEY (workspace_id, target_id),
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN target_summaries.last_run_id IS 'the newest run on it; runs are kept';
-COMMENT ON COLUMN target_summaries.scanned_at IS 'when a run on it was completed last';
-COMMENT ON COLUMN target_summaries.stale_since IS 'something changed since it was counted; a new row was never counted';
+COMMENT ON COLUMN target_summaries.last_run_id IS 'The newest run on the target.';
+COMMENT ON COLUMN target_summaries.scanned_at IS 'When a run on the target last completed.';
+COMMENT ON COLUMN target_summaries.stale_since IS 'NULL if the counts are current.';
 CREATE INDEX target_summaries_stale ON target_summaries (stale_since) WHERE stale_since IS NOT NULL;
 
 CREATE TABLE summary_runs (
@@ -54,8 +54,8 @@ CREATE TABLE summary_runs (
   PRIMARY KEY (workspace_id, run_id),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE summary_runs IS 'runs that the summaries of their targets are still to be told of';
-COMMENT ON COLUMN summary_runs.after_id IS 'targets up to this one have been told';
+COMMENT ON TABLE summary_runs IS 'A run not yet applied to the summaries of all its targets.';
+COMMENT ON COLUMN summary_runs.after_id IS 'Last processed target.';
 CREATE INDEX summary_runs_due ON summary_runs (due_at);
 
 INSERT INTO target_summaries (workspace_id, target_id) SELECT workspace_id, id FROM targets;
@@ -65,7 +65,6 @@ TENANT_TABLES = ("daily_statistics", "target_summaries", "summary_runs")
 
 
 def upgrade() -> None:
-    """Creates the read models; summaries of targets that are there are counted by the lanes process."""
     execute(SQL)
     tables = ", ".join(TENANT_TABLES)
     execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO runlane_system")

@@ -1,4 +1,4 @@
-"""Dead letters: events that a lane has given up, and entries of the stream that nobody could read."""
+"""Create dead letters for undeliverable events and unreadable stream entries."""
 
 from migrations.sql import execute
 
@@ -30,10 +30,10 @@ CREATE TABLE dead_letters (
          OR (event_id IS NOT NULL AND bus_seq IS NOT NULL AND type IS NOT NULL AND subject IS NOT NULL)),
   CHECK (workspace_id IS NOT NULL OR entry_id IS NOT NULL)
 );
-COMMENT ON TABLE dead_letters IS 'written in the transaction in which the lane goes on; the stream has a copy';
-COMMENT ON COLUMN dead_letters.workspace_id IS 'null: an entry that belongs to no workspace, or to no known event';
-COMMENT ON COLUMN dead_letters.fields IS 'the whole envelope, as the fields of its entry on the stream';
-COMMENT ON COLUMN dead_letters.created_at IS 'when the last attempt failed, and the event was given up';
+COMMENT ON TABLE dead_letters IS 'An event that a lane gave up on, written in the transaction that advances the lane.';
+COMMENT ON COLUMN dead_letters.workspace_id IS 'NULL if the workspace or event is unknown.';
+COMMENT ON COLUMN dead_letters.fields IS 'The full envelope, as stream entry fields.';
+COMMENT ON COLUMN dead_letters.created_at IS 'When the final attempt failed.';
 CREATE UNIQUE INDEX dead_letters_once ON dead_letters (lane, event_id) WHERE workspace_id IS NOT NULL;
 CREATE UNIQUE INDEX dead_letters_entry ON dead_letters (entry_id) WHERE workspace_id IS NULL;
 CREATE INDEX dead_letters_list ON dead_letters (workspace_id, created_at, id);
@@ -50,5 +50,4 @@ CREATE POLICY tenant ON dead_letters FOR ALL TO runlane_api
 
 
 def upgrade() -> None:
-    """Creates the table of dead letters."""
     execute(SQL)

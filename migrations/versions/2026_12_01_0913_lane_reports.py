@@ -1,4 +1,4 @@
-"""What the processes of the lanes report of each lane."""
+"""Create the table of lane metrics."""
 
 from migrations.sql import execute
 
@@ -21,13 +21,12 @@ CREATE TABLE lane_reports (
   last_error_at timestamptz,
   reported_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-COMMENT ON COLUMN lane_reports.turns_refused IS 'looks of an instance while another one drove the lane';
-COMMENT ON COLUMN lane_reports.turns_lost IS 'turns that ended in the middle, since the database was out of reach';
-COMMENT ON TABLE lane_reports IS 'apart from the checkpoint, whose row a turn of the lane locks';
+COMMENT ON COLUMN lane_reports.turns_refused IS 'Polls while another instance held the lane lock.';
+COMMENT ON COLUMN lane_reports.turns_lost IS 'Locks lost because the database was unreachable.';
+COMMENT ON TABLE lane_reports IS 'Metrics of a lane, separate from the checkpoint row that the running lane locks.';
 GRANT SELECT, INSERT, UPDATE, DELETE ON lane_reports TO runlane_system;
 """
 
 
 def upgrade() -> None:
-    """Creates the table of reports."""
     execute(SQL)

@@ -1,4 +1,4 @@
-"""Which assets are in which project."""
+"""Create the table of project memberships."""
 
 from migrations.sql import execute
 
@@ -31,6 +31,5 @@ CREATE POLICY tenant_write ON project_assets FOR ALL TO runlane_api
 
 
 def upgrade() -> None:
-    """Creates the table, and gives each role what it needs of it."""
     execute(SQL)
     execute(ROWS)

@@ -1,4 +1,4 @@
-"""Closed runs of which it is still to be told how the scan of each target ended."""
+"""Track closed runs with per-target scan events to emit. Runs that are already closed emit none."""
 
 from migrations.sql import execute
 
@@ -15,8 +15,8 @@ CREATE TABLE untold_scans (
   due_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE untold_scans IS 'a row of each closed run until the last of its targets has been told of';
-COMMENT ON COLUMN untold_scans.after_id IS 'targets up to this one have been told of';
+COMMENT ON TABLE untold_scans IS 'A closed run whose per-target scan events have not all been emitted.';
+COMMENT ON COLUMN untold_scans.after_id IS 'Last processed target.';
 CREATE INDEX untold_scans_due ON untold_scans (due_at);
 
 GRANT SELECT, INSERT, UPDATE, DELETE ON untold_scans TO runlane_system;
@@ -28,5 +28,4 @@ CREATE POLICY tenant_read ON untold_scans FOR SELECT TO runlane_api USING (works
 
 
 def upgrade() -> None:
-    """Creates the table; nothing is told of runs that are closed already."""
     execute(SQL)

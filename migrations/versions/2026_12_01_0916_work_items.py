@@ -1,17 +1,10 @@
-"""The work queue: items, what each waits for, what it is about, how each claim of it went, and the cold copy.
+"""Create the work queue tables.
 
-The row of an item is thin and stays for ever: its id, its key and its place among the dependencies of others
-are never archived. What is archived is what it was about and how it went.
+A `work_items` row is small and permanent; only details and attempts are archived. `lease_token` outlives the
+lease so that a late completion can be verified.
 
-An item that waits has dependencies that are not done, as many as `open_deps` counts; an item of any other state
-waits for none, unless it was cancelled while it waited. So nothing can wait for nothing. `lease_token` is that
-of the last claim, also after its end: who finishes late shows it.
-
-A fifth of the table, after which a vacuum comes by default, is ever more in a table that only grows: claims
-would pass all that was claimed since in the index of what is runnable. So it comes earlier.
-
-The index of what is runnable has the workspace before the time, so that a claim finds the first of each
-workspace without reading the backlog of another.
+Autovacuum runs early because the table only grows and claims must skip dead index entries. The runnable index
+orders by workspace before time, so a claim never reads through the backlog of another workspace.
 """
 
 from migrations.sql import execute, secure_tenant
@@ -58,17 +51,17 @@ CREATE TABLE work_items (
   CHECK (archived_at IS NULL OR ended_at IS NOT NULL)
 ) WITH (autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 5000,
         autovacuum_analyze_scale_factor = 0.02);
-COMMENT ON COLUMN work_items.key IS 'names the item to who asks for it: the same key gives the same item, for ever';
-COMMENT ON COLUMN work_items.body_hash IS 'SHA-256 of what was asked for under the key';
-COMMENT ON COLUMN work_items.source IS 'what the item is about, as its producer names it';
-COMMENT ON COLUMN work_items.open_deps IS 'dependencies that are not done; never fewer than edges without a time';
-COMMENT ON COLUMN work_items.attempt IS 'claims so far; grows with each and is never reset';
-COMMENT ON COLUMN work_items.failures IS 'transient failures since it was enqueued, or retried by hand: the budget';
-COMMENT ON COLUMN work_items.losses IS 'claims in a row that ended without a word of their worker';
-COMMENT ON COLUMN work_items.epoch IS 'retries by hand so far';
-COMMENT ON COLUMN work_items.lease_token IS 'of the last claim; none before the first, and once the claim is void';
-COMMENT ON COLUMN work_items.worker IS 'one life of the process that claimed it last';
-COMMENT ON COLUMN work_items.reason IS 'why it failed or was cancelled';
+COMMENT ON COLUMN work_items.key IS 'Idempotency key; never expires.';
+COMMENT ON COLUMN work_items.body_hash IS 'SHA-256 of the request that used the key.';
+COMMENT ON COLUMN work_items.source IS 'Subject of the item, as named by its producer.';
+COMMENT ON COLUMN work_items.open_deps IS 'Unfinished dependencies; at least the unsatisfied edges.';
+COMMENT ON COLUMN work_items.attempt IS 'Incremented by each claim, never reset.';
+COMMENT ON COLUMN work_items.failures IS 'Transient failures since the enqueue or manual retry.';
+COMMENT ON COLUMN work_items.losses IS 'Consecutive claims whose worker never reported back.';
+COMMENT ON COLUMN work_items.epoch IS 'Number of manual retries.';
+COMMENT ON COLUMN work_items.lease_token IS 'Token of the last claim, unless that claim was voided.';
+COMMENT ON COLUMN work_items.worker IS 'Worker incarnation that claimed it last.';
+COMMENT ON COLUMN work_items.reason IS 'Why it failed or was cancelled.';
 CREATE INDEX work_items_runnable ON work_items (lane, priority, workspace_id, run_after, id)
   WHERE status = 'runnable';
 CREATE INDEX work_items_leases ON work_items (lease_expires_at, workspace_id) WHERE status = 'running';
@@ -87,7 +80,7 @@ CREATE TABLE work_item_edges (
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, dep_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE
 ) WITH (fillfactor = 90);
-COMMENT ON TABLE work_item_edges IS 'an item waits until each of its dependencies is done; a failed one is a barrier';
+COMMENT ON TABLE work_item_edges IS 'A dependency of a work item. A failed dependency is a barrier.';
 CREATE INDEX work_item_edges_dependents ON work_item_edges (workspace_id, dep_id);
 
 CREATE TABLE work_item_details (
@@ -101,9 +94,9 @@ CREATE TABLE work_item_details (
   PRIMARY KEY (workspace_id, item_id),
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE
 ) WITH (fillfactor = 80);
-COMMENT ON TABLE work_item_details IS 'of an item that is not archived: what it is about, and how it goes';
-COMMENT ON COLUMN work_item_details.provenance IS 'where the item comes from';
-COMMENT ON COLUMN work_item_details.usage IS 'what all its attempts have used';
+COMMENT ON TABLE work_item_details IS 'The payload and progress of an unarchived work item.';
+COMMENT ON COLUMN work_item_details.provenance IS 'Origin of the item.';
+COMMENT ON COLUMN work_item_details.usage IS 'Resource usage summed over all attempts.';
 
 CREATE TABLE work_attempts (
   workspace_id uuid NOT NULL,
@@ -123,8 +116,8 @@ CREATE TABLE work_attempts (
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE,
   CHECK ((ended_at IS NULL) = (outcome IS NULL))
 ) WITH (fillfactor = 70);
-COMMENT ON TABLE work_attempts IS 'one claim of an item that is not archived, and how it ended';
-COMMENT ON COLUMN work_attempts.lease_until IS 'as the claim was given; once it is over, until when it held';
+COMMENT ON TABLE work_attempts IS 'One claim of an unarchived work item and its outcome.';
+COMMENT ON COLUMN work_attempts.lease_until IS 'Initial lease expiry; the final one once the attempt ends.';
 
 CREATE TABLE work_dead_letters (
   workspace_id uuid NOT NULL,
@@ -138,7 +131,7 @@ CREATE TABLE work_dead_letters (
   PRIMARY KEY (workspace_id, item_id, epoch),
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE work_dead_letters IS 'an item failed for good; the record outlives its retry by hand';
+COMMENT ON TABLE work_dead_letters IS 'A permanent failure of a work item, kept after a manual retry.';
 CREATE INDEX work_dead_letters_list ON work_dead_letters (workspace_id, created_at, item_id, epoch);
 
 CREATE TABLE work_item_archive (
@@ -149,12 +142,11 @@ CREATE TABLE work_item_archive (
   PRIMARY KEY (workspace_id, item_id),
   FOREIGN KEY (workspace_id, item_id) REFERENCES work_items (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE work_item_archive IS 'the row of details and those of attempts of an item that ended long ago';
+COMMENT ON TABLE work_item_archive IS 'The details and attempts of an archived work item.';
 """
 
 
 def upgrade() -> None:
-    """Creates the tables, and gives each role what it needs of them."""
     execute(SQL)
     execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(TABLES)} TO runlane_system, runlane_api")
     for table in TABLES:

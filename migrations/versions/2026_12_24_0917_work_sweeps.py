@@ -1,7 +1,4 @@
-"""What the sweeps of the work queue need: a count of how far an item has aged, and ended items by id.
-
-A sweep goes on behind the last id that it has seen, so that a bad row holds up no other.
-"""
+"""Track priority ageing, and index finished work items by ID so that a sweep can page past a bad row."""
 
 from migrations.sql import execute
 
@@ -10,7 +7,7 @@ down_revision = "0916_work_items"
 
 SQL = """
 ALTER TABLE work_items ADD COLUMN aged integer NOT NULL DEFAULT 0 CHECK (aged >= 0);
-COMMENT ON COLUMN work_items.aged IS 'how much of its priority it has gained by waiting';
+COMMENT ON COLUMN work_items.aged IS 'Priority gained through ageing.';
 DROP INDEX work_items_archival;
 CREATE INDEX work_items_archival ON work_items (id, ended_at)
   WHERE ended_at IS NOT NULL AND archived_at IS NULL;
@@ -18,5 +15,4 @@ CREATE INDEX work_items_archival ON work_items (id, ended_at)
 
 
 def upgrade() -> None:
-    """Adds the column, and orders the index anew."""
     execute(SQL)

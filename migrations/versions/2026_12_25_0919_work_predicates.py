@@ -1,10 +1,7 @@
-"""The indexes of what is runnable and running say so without the state, as those of live jobs do.
+"""Replace `status` in the runnable and lease index predicates with equivalent conditions.
 
-By the statistics of an idle queue nothing is runnable, so that the index of lists, which has the state, looks
-as good as any: the next burst was read whole for each claim. Constraints make both spellings the same.
-
-Claims pass the dead entries of both until a vacuum. So that comes after a number of rows and not a share of a
-table that only grows, and does not leave indexes out because the share is small.
+With statistics from an idle queue, the planner chose the list index on `status` and read a whole burst for
+each claim. Also vacuum after a fixed number of dead rows, always including the indexes.
 """
 
 from migrations.sql import execute
@@ -24,5 +21,4 @@ ALTER TABLE work_items SET (autovacuum_vacuum_scale_factor = 0, vacuum_index_cle
 
 
 def upgrade() -> None:
-    """Makes both indexes anew."""
     execute(SQL)

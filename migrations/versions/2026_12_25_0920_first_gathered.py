@@ -1,4 +1,4 @@
-"""The first target that was gathered for a definition is the first entry of an index, however many follow."""
+"""Index pending triggers by time, so that finding the oldest reads one entry."""
 
 from migrations.sql import execute
 
@@ -12,5 +12,4 @@ CREATE INDEX gathered_targets_of ON gathered_targets (definition_id, hops, gathe
 
 
 def upgrade() -> None:
-    """Adds the time to the index; it serves every statement that it has served."""
     execute(SQL)
