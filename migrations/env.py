@@ -1,14 +1,17 @@
-"""Alembic environment: one async connection as the owner role, `RUNLANE_DATABASE_URL`."""
+"""Alembic environment. Connects as the owner role, using `RUNLANE_DATABASE_URL`."""
 
 import asyncio
 import os
+import re
 
 from alembic import context
 from sqlalchemy import Connection, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from runlane.db.tables import metadata
+
 LOCK_TIMEOUT = "5s"
-"""A migration that cannot get its lock gives up instead of queueing everybody behind it."""
+"""A migration that waits for a lock blocks all queries behind it, so it gives up quickly."""
 
 
 def _url() -> str:
@@ -16,19 +19,33 @@ def _url() -> str:
     return str(url).replace("postgresql://", "postgresql+asyncpg://", 1)
 
 
+def _include_name(name: str | None, type_: str, _parents: object) -> bool:
+    """Exclude outbox partitions, which are created and dropped at run time, from schema comparison."""
+    return not (type_ == "table" and re.fullmatch(r"outbox_(default|\d{8})", name or ""))
+
+
 def _run(connection: Connection) -> None:
     connection.execute(text(f"SET lock_timeout = '{LOCK_TIMEOUT}'"))
     connection.commit()
-    context.configure(connection=connection, transaction_per_migration=True)
+    context.configure(
+        connection=connection,
+        transaction_per_migration=True,
+        target_metadata=metadata,
+        include_name=_include_name,
+        compare_server_default=True,
+        autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.comments"],
+    )
     with context.begin_transaction():
         context.run_migrations()
 
 
 async def _main() -> None:
     engine = create_async_engine(_url())
-    async with engine.connect() as connection:
-        await connection.run_sync(_run)
-    await engine.dispose()
+    try:
+        async with engine.connect() as connection:
+            await connection.run_sync(_run)
+    finally:
+        await engine.dispose()
 
 
 asyncio.run(_main())

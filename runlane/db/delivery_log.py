@@ -14,9 +14,9 @@ from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.calling import call
 from runlane.db.engine import driver
 from runlane.db.integration_secrets import Place
-from runlane.db.integration_tables import deliveries
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
+from runlane.db.tables import deliveries
 from runlane.errors import Conflict, NotFound
 from runlane.integrations import TEST, DeliveryState
 

@@ -17,9 +17,9 @@ from runlane.db import integration_secrets, outbox
 from runlane.db.acts import Act
 from runlane.db.calling import call
 from runlane.db.integration_secrets import Place
-from runlane.db.integration_tables import integrations
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
+from runlane.db.tables import integrations
 from runlane.errors import Conflict, Invalid, NotFound, Stale
 from runlane.events import EVENT_CATALOG, Severity, envelope
 from runlane.events.delivery_payloads import IntegrationPayload, IntegrationSettingsUpdated

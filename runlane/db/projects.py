@@ -16,11 +16,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from runlane import names
 from runlane.db import outbox
 from runlane.db.acts import Act
-from runlane.db.inventory_tables import assets
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
-from runlane.db.project_tables import project_assets, projects
 from runlane.db.selections import keep_groups, missing_targets
+from runlane.db.tables import assets, project_assets, projects
 from runlane.errors import Conflict, Invalid, NotFound, Stale
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.automation_payloads import ProjectPayload

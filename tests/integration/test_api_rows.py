@@ -3,39 +3,12 @@
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Connection, inspect
-from sqlalchemy.dialects import postgresql
-from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.types import TypeEngine
 
-from runlane.db import inventory_tables, tables
-from runlane.db.columns import metadata
 from runlane.db.engine import driver, open_engine, workspace_transaction
 from runlane.errors import Unavailable
 from runlane.settings import Settings
-from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
-
-
-def _text(kind: TypeEngine[object]) -> str:
-    return kind.compile(dialect=postgresql.dialect())  # type: ignore[no-untyped-call] # SQLAlchemy's own
-
-
-def _real_columns(conn: Connection, table: str) -> dict[str, tuple[str, bool]]:
-    return {c["name"]: (_text(c["type"]), c["nullable"]) for c in inspect(conn).get_columns(table)}
-
-
-async def test_every_table_has_exactly_the_columns_of_the_migrated_one(database: Database) -> None:
-    engine = create_async_engine(database.owner.replace("postgresql://", "postgresql+asyncpg://"))
-    try:
-        async with engine.connect() as conn:
-            assert {tables.jobs, inventory_tables.assets} <= set(metadata.sorted_tables)
-            for name, table in metadata.tables.items():
-                real = await conn.run_sync(_real_columns, name)
-                assert real == {c.name: (_text(c.type), c.nullable) for c in table.columns}, name
-    finally:
-        await engine.dispose()
 
 
 async def test_json_goes_through_raw_and_core_alike(settings: Settings) -> None:

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.sql import select
 
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
-from runlane.db.work_tables import work_dead_letters, work_items
+from runlane.db.tables import work_dead_letters, work_items
 from runlane.work.states import WorkStatus
 
 _LETTERS: Final = work_dead_letters.c

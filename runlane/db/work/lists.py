@@ -13,14 +13,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from runlane.db.engine import driver
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.pool import Connection
-from runlane.db.work.neighbours import MAX_SHOWN, find_neighbours
-from runlane.db.work.rows import Which
-from runlane.db.work_tables import (
+from runlane.db.tables import (
     work_dead_letters,
     work_item_archive,
     work_item_details,
     work_items,
 )
+from runlane.db.work.neighbours import MAX_SHOWN, find_neighbours
+from runlane.db.work.rows import Which
 from runlane.errors import NotFound
 from runlane.work.states import WorkStatus
 

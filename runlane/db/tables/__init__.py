@@ -1,0 +1,124 @@
+"""SQLAlchemy Core declarations of all tables, for example `tables.jobs.c.status`.
+
+Migrations create the schema; a test runs `alembic check` to keep these declarations equal to it. Check
+constraints, row-level security, grants, functions and storage parameters are only in the migrations.
+"""
+
+from runlane.db.tables.automation import pending_triggers, schedule_firings, schedules
+from runlane.db.tables.base import metadata
+from runlane.db.tables.bus import (
+    audit_archives,
+    audit_events,
+    bus_state,
+    dead_letters,
+    lane_checkpoints,
+    lane_inbox,
+    lane_reports,
+    outbox,
+)
+from runlane.db.tables.definitions import (
+    config_profiles,
+    connectors,
+    definition_versions,
+    tools,
+    workflow_definitions,
+)
+from runlane.db.tables.execution import dispatches, job_attempts, job_error_logs, job_results, jobs, uploads
+from runlane.db.tables.fleet import (
+    api_replicas,
+    gateway_replicas,
+    outages,
+    worker_losses,
+    worker_polls,
+    workers,
+)
+from runlane.db.tables.inboxes import (
+    notification_mutes,
+    notification_rules,
+    notification_state,
+    notifications,
+)
+from runlane.db.tables.inventory import (
+    asset_services,
+    assets,
+    http_responses,
+    port_observations,
+    ports,
+    screenshots,
+    technologies,
+    url_observations,
+    urls,
+    vulnerabilities,
+)
+from runlane.db.tables.outbound import (
+    deliveries,
+    delivery_attempts,
+    delivery_windows,
+    integration_secrets,
+    integrations,
+)
+from runlane.db.tables.policies import (
+    blackout_windows,
+    exclusions,
+    limit_claims,
+    limit_waiters,
+    limits,
+    pauses,
+    rate_shares,
+    rate_waiters,
+    rates,
+)
+from runlane.db.tables.runs import (
+    commands,
+    job_histories,
+    operations,
+    pending_scan_events,
+    run_needs,
+    run_shards,
+    run_steps,
+    run_targets,
+)
+from runlane.db.tables.scope import (
+    internal_networks,
+    project_assets,
+    project_scopes,
+    projects,
+    target_group_members,
+    target_groups,
+    targets,
+)
+from runlane.db.tables.statistics import daily_statistics, pending_summary_runs, target_summaries
+from runlane.db.tables.tenancy import (
+    api_keys,
+    idempotency_keys,
+    members,
+    permission_groups,
+    secrets,
+    workspaces,
+)
+from runlane.db.tables.work import (
+    work_attempts,
+    work_dead_letters,
+    work_item_archive,
+    work_item_details,
+    work_item_edges,
+    work_items,
+)
+
+__all__ = [
+    "api_keys", "api_replicas", "asset_services", "assets", "audit_archives", "audit_events",
+    "blackout_windows", "bus_state", "commands", "config_profiles", "connectors", "daily_statistics",
+    "dead_letters", "definition_versions", "deliveries", "delivery_attempts", "delivery_windows",
+    "dispatches", "exclusions", "gateway_replicas", "http_responses", "idempotency_keys",
+    "integration_secrets", "integrations", "internal_networks", "job_attempts", "job_error_logs",
+    "job_histories", "job_results", "jobs", "lane_checkpoints", "lane_inbox", "lane_reports", "limit_claims",
+    "limit_waiters", "limits", "members", "metadata", "notification_mutes", "notification_rules",
+    "notification_state", "notifications", "operations", "outages", "outbox", "pauses", "pending_scan_events",
+    "pending_summary_runs", "pending_triggers", "permission_groups", "port_observations", "ports",
+    "project_assets", "project_scopes", "projects", "rate_shares", "rate_waiters", "rates", "run_needs",
+    "run_shards", "run_steps", "run_targets", "schedule_firings", "schedules", "screenshots", "secrets",
+    "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
+    "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
+    "work_item_archive", "work_item_details", "work_item_edges", "work_items", "worker_losses",
+    "worker_polls", "workers", "workflow_definitions", "workspaces",
+]  # fmt: skip

@@ -1,0 +1,98 @@
+"""The shared `MetaData` and helpers for declaring tables."""
+
+from typing import Any, Final
+
+from sqlalchemy import (
+    Column,
+    DateTime,
+    ForeignKey,
+    ForeignKeyConstraint,
+    Identity,
+    Index,
+    MetaData,
+    Table,
+    UniqueConstraint,
+    Uuid,
+    text,
+)
+from sqlalchemy.schema import SchemaItem
+from sqlalchemy.types import TypeEngine
+
+metadata: Final = MetaData()
+
+Timestamp: Final = DateTime(timezone=True)
+NOW: Final = "clock_timestamp()"
+
+_Type = TypeEngine[Any] | type[TypeEngine[Any]]
+
+
+def table(name: str, *items: SchemaItem, **options: Any) -> Table:
+    """Declare a table in the shared metadata."""
+    return Table(name, metadata, *items, **options)
+
+
+def required(name: str, type_: _Type, *items: SchemaItem, default: str | None = None) -> Column[Any]:
+    """Declare a NOT NULL column. `default` is an SQL expression."""
+    server_default = text(default) if default else None
+    # Without this, SQLAlchemy treats every integer primary key as SERIAL.
+    is_identity = any(isinstance(item, Identity) for item in items)
+    return Column(
+        name, type_, *items, nullable=False, server_default=server_default, autoincrement=is_identity
+    )
+
+
+def nullable(name: str, type_: _Type, *items: SchemaItem, default: str | None = None) -> Column[Any]:
+    """Declare a nullable column. `default` is an SQL expression."""
+    return Column(name, type_, *items, server_default=text(default) if default else None)
+
+
+def uuid_pk() -> Column[Any]:
+    """Declare `id`, a time-ordered primary key that the database generates."""
+    return Column("id", Uuid, primary_key=True, server_default=text("uuidv7()"))
+
+
+def workspace_id(*, optional: bool = False) -> Column[Any]:
+    """Declare the owning workspace. If it is optional, NULL marks a platform row."""
+    return Column("workspace_id", Uuid, ForeignKey("workspaces.id", ondelete="CASCADE"), nullable=optional)
+
+
+def created_at() -> Column[Any]:
+    """Declare the insertion time."""
+    return required("created_at", Timestamp, default=NOW)
+
+
+def tenant_fk(column: str, table: str, *, ondelete: str | None = None) -> ForeignKeyConstraint:
+    """Reference a row of `table` in the same workspace. SET NULL clears only `column`."""
+    action = f"SET NULL ({column})" if ondelete == "SET NULL" else ondelete
+    return ForeignKeyConstraint(
+        ["workspace_id", column], [f"{table}.workspace_id", f"{table}.id"], ondelete=action
+    )
+
+
+def step_fk(column: str) -> ForeignKeyConstraint:
+    """Reference a step of the row's run; the row is deleted with the step."""
+    step_key = ["run_steps.workspace_id", "run_steps.run_id", "run_steps.step_id"]
+    return ForeignKeyConstraint(["workspace_id", "run_id", column], step_key, ondelete="CASCADE")
+
+
+def unique(*columns: str, nulls_equal: bool | None = None) -> UniqueConstraint:
+    """Declare a unique constraint. `nulls_equal` adds NULLS NOT DISTINCT."""
+    return UniqueConstraint(*columns, postgresql_nulls_not_distinct=nulls_equal)
+
+
+def index(
+    name: str,
+    columns: str,
+    *,
+    where: str | None = None,
+    unique: bool = False,
+    nulls_equal: bool | None = None,
+) -> Index:
+    """Declare an index on columns listed as in SQL ("a, b DESC"). `where` makes it a partial index."""
+    return Index(
+        name,
+        *(text(column) if column.endswith(" DESC") else column for column in columns.split(", ")),
+        unique=unique,
+        postgresql_where=text(where) if where else None,
+        postgresql_nulls_not_distinct=nulls_equal,
+    )

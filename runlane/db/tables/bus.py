@@ -1,0 +1,163 @@
+"""Tables for the outbox, lanes, dead letters and the audit log."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    table,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# An event, written in the transaction that caused it. Partitioned by day.
+outbox = table(
+    "outbox",
+    # Assigned under the row lock of the subject, which orders its events.
+    required("id", sa.BigInteger, sa.Identity(always=True)),
+    created_at(),
+    required("workspace_id", sa.Uuid),
+    required("event_id", sa.Uuid),
+    required("type", sa.Text),
+    required("subject", sa.Text),
+    required("attributes", JSONB, default="'{}'"),  # CloudEvents extension attributes.
+    required("data", JSONB),
+    required("occurred_at", Timestamp, default=NOW),
+    nullable("bus_seq", sa.BigInteger),  # Gapless bus position, assigned by the leading relay.
+    sa.PrimaryKeyConstraint("created_at", "id"),
+    index("outbox_unsequenced", "id", where="bus_seq IS NULL"),
+    index("outbox_unsequenced_by_workspace", "workspace_id, id", where="bus_seq IS NULL"),
+    index("outbox_bus_seq", "bus_seq", where="bus_seq IS NOT NULL"),
+    index("outbox_by_workspace", "workspace_id, bus_seq", where="bus_seq IS NOT NULL"),
+    postgresql_partition_by="RANGE (created_at)",
+)
+
+# The single row that holds the sequence counters of the event bus.
+bus_state = table(
+    "bus_state",
+    required("singleton", sa.Boolean, default="true"),
+    required("last_seq", sa.BigInteger, default="0"),
+    required("published_seq", sa.BigInteger, default="0"),  # All events up to here are on the stream.
+    required("epoch", sa.Integer, default="0"),  # Incremented when an empty stream restarts at base_seq.
+    required("base_seq", sa.BigInteger, default="1"),
+    required("pruned_seq", sa.BigInteger, default="0"),  # Outbox rows up to here may have been deleted.
+    required("updated_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("singleton"),
+)
+
+# The position of a lane on the bus.
+lane_checkpoints = table(
+    "lane_checkpoints",
+    required("lane", sa.Text),
+    required("last_seq", sa.BigInteger, default="0"),  # All events up to here were handled.
+    required("read_seq", sa.BigInteger, default="0"),  # All events up to here were read; used to detect gaps.
+    required("start_seq", sa.BigInteger, default="0"),  # Events up to here predate the lane.
+    nullable("last_entry_id", sa.Text),
+    required("lost", sa.BigInteger, default="0"),
+    nullable("heartbeat_at", Timestamp),  # A lane with a stale heartbeat exerts no backpressure.
+    nullable("paused_at", Timestamp),  # When an operator paused it; other lanes continue.
+    nullable("paused_by", sa.Text),
+    nullable("pause_reason", sa.Text),
+    required("updated_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("lane"),
+)
+
+# An event that a lane has handled, kept for deduplication.
+lane_inbox = table(
+    "lane_inbox",
+    required("lane", sa.Text),
+    required("event_id", sa.Uuid),
+    required("received_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("lane", "event_id"),
+    index("lane_inbox_received", "received_at"),
+)
+
+# Metrics of a lane, separate from the checkpoint row that the running lane locks.
+lane_reports = table(
+    "lane_reports",
+    required("lane", sa.Text),
+    nullable("pending", sa.BigInteger),
+    nullable("oldest_pending_s", sa.Double),
+    required("acked", sa.BigInteger, default="0"),
+    required("skipped", sa.BigInteger, default="0"),
+    required("failed", sa.BigInteger, default="0"),
+    required("dead", sa.BigInteger, default="0"),
+    required("unknown", sa.BigInteger, default="0"),
+    # Polls while another instance held the lane lock.
+    required("lock_conflicts", sa.BigInteger, default="0"),
+    required("locks_lost", sa.BigInteger, default="0"),  # Locks lost because the database was unreachable.
+    nullable("last_error", sa.Text),
+    nullable("last_error_at", Timestamp),
+    required("reported_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("lane"),
+)
+
+# An event that a lane gave up on, written in the transaction that advances the lane.
+dead_letters = table(
+    "dead_letters",
+    uuid_pk(),
+    workspace_id(optional=True),  # NULL if the workspace or event is unknown.
+    required("lane", sa.Text),
+    nullable("event_id", sa.Uuid),
+    nullable("bus_seq", sa.BigInteger),
+    nullable("type", sa.Text),
+    nullable("subject", sa.Text),
+    nullable("entry_id", sa.Text),
+    required("fields", JSONB),  # The full envelope, as stream entry fields.
+    required("attempts", sa.Integer),
+    required("error", sa.Text),
+    required("status", sa.Text, default="'open'"),
+    required("first_failed_at", Timestamp),
+    created_at(),  # When the final attempt failed.
+    nullable("requested_at", Timestamp),
+    nullable("requested_by", sa.Text),
+    required("redrives", sa.Integer, default="0"),
+    nullable("redriven_at", Timestamp),
+    nullable("redrive_error", sa.Text),
+    index("dead_letters_unique_event", "lane, event_id", where="workspace_id IS NOT NULL", unique=True),
+    index("dead_letters_entry", "entry_id", where="workspace_id IS NULL", unique=True),
+    index("dead_letters_list", "workspace_id, created_at, id"),
+    index("dead_letters_by_status", "lane, status, bus_seq"),
+)
+
+# An append-only audit log entry. It outlives its workspace.
+audit_events = table(
+    "audit_events",
+    required("audit_id", sa.BigInteger, sa.Identity(always=True)),
+    required("workspace_id", sa.Uuid),
+    required("event_id", sa.Uuid),
+    required("bus_seq", sa.BigInteger),
+    required("type", sa.Text),
+    required("subject", sa.Text),
+    nullable("actor_id", sa.Text),
+    nullable("actor_type", sa.Text),
+    nullable("outcome", sa.Text),
+    required("severity", sa.Text),
+    required("data", JSONB),
+    required("occurred_at", Timestamp),
+    required("recorded_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("audit_id"),
+    unique("event_id"),
+    index("audit_events_list", "workspace_id, audit_id DESC"),
+    index("audit_events_bus", "workspace_id, bus_seq"),
+    index("audit_events_all", "bus_seq"),
+)
+
+# A range of audit events that was moved to object storage.
+audit_archives = table(
+    "audit_archives",
+    required("first_id", sa.BigInteger),
+    required("last_id", sa.BigInteger),
+    required("events", sa.Integer),
+    required("object_key", sa.Text),
+    required("sha256", sa.LargeBinary),
+    required("archived_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("first_id"),
+    unique("object_key"),
+)

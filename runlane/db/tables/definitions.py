@@ -1,0 +1,101 @@
+"""Tables for tools, connectors and saved workflow definitions."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A built-in tool or connector that a step can run.
+tools = table(
+    "tools",
+    required("id", sa.Text),
+    workspace_id(optional=True),  # NULL for tools available to all workspaces.
+    required("category", sa.Text),
+    required("fans_out", sa.Text),
+    required("toolset", sa.Text),
+    required("shape", sa.Text),
+    required("version", sa.Text),
+    required("timeout_s", sa.Double),  # Time limit of one job.
+    required("parallelism", sa.Integer),
+    required("max_batch", sa.Integer),
+    required("large_max_batch", sa.Integer),
+    required("enabled", sa.Boolean, default="true"),
+    sa.PrimaryKeyConstraint("id"),
+)
+
+# A named set of options for a tool.
+config_profiles = table(
+    "config_profiles",
+    uuid_pk(),
+    workspace_id(),
+    required("tool_id", sa.Text, sa.ForeignKey("tools.id")),
+    required("name", sa.Text),
+    required("options", JSONB, default="'{}'"),
+    created_at(),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "tool_id", "name"),
+)
+
+# The container image and manifest of a tool.
+connectors = table(
+    "connectors",
+    uuid_pk(),
+    workspace_id(optional=True),
+    required("slug", sa.Text),  # Name used in steps; differs from tool_id for workspace connectors.
+    required("tool_id", sa.Text, sa.ForeignKey("tools.id", ondelete="CASCADE")),
+    required("image", sa.Text),
+    required("digest", sa.Text),
+    required("manifest", JSONB),
+    nullable("created_by", sa.Text),
+    created_at(),
+    required("updated_at", Timestamp, default=NOW),
+    unique("tool_id"),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "slug", nulls_equal=True),
+)
+
+# The current version of a saved workflow definition.
+workflow_definitions = table(
+    "workflow_definitions",
+    uuid_pk(),
+    workspace_id(optional=True),
+    required("name", sa.Text),
+    required("version", sa.Integer, default="1"),
+    required("body", JSONB),
+    created_at(),
+    nullable("deleted_at", Timestamp),
+    unique("workspace_id", "id"),
+    index(
+        "workflow_definitions_name",
+        "workspace_id, name",
+        where="deleted_at IS NULL",
+        unique=True,
+        nulls_equal=True,
+    ),
+    index("workflow_definitions_triggered", "id", where="body ? 'on'"),
+)
+
+# One version of a saved workflow definition.
+definition_versions = table(
+    "definition_versions",
+    required("workspace_id", sa.Uuid),
+    required("definition_id", sa.Uuid),
+    required("version", sa.Integer),
+    required("body", JSONB),
+    nullable("saved_by", sa.Text),
+    required("saved_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("definition_id", "version"),
+    tenant_fk("definition_id", "workflow_definitions", ondelete="CASCADE"),
+)

@@ -1,0 +1,193 @@
+"""Tables for jobs, their dispatches, attempts and results."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    step_fk,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A batch of jobs. Its ID is also the ID of the Temporal activity that runs it.
+dispatches = table(
+    "dispatches",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("workflow_id", sa.Text),
+    required("workflow_run_id", sa.Text),
+    required("call_number", sa.Integer),
+    required("task_queue", sa.Text),
+    required("priority", sa.SmallInteger),
+    required("size", sa.Integer),
+    created_at(),
+    nullable("closed_at", Timestamp),
+    unique("workspace_id", "id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    index("dispatches_call", "workflow_run_id, call_number"),
+    index("dispatches_open", "run_id", where="closed_at IS NULL"),
+    index("dispatches_queued", "task_queue", where="closed_at IS NULL"),
+)
+
+# One tool applied to one subject. The primary key serves both ID lookups and tenant foreign keys.
+jobs = table(
+    "jobs",
+    required("id", sa.Uuid, default="uuidv7()"),
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("tool_id", sa.Text),
+    required("toolset", sa.Text),
+    required("category", sa.Text),
+    nullable("target_id", sa.Uuid),
+    nullable("asset_id", sa.Uuid),
+    nullable("service_id", sa.Uuid),
+    nullable("network_id", sa.Uuid),
+    # Private address: shared workers may not run it.
+    required("workspace_workers_only", sa.Boolean, default="false"),
+    required("subject_id", sa.Uuid),  # The target, asset or service to scan.
+    required("ordinal", sa.Integer, default="0"),
+    required("generation", sa.Integer, default="0"),
+    required("spec", JSONB),  # Immutable tool input: target and options.
+    required("status", sa.Text, default="'pending'"),
+    required("priority", sa.SmallInteger, default="2"),
+    required("due_at", Timestamp, default=NOW),
+    nullable("dispatch_id", sa.Uuid),
+    required("isolated", sa.Boolean, default="false"),  # Dispatched in its own batch, after a batch was lost.
+    required("attempt", sa.Integer, default="0"),  # Fencing token: incremented by each claim, never reset.
+    required("failures", sa.Integer, default="0"),  # Attempts charged to the retry budget.
+    required("failures_before", sa.Integer, default="0"),  # Charged attempts of the job that this one reruns.
+    required("free_attempts", sa.Integer, default="0"),  # Uncharged attempts (lost, released, rejected).
+    # Attempts whose worker was lost; two suggest a poison job.
+    required("losses", sa.SmallInteger, default="0"),
+    required("retryable", sa.Boolean, default="false"),
+    required("quarantined", sa.Boolean, default="false"),
+    nullable("worker_id", sa.Uuid),
+    nullable("picked_at", Timestamp),
+    nullable("completed_at", Timestamp),
+    nullable("reason", sa.Text),
+    nullable("result_ref", sa.Uuid),
+    nullable("retry_of", sa.Uuid),
+    nullable("cause", sa.Text),
+    created_at(),
+    sa.PrimaryKeyConstraint("id", "workspace_id"),
+    unique("run_id", "step_id", "subject_id", "ordinal", "generation"),
+    step_fk("step_id"),
+    tenant_fk("target_id", "targets", ondelete="SET NULL"),
+    tenant_fk("asset_id", "assets", ondelete="SET NULL"),
+    tenant_fk("service_id", "asset_services", ondelete="SET NULL"),
+    index(
+        "jobs_dispatchable",
+        "run_id, step_id, priority, created_at, id",
+        where="completed_at IS NULL AND dispatch_id IS NULL",
+    ),
+    index("jobs_dispatched", "dispatch_id", where="completed_at IS NULL AND dispatch_id IS NOT NULL"),
+    index("jobs_live", "run_id, step_id", where="completed_at IS NULL"),
+    index("jobs_ended", "run_id, completed_at", where="completed_at IS NOT NULL"),
+    index("jobs_retryable", "completed_at", where="retryable"),
+    index(
+        "jobs_workspace_workers_only",
+        "run_id, step_id",
+        where="completed_at IS NULL AND workspace_workers_only",
+    ),
+    index("jobs_suspect", "workspace_id, toolset", where="completed_at IS NULL AND losses >= 2"),
+)
+
+# One claim of a job. A low fill factor lets staging and finalizing use HOT updates.
+job_attempts = table(
+    "job_attempts",
+    required("job_id", sa.Uuid),
+    required("attempt", sa.Integer),
+    required("workspace_id", sa.Uuid),
+    required("dispatch_id", sa.Uuid),
+    required("worker_id", sa.Uuid, sa.ForeignKey("workers.id")),
+    required("incarnation", sa.Uuid),
+    required("claim_key", sa.Text),  # Idempotency key of the claiming activity task.
+    required("claimed_at", Timestamp, default=NOW),
+    required("observed_at", Timestamp, default=NOW),  # Observation time of the result, set by the claim.
+    nullable("staged_at", Timestamp),
+    nullable("staged_outcome", sa.Text),
+    nullable("staged_error", sa.Text),
+    nullable("coverage", JSONB),
+    nullable("is_complete", sa.Boolean),
+    nullable("is_reachable", sa.Boolean),
+    nullable("result_id", sa.Uuid),
+    nullable("body_job_id", sa.Uuid),  # In a re-merge, the job that produced the result.
+    nullable("body_attempt", sa.Integer),
+    required("merge_failures", sa.Integer, default="0"),
+    nullable("ended_at", Timestamp),
+    nullable("outcome", sa.Text),
+    required("charged", sa.Boolean, default="false"),
+    nullable("summary", JSONB),
+    nullable("argv", ARRAY(sa.Text)),
+    nullable("tool_version", sa.Text),
+    sa.PrimaryKeyConstraint("job_id", "attempt"),
+    tenant_fk("job_id", "jobs", ondelete="CASCADE"),
+    tenant_fk("result_id", "job_results", ondelete="SET NULL"),
+    index("job_attempts_dispatch", "dispatch_id"),
+    index("job_attempts_result", "result_id", where="result_id IS NOT NULL"),
+)
+
+# A staged result of a batch: inline if small, otherwise in object storage.
+job_results = table(
+    "job_results",
+    required("id", sa.Uuid, default="uuidv7()"),
+    workspace_id(),
+    required("run_id", sa.Uuid),
+    required("category", sa.Text),
+    nullable("body", sa.LargeBinary),
+    nullable("object_key", sa.Text),
+    required("size_bytes", sa.BigInteger),
+    required("sha256", sa.LargeBinary),
+    required("kept", sa.Boolean, default="false"),  # The merge failed permanently; retained for a re-merge.
+    created_at(),
+    sa.PrimaryKeyConstraint("id", "workspace_id"),
+    unique("object_key"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+)
+
+# An object key that a worker may upload a result to until its URL expires.
+uploads = table(
+    "uploads",
+    uuid_pk(),
+    workspace_id(),
+    required("worker_id", sa.Uuid, sa.ForeignKey("workers.id")),
+    required("dispatch_id", sa.Uuid),
+    required("object_key", sa.Text),
+    required("size_bytes", sa.BigInteger),
+    required("sha256", sa.LargeBinary),
+    required("expires_at", Timestamp),
+    nullable("staged_at", Timestamp),
+    created_at(),
+    unique("object_key"),
+    index("uploads_outstanding", "worker_id", where="staged_at IS NULL"),
+)
+
+# A distinct error of a job.
+job_error_logs = table(
+    "job_error_logs",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("job_id", sa.Uuid),
+    required("attempt", sa.Integer),
+    required("outcome", sa.Text),
+    required("message", sa.Text),
+    nullable("partial", sa.Text),
+    required("digest", sa.LargeBinary),  # SHA-256 of outcome and message, for deduplication.
+    required("occurrences", sa.Integer, default="1"),
+    created_at(),
+    required("last_occurred_at", Timestamp, default=NOW),
+    unique("workspace_id", "job_id", "digest"),
+    tenant_fk("job_id", "jobs", ondelete="CASCADE"),
+)

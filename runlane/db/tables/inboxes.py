@@ -1,0 +1,89 @@
+"""Tables for notifications, their rules and mutes."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A rule that selects events and their recipients.
+notification_rules = table(
+    "notification_rules",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("event_types", ARRAY(sa.Text), default="'{}'"),  # Types or prefixes; empty matches all.
+    required("min_severity", sa.Text),
+    nullable("target_id", sa.Uuid),
+    nullable("group_id", sa.Uuid),
+    required("recipients", ARRAY(sa.Text), default="'{}'"),  # API key names; empty means all readers.
+    required("enabled", sa.Boolean, default="true"),
+    nullable("created_by", sa.Text),
+    created_at(),
+    required("updated_at", Timestamp, default=NOW),
+    unique("workspace_id", "name"),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+    tenant_fk("group_id", "target_groups"),
+)
+
+# A temporary mute of a rule, event type or target.
+notification_mutes = table(
+    "notification_mutes",
+    uuid_pk(),
+    workspace_id(),
+    nullable("rule", sa.Text),  # Rule name, because the default rule has no row.
+    nullable("event_type", sa.Text),
+    nullable("target_id", sa.Uuid),
+    required("until", Timestamp),
+    nullable("reason", sa.Text),
+    nullable("created_by", sa.Text),
+    created_at(),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+    index("notification_mutes_list", "workspace_id, until"),
+)
+
+# An event or digest in the inbox of one recipient.
+notifications = table(
+    "notifications",
+    uuid_pk(),
+    workspace_id(),
+    required("recipient", sa.Text),
+    sa.Column("seq", sa.BigInteger, sa.FetchedValue(), nullable=False),  # Drawn from notifications_seq.
+    required("type", sa.Text),
+    required("severity", sa.Text),
+    required("subject", sa.Text),
+    nullable("run_id", sa.Uuid),
+    nullable("target_id", sa.Uuid),
+    required("data", JSONB),  # Payload of the first event.
+    required("digest_key", sa.Text),
+    required("is_digest", sa.Boolean),
+    required("events", sa.Integer),
+    required("event_ids", ARRAY(sa.Uuid)),  # The first events of a digest.
+    required("occurred_at", Timestamp),  # Time of the newest event.
+    created_at(),
+    required("updated_at", Timestamp, default=NOW),
+    nullable("read_at", Timestamp),
+    index("notifications_changes", "seq", unique=True),
+    index("notifications_list", "workspace_id, recipient, id"),
+    index("notifications_unread", "workspace_id, recipient, id", where="read_at IS NULL"),
+    index("notifications_by_digest_key", "workspace_id, recipient, digest_key, created_at"),
+)
+
+# The single row that records how far notifications were pruned.
+notification_state = table(
+    "notification_state",
+    required("singleton", sa.Boolean, default="true"),
+    required("pruned_seq", sa.BigInteger),  # Notifications up to here may have been deleted.
+    sa.PrimaryKeyConstraint("singleton"),
+)

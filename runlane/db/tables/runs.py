@@ -1,0 +1,173 @@
+"""Tables for runs, their steps, and commands to their workflows."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    step_fk,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A run: one execution of a workflow definition.
+job_histories = table(
+    "job_histories",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("kind", sa.Text, default="'workflow'"),
+    required("status", sa.Text, default="'accepted'"),
+    required("definition", JSONB),  # Snapshot taken when the run started.
+    nullable("definition_id", sa.Uuid),
+    nullable("definition_version", sa.Integer),  # Version of the saved definition it started from.
+    nullable("project_id", sa.Uuid),
+    nullable("schedule_id", sa.Uuid),
+    required("trigger", sa.Text, default="'request'"),
+    nullable("rerun_of", sa.Uuid),
+    required("hops", sa.Integer, default="0"),
+    required("priority", sa.SmallInteger, default="2"),
+    nullable("created_by", sa.Text),
+    nullable("blocked_reason", sa.Text),
+    nullable("nudged_at", Timestamp),  # Set by a nudge; cleared when the workflow reads the run.
+    nullable("owner", sa.Text),  # Temporal run ID of the current workflow; fences older ones.
+    nullable("owner_started_at", Timestamp),
+    created_at(),
+    nullable("started_at", Timestamp),
+    nullable("closed_at", Timestamp),
+    nullable("jobs_pruned_at", Timestamp),  # Pruned runs are not listed but stay readable by ID.
+    unique("workspace_id", "id"),
+    tenant_fk("definition_id", "workflow_definitions", ondelete="SET NULL"),
+    tenant_fk("project_id", "projects", ondelete="SET NULL"),
+    tenant_fk("schedule_id", "schedules", ondelete="SET NULL"),
+    tenant_fk("rerun_of", "job_histories", ondelete="SET NULL"),
+    index("job_histories_list", "workspace_id, created_at DESC, id DESC"),
+    index("job_histories_open", "created_at", where="closed_at IS NULL"),
+    index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
+)
+
+# A target of a run.
+run_targets = table(
+    "run_targets",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("target_id", sa.Uuid),
+    required("is_new", sa.Boolean, default="false"),  # Its initial assets have not been created yet.
+    sa.PrimaryKeyConstraint("run_id", "target_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+    index("run_targets_new", "run_id, target_id", where="is_new"),
+)
+
+# A step of a run.
+run_steps = table(
+    "run_steps",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("position", sa.Integer),
+    required("name", sa.Text),
+    required("tool_id", sa.Text, sa.ForeignKey("tools.id")),
+    required("status", sa.Text, default="'waiting'"),
+    required("config", JSONB, default="'{}'"),
+    nullable("tolerance", sa.Text),
+    nullable("priority", sa.SmallInteger),  # For jobs not yet admitted; NULL inherits from the run.
+    nullable("scope_as_of", Timestamp),  # Subjects created after this time are out of scope.
+    nullable("admit_cursor", sa.Uuid),  # Last admitted subject.
+    nullable("admitted_at", Timestamp),
+    nullable("opened_at", Timestamp),
+    nullable("closed_at", Timestamp),
+    required("jobs_total", sa.Integer, default="0"),  # Jobs admitted so far.
+    nullable("jobs_failed", sa.Integer),
+    sa.PrimaryKeyConstraint("run_id", "step_id"),
+    unique("workspace_id", "run_id", "step_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+)
+
+# A dependency between two steps of a run.
+run_needs = table(
+    "run_needs",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("needs", sa.Text),
+    sa.PrimaryKeyConstraint("run_id", "step_id", "needs"),
+    step_fk("step_id"),
+    step_fk("needs"),
+)
+
+# A child workflow that dispatches part of a large step.
+run_shards = table(
+    "run_shards",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("number", sa.Integer),
+    required("workflow_id", sa.Text),
+    nullable("nudged_at", Timestamp),
+    required("opened_at", Timestamp, default=NOW),
+    nullable("closed_at", Timestamp),
+    sa.PrimaryKeyConstraint("run_id", "step_id", "number"),
+    unique("workflow_id"),
+    step_fk("step_id"),
+)
+
+# A bulk action on jobs, applied in chunks of one transaction each.
+operations = table(
+    "operations",
+    uuid_pk(),
+    workspace_id(),
+    required("action", sa.Text),
+    required("filter", JSONB),
+    nullable("reason", sa.Text),
+    nullable("created_by", sa.Text),
+    nullable("actor", JSONB),
+    required("as_of", Timestamp, default=NOW),  # Jobs created after this time are not affected.
+    required("matched", sa.Integer, default="0"),
+    required("changed", sa.Integer, default="0"),
+    required("is_aborted", sa.Boolean, default="false"),
+    required("progressed_at", Timestamp, default=NOW),
+    nullable("finished_at", Timestamp),
+    unique("workspace_id", "id"),
+    index("operations_open", "progressed_at", where="finished_at IS NULL"),
+)
+
+# A command to relay to Temporal, retried with back-off while Temporal is unavailable.
+commands = table(
+    "commands",
+    required("id", sa.BigInteger, sa.Identity(always=True)),
+    workspace_id(optional=True),
+    required("kind", sa.Text),
+    required("workflow_id", sa.Text),
+    required("payload", JSONB, default="'{}'"),
+    nullable("request_id", sa.Text),
+    created_at(),
+    required("due_at", Timestamp, default=NOW),
+    required("attempts", sa.Integer, default="0"),
+    nullable("error", sa.Text),
+    nullable("parked_at", Timestamp),  # When it began failing with an unexpected error.
+    nullable("done_at", Timestamp),
+    sa.PrimaryKeyConstraint("id"),
+    unique("request_id"),
+    index("commands_open", "due_at, id", where="done_at IS NULL"),
+)
+
+# A closed run whose per-target scan events have not all been emitted.
+pending_scan_events = table(
+    "pending_scan_events",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("after_id", sa.Uuid, default="'00000000-0000-0000-0000-000000000000'"),  # Last processed target.
+    required("due_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("run_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    index("pending_scan_events_due", "due_at"),
+)

@@ -1,0 +1,125 @@
+"""Tables for scan targets, their groups, networks and projects."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY, CIDR
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A private network that only its own workers can reach.
+internal_networks = table(
+    "internal_networks",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("cidrs", ARRAY(CIDR), default="'{}'"),  # Ranges its workers may contact; networks may overlap.
+    required("version", sa.Integer, default="1"),
+    nullable("created_by", sa.Text),
+    created_at(),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "name"),
+)
+
+# A domain, IP address or CIDR range to scan.
+targets = table(
+    "targets",
+    uuid_pk(),
+    workspace_id(),
+    required("kind", sa.Text),
+    required("value", sa.Text),
+    nullable("network_id", sa.Uuid),
+    required("tags", ARRAY(sa.Text), default="'{}'"),
+    created_at(),
+    nullable("deleted_at", Timestamp),
+    unique("workspace_id", "id"),
+    tenant_fk("network_id", "internal_networks"),
+    index(
+        "targets_value",
+        "workspace_id, value, network_id",
+        where="deleted_at IS NULL",
+        unique=True,
+        nulls_equal=True,
+    ),
+    index("targets_network", "network_id", where="network_id IS NOT NULL"),
+)
+
+# A named set of targets: explicit members plus those matching its tags.
+target_groups = table(
+    "target_groups",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("tags", ARRAY(sa.Text), default="'{}'"),  # Also include targets that have all these tags.
+    required("version", sa.Integer, default="1"),
+    nullable("created_by", sa.Text),
+    created_at(),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "name"),
+)
+
+# An explicit member of a target group.
+target_group_members = table(
+    "target_group_members",
+    required("workspace_id", sa.Uuid),
+    required("group_id", sa.Uuid),
+    required("target_id", sa.Uuid),
+    sa.PrimaryKeyConstraint("group_id", "target_id"),
+    tenant_fk("group_id", "target_groups", ondelete="CASCADE"),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+)
+
+# A named set of assets selected by rules.
+projects = table(
+    "projects",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("version", sa.Integer, default="1"),
+    nullable("created_by", sa.Text),
+    created_at(),
+    required("updated_at", Timestamp, default=NOW),  # When its rules were last edited.
+    required("due_at", Timestamp, default=NOW),  # When membership is next evaluated.
+    nullable("evaluation_cursor", sa.Uuid),  # Last evaluated asset; NULL before the first.
+    required("needs_reevaluation", sa.Boolean, default="false"),  # Inputs changed during the current pass.
+    nullable("deleted_at", Timestamp),
+    unique("workspace_id", "id"),
+    index("projects_name", "workspace_id, name", where="deleted_at IS NULL", unique=True),
+    index("projects_due", "due_at", where="deleted_at IS NULL"),
+)
+
+# A project rule. An asset that matches any rule belongs to the project.
+project_scopes = table(
+    "project_scopes",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("project_id", sa.Uuid),
+    required("kind", sa.Text),
+    required("value", sa.Text),
+    unique("workspace_id", "id"),
+    unique("project_id", "kind", "value"),
+    tenant_fk("project_id", "projects", ondelete="CASCADE"),
+)
+
+# An asset that currently belongs to a project.
+project_assets = table(
+    "project_assets",
+    required("workspace_id", sa.Uuid),
+    required("project_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    required("since", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("project_id", "asset_id"),
+    tenant_fk("project_id", "projects", ondelete="CASCADE"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("project_assets_by_asset", "workspace_id, asset_id"),
+)

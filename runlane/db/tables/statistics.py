@@ -1,0 +1,61 @@
+"""Tables for the read models of the projection lane."""
+
+import sqlalchemy as sa
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    index,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    workspace_id,
+)
+
+# The value of one metric on one day.
+daily_statistics = table(
+    "daily_statistics",
+    workspace_id(),
+    required("metric", sa.Text),
+    required("day", sa.Date),
+    required("value", sa.BigInteger),
+    sa.PrimaryKeyConstraint("workspace_id", "metric", "day"),
+    index("daily_statistics_day", "day"),
+)
+
+# Cached inventory counts of a target.
+target_summaries = table(
+    "target_summaries",
+    required("workspace_id", sa.Uuid),
+    required("target_id", sa.Uuid),
+    required("assets", sa.BigInteger, default="0"),
+    required("ports", sa.BigInteger, default="0"),
+    required("services", sa.BigInteger, default="0"),
+    required("findings_info", sa.BigInteger, default="0"),
+    required("findings_low", sa.BigInteger, default="0"),
+    required("findings_medium", sa.BigInteger, default="0"),
+    required("findings_high", sa.BigInteger, default="0"),
+    required("findings_critical", sa.BigInteger, default="0"),
+    nullable("last_run_id", sa.Uuid),  # The newest run on the target.
+    nullable("last_run_at", Timestamp),
+    nullable("scanned_at", Timestamp),  # When a run on the target last completed.
+    nullable("stale_since", Timestamp, default=NOW),  # NULL if the counts are current.
+    required("invalidations", sa.BigInteger, default="0"),
+    nullable("refreshed_at", Timestamp),
+    sa.PrimaryKeyConstraint("workspace_id", "target_id"),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+    index("target_summaries_stale", "stale_since", where="stale_since IS NOT NULL"),
+)
+
+# A run not yet applied to the summaries of all its targets.
+pending_summary_runs = table(
+    "pending_summary_runs",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("after_id", sa.Uuid, default="'00000000-0000-0000-0000-000000000000'"),  # Last processed target.
+    required("due_at", Timestamp, default=NOW),
+    sa.PrimaryKeyConstraint("workspace_id", "run_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    index("pending_summary_runs_due", "due_at"),
+)

@@ -1,0 +1,103 @@
+"""Tables for workspaces, members, API keys and secrets."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY, CIDR, JSONB
+
+from runlane.db.tables.base import (
+    Timestamp,
+    created_at,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    unique,
+    uuid_pk,
+    workspace_id,
+)
+
+# A tenant.
+workspaces = table(
+    "workspaces",
+    uuid_pk(),
+    required("name", sa.Text),
+    required("allow_shared", sa.Boolean, default="false"),  # Whether shared scan workers may run its jobs.
+    required("allowed_networks", ARRAY(CIDR), default="'{}'"),  # Non-public networks that targets may be in.
+    required("max_open_runs", sa.Integer, default="100"),
+    required("shared_slot_share", sa.REAL, default="0.5"),
+    created_at(),
+    nullable("deleted_at", Timestamp),
+)
+
+# A named set of scopes for members.
+permission_groups = table(
+    "permission_groups",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("scopes", ARRAY(sa.Text), default="'{}'"),
+    created_at(),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "name"),
+)
+
+# A user who belongs to a workspace.
+members = table(
+    "members",
+    uuid_pk(),
+    workspace_id(),
+    required("subject", sa.Text),
+    nullable("display_name", sa.Text),
+    nullable("permission_group_id", sa.Uuid),
+    created_at(),
+    nullable("removed_at", Timestamp),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "subject"),
+    tenant_fk("permission_group_id", "permission_groups", ondelete="SET NULL"),
+)
+
+# An API key of a workspace or of the platform.
+api_keys = table(
+    "api_keys",
+    uuid_pk(),
+    workspace_id(optional=True),  # NULL for platform keys.
+    nullable("network_id", sa.Uuid),  # Workers enrolled with this key are bound to this network.
+    required("name", sa.Text),
+    required("prefix", sa.Text),
+    required("digest", sa.LargeBinary),  # HMAC-SHA256 of the key, using the configured pepper.
+    required("scopes", ARRAY(sa.Text), default="'{}'"),
+    created_at(),
+    nullable("expires_at", Timestamp),
+    nullable("revoked_at", Timestamp),
+    nullable("last_used_at", Timestamp),
+    unique("prefix"),
+    unique("workspace_id", "id"),
+    tenant_fk("network_id", "internal_networks"),
+)
+
+# An encrypted value that tool options can refer to.
+secrets = table(
+    "secrets",
+    uuid_pk(),
+    workspace_id(),
+    required("name", sa.Text),
+    required("key_id", sa.Text),
+    required("nonce", sa.LargeBinary),
+    required("ciphertext", sa.LargeBinary),
+    created_at(),
+    nullable("rotated_at", Timestamp),
+    unique("workspace_id", "id"),
+    unique("workspace_id", "name"),
+)
+
+# The stored response to a request with an Idempotency-Key header.
+idempotency_keys = table(
+    "idempotency_keys",
+    workspace_id(),
+    required("route", sa.Text),
+    required("key", sa.Text),
+    required("body_sha256", sa.LargeBinary),
+    required("status", sa.Integer),
+    required("response", JSONB),
+    created_at(),
+    sa.PrimaryKeyConstraint("workspace_id", "route", "key"),
+)

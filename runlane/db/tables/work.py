@@ -1,0 +1,130 @@
+"""Tables for the work queue."""
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.db.tables.base import (
+    NOW,
+    Timestamp,
+    created_at,
+    index,
+    nullable,
+    required,
+    table,
+    tenant_fk,
+    workspace_id,
+)
+
+# The scheduling state of a work item. The row remains after the item is archived.
+work_items = table(
+    "work_items",
+    workspace_id(),
+    required("id", sa.Uuid, default="uuidv7()"),
+    required("kind", sa.Text),
+    required("lane", sa.Text),
+    required("status", sa.Text),
+    required("priority", sa.Integer),
+    nullable("key", sa.Text),  # Idempotency key; never expires.
+    nullable("body_hash", sa.LargeBinary),  # SHA-256 of the request that used the key.
+    nullable("source", sa.Text),  # Subject of the item, as named by its producer.
+    # Unfinished dependencies; at least the unsatisfied edges.
+    required("open_deps", sa.Integer, default="0"),
+    required("run_after", Timestamp, default=NOW),
+    required("attempt", sa.Integer, default="0"),  # Incremented by each claim, never reset.
+    required("failures", sa.Integer, default="0"),  # Transient failures since the enqueue or manual retry.
+    required("losses", sa.Integer, default="0"),  # Consecutive claims whose worker never reported back.
+    required("epoch", sa.Integer, default="0"),  # Number of manual retries.
+    nullable("lease_token", sa.Uuid),  # Token of the last claim, unless that claim was voided.
+    nullable("lease_expires_at", Timestamp),
+    nullable("worker", sa.Text),  # Worker incarnation that claimed it last.
+    nullable("reason", sa.Text),  # Why it failed or was cancelled.
+    created_at(),
+    nullable("ended_at", Timestamp),
+    nullable("archived_at", Timestamp),
+    required("aged", sa.Integer, default="0"),  # Priority gained through ageing.
+    sa.PrimaryKeyConstraint("workspace_id", "id"),
+    index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
+    index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
+    index("work_items_list", "workspace_id, status, id"),
+    index("work_items_archival", "id, ended_at", where="ended_at IS NOT NULL AND archived_at IS NULL"),
+    index("work_items_lost", "losses", where="losses > 0 AND ended_at IS NULL"),
+    index(
+        "work_items_runnable",
+        "lane, priority, workspace_id, run_after, id",
+        where="ended_at IS NULL AND lease_expires_at IS NULL AND open_deps = 0",
+    ),
+    index("work_items_leases", "lease_expires_at, workspace_id", where="lease_expires_at IS NOT NULL"),
+)
+
+# A dependency of a work item. A failed dependency is a barrier.
+work_item_edges = table(
+    "work_item_edges",
+    required("workspace_id", sa.Uuid),
+    required("item_id", sa.Uuid),
+    required("dep_id", sa.Uuid),
+    nullable("satisfied_at", Timestamp),
+    sa.PrimaryKeyConstraint("workspace_id", "item_id", "dep_id"),
+    tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+    tenant_fk("dep_id", "work_items", ondelete="CASCADE"),
+    index("work_item_edges_dependents", "workspace_id, dep_id"),
+)
+
+# The payload and progress of an unarchived work item.
+work_item_details = table(
+    "work_item_details",
+    required("workspace_id", sa.Uuid),
+    required("item_id", sa.Uuid),
+    required("payload", JSONB),
+    required("provenance", JSONB, default="'{}'"),  # Origin of the item.
+    required("usage", JSONB, default="'{}'"),  # Resource usage summed over all attempts.
+    nullable("progress", JSONB),
+    nullable("last_error", sa.Text),
+    sa.PrimaryKeyConstraint("workspace_id", "item_id"),
+    tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+)
+
+# One claim of an unarchived work item and its outcome.
+work_attempts = table(
+    "work_attempts",
+    required("workspace_id", sa.Uuid),
+    required("item_id", sa.Uuid),
+    required("attempt", sa.Integer),
+    required("epoch", sa.Integer),
+    required("token", sa.Uuid),
+    required("worker", sa.Text),
+    required("claimed_at", Timestamp, default=NOW),
+    required("lease_until", Timestamp),  # Initial lease expiry; the final one once the attempt ends.
+    nullable("ended_at", Timestamp),
+    nullable("outcome", sa.Text),
+    nullable("error", sa.Text),
+    nullable("usage", JSONB),
+    sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
+    tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+)
+
+# A permanent failure of a work item, kept after a manual retry.
+work_dead_letters = table(
+    "work_dead_letters",
+    required("workspace_id", sa.Uuid),
+    required("item_id", sa.Uuid),
+    required("epoch", sa.Integer),
+    required("attempt", sa.Integer),
+    required("kind", sa.Text),
+    required("reason", sa.Text),
+    required("error", sa.Text),
+    created_at(),
+    sa.PrimaryKeyConstraint("workspace_id", "item_id", "epoch"),
+    tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+    index("work_dead_letters_list", "workspace_id, created_at, item_id, epoch"),
+)
+
+# The details and attempts of an archived work item.
+work_item_archive = table(
+    "work_item_archive",
+    required("workspace_id", sa.Uuid),
+    required("item_id", sa.Uuid),
+    required("details", JSONB),
+    required("attempts", JSONB),
+    sa.PrimaryKeyConstraint("workspace_id", "item_id"),
+    tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+)
