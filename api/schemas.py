@@ -187,6 +187,7 @@ class RunDetail(Run):
     """A run with its steps, and its jobs counted by status."""
 
     targets: list[UUID] = Field(description="the first 1,000")
+    target_values: list[str] = Field(description="Domains, addresses or networks of the first 10 targets.")
     targets_total: int
     jobs: dict[JobStatus, int]
     steps: list[Step]
@@ -205,6 +206,8 @@ class Job(Answer):
     target_id: UUID | None
     asset_id: UUID | None
     service_id: UUID | None
+    host: str | None = Field(description="Host name, address or network that the job scans.")
+    port: int | None = Field(description="Port, if the job scans a single service.")
     attempt: int
     failures: int = Field(description="attempts charged to its retry budget")
     free_attempts: int = Field(description="attempts that nobody is to blame for")

@@ -4,6 +4,7 @@ The command row is written with the run, so whatever fails here is made up for b
 """
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -48,7 +49,9 @@ class Starter:
     async def _start(self, run: RunToStart) -> None:
         try:
             async with asyncio.timeout(TRY_LIMIT.total_seconds()):
-                await start_run_workflow(self._client, run, self._limits)
+                async with self._pool.acquire() as conn:
+                    summary = await commands.run_summary(conn, run.workspace_id, run.run_id)
+                await start_run_workflow(self._client, replace(run, summary=summary), self._limits)
                 async with self._pool.acquire() as conn:
                     await commands.mark_started(conn, run.run_id)
         # RuntimeError: a client that never connected says so with it.

@@ -163,7 +163,7 @@ async def _call(telling: _Telling, command: Command) -> None:
     match command.kind:
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
-                to_start = RunToStart(run.run_id, run.workspace_id, run.name, run.kind)
+                to_start = RunToStart(run.run_id, run.workspace_id, run.summary, run.kind)
                 await start_run_workflow(client, to_start, telling.limits)
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)

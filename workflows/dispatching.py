@@ -115,7 +115,10 @@ class Dispatcher:
             least_batch=self._limits.least_batch,
         )
         result: NextResult = await workflow.execute_local_activity_method(
-            RunActivities.next_batches, request, summary=f"batches of {', '.join(step_ids)}", **policies.ROWS
+            RunActivities.next_batches,
+            request,
+            summary=f"Select jobs for {', '.join(step_ids)}",
+            **policies.ROWS,
         )
         for batch in result.batches:
             self._start(batch)
@@ -213,7 +216,7 @@ class Dispatcher:
                 start_to_close_timeout=policies.SETTLE_START_TO_CLOSE,
                 heartbeat_timeout=policies.SETTLE_HEARTBEAT,
                 retry_policy=policies.SETTLE_RETRY,
-                summary=f"merge of {len(group)} {'batch' if len(group) == 1 else 'batches'}",
+                summary=f"Merge results of {len(group)} {'batch' if len(group) == 1 else 'batches'}",
             )
         except ActivityError as error:
             if is_cancelled_exception(error):

@@ -121,7 +121,7 @@ class RunWorkflow:
         info = workflow.info()
         adopt = AdoptInput(self._request.run_id, info.run_id, info.workflow_start_time)
         view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.load_run, adopt, summary="read the run", **policies.ROWS
+            RunActivities.load_run, adopt, summary="Load run state", **policies.ROWS
         )
         self._see(view)
         self._dispatcher.abandon(view.orphans, Ending.RELEASED)
@@ -131,7 +131,7 @@ class RunWorkflow:
     async def _resync(self) -> None:
         self._nudged = False
         view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.resync_run, self._ref(), summary="look again", **policies.ROWS
+            RunActivities.resync_run, self._ref(), summary="Reload run state", **policies.ROWS
         )
         self._see(view)
         self._dispatcher.abandon(view.orphans, Ending.LOST)
@@ -159,7 +159,7 @@ class RunWorkflow:
             admitted = await workflow.execute_local_activity_method(
                 RunActivities.admit_chunk,
                 StepRef(self._request.run_id, step_id),
-                summary=f"admit jobs of {step_id}",
+                summary=f"Create jobs for step {step_id}",
                 **policies.ROWS,
             )
             self._steps[step_id] = replace(step, is_admitted=admitted.is_done)
@@ -178,7 +178,7 @@ class RunWorkflow:
             start_to_close_timeout=policies.ADMIT_START_TO_CLOSE,
             heartbeat_timeout=policies.ADMIT_HEARTBEAT,
             retry_policy=policies.ROWS["retry_policy"],
-            summary=f"admit the rest of {step_id}",
+            summary=f"Create remaining jobs for step {step_id}",
         )
         handle.add_done_callback(partial(self._land_admitted, step_id))
 
@@ -197,7 +197,7 @@ class RunWorkflow:
             status = await workflow.execute_local_activity_method(
                 RunActivities.close_step,
                 StepRef(self._request.run_id, step_id),
-                summary=f"close {step_id}",
+                summary=f"Finish step {step_id}",
                 **policies.ROWS,
             )
             self._set_status(step_id, StepStatus(status))
@@ -214,7 +214,7 @@ class RunWorkflow:
             await workflow.execute_local_activity_method(
                 RunActivities.open_step,
                 StepRef(self._request.run_id, step.step_id),
-                summary=f"open {step.step_id}",
+                summary=f"Start step {step.step_id}",
                 **policies.ROWS,
             )
             self._set_status(step.step_id, StepStatus.RUNNING)
@@ -227,7 +227,7 @@ class RunWorkflow:
         await workflow.execute_local_activity_method(
             RunActivities.skip_steps,
             SkipInput(self._request.run_id, step_ids),
-            summary=f"skip {', '.join(step_ids)}",
+            summary=f"Skip steps: {', '.join(step_ids)}",
             **policies.ROWS,
         )
         for step_id in step_ids:
@@ -237,7 +237,7 @@ class RunWorkflow:
         self._status = await workflow.execute_local_activity_method(
             RunActivities.close_run,
             CloseInput(self._request.run_id, verb),
-            summary="close the run",
+            summary="Finish run",
             **policies.ROWS,
         )
         # not while jobs of a cancelled step are left: whoever cancels them will nudge
@@ -255,7 +255,7 @@ class RunWorkflow:
                 numbers = await workflow.execute_local_activity_method(
                     RunActivities.open_shards,
                     OpenShardsInput(self._request.run_id, item.step_id, self._request.limits.open_shards),
-                    summary=f"open shards of {item.step_id}",
+                    summary=f"Start shards for step {item.step_id}",
                     **policies.ROWS,
                 )
                 for number in numbers:
@@ -281,14 +281,14 @@ class RunWorkflow:
 
     async def _close_shard(self, workflow_id: str) -> None:
         await workflow.execute_local_activity_method(
-            RunActivities.close_shard, ShardRef(workflow_id), summary="a shard has ended", **policies.ROWS
+            RunActivities.close_shard, ShardRef(workflow_id), summary="Finish shard", **policies.ROWS
         )
         self._shards.discard(workflow_id)
         self._dispatcher.changed = True
 
     async def _cancel_rows(self) -> None:
         await workflow.execute_local_activity_method(
-            RunActivities.cancel_run, self._ref(), summary="cancelled in Temporal", **policies.ROWS
+            RunActivities.cancel_run, self._ref(), summary="Cancel run", **policies.ROWS
         )
 
     async def _stop(self) -> None:

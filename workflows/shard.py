@@ -81,7 +81,7 @@ class StepShard:
         self._nudged = False
         ref = RunRef(self._request.run.run_id, workflow.info().workflow_id)
         view = await workflow.execute_local_activity_method(
-            RunActivities.resync_run, ref, summary="look again", **policies.ROWS
+            RunActivities.resync_run, ref, summary="Reload run state", **policies.ROWS
         )
         self._is_closed = view.is_closed
         self._dispatcher.abandon(view.orphans, Ending.LOST)

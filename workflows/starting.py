@@ -26,7 +26,7 @@ class RunToStart:
 
     run_id: UUID
     workspace_id: UUID
-    name: str
+    summary: str
     kind: str
 
 
@@ -52,5 +52,5 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: Limits) ->
                 SearchAttributePair(RUN_STATUS, "accepted"),
             ]
         ),
-        static_summary=f"run of {run.kind}",
+        static_summary=run.summary,
     )

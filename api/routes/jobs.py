@@ -41,11 +41,12 @@ class JobQuery(PageQuery):
     step: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="id of a step")
     tool: str | None = Field(None, max_length=80, pattern=r"^[a-z0-9_-]+$", description="id of a tool")
     status: list[JobStatus] = Field(default_factory=list, max_length=6, description="may be repeated")
+    retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
 
     @property
     def wanted(self) -> JobFilter:
         """The filter as the query knows it."""
-        return JobFilter(self.run, self.step, self.tool, self.status)
+        return JobFilter(self.run, self.step, self.tool, self.status, self.retried)
 
 
 @router.get("")

@@ -34,7 +34,7 @@ class OpenRun:
 
     run_id: UUID
     workspace_id: UUID
-    name: str
+    summary: str
     kind: str
 
 
@@ -82,9 +82,21 @@ WITH written AS (
 SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
+# Shown in the Temporal UI, for example "domain_discovery: lab.test". Names at most three targets.
+_RUN_SUMMARY: Final = """
+left(concat_ws(': ', h.definition ->> 'name', (
+  SELECT array_to_string((array_agg(t.value ORDER BY t.id))[1:3], ', ')
+         || CASE WHEN count(*) > 3 THEN ' and more' ELSE '' END
+  FROM (SELECT target_id FROM run_targets WHERE run_id = h.id ORDER BY target_id LIMIT 4) r
+  JOIN targets t ON t.id = r.target_id AND t.workspace_id = h.workspace_id
+)), 200)"""
+
+_READ_SUMMARY: Final = f"SELECT {_RUN_SUMMARY} FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2"
+
 # A kind that this program does not know is left to one that does.
 _TAKE: Final = f"""
-SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h.name, h.kind AS run_kind
+SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h.kind AS run_kind,
+       {_RUN_SUMMARY} AS summary
 FROM commands c
 LEFT JOIN job_histories h ON c.kind = '{CommandKind.START_RUN}' AND h.workspace_id = c.workspace_id
   AND '{names.RUN_PREFIX}' || h.id = c.workflow_id AND h.id = split_part(c.workflow_id, '/', 2)::uuid
@@ -159,6 +171,11 @@ async def put_aside(conn: Connection, errors: Mapping[int, str]) -> None:
         await conn.execute(_AGAIN, list(errors), list(errors.values()), MOST_ASIDE_S, True)
 
 
+async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str:
+    """Describe a run by its definition and first targets, for the Temporal UI."""
+    return await conn.fetchval(_READ_SUMMARY, workspace_id, run_id) or ""
+
+
 async def mark_started(conn: Connection, run_id: UUID) -> None:
     """Notes that a run's workflow has been started without a relay; harmless when one was faster."""
     await conn.execute(_STARTED, names.run_workflow_id(run_id))
@@ -167,7 +184,7 @@ async def mark_started(conn: Connection, run_id: UUID) -> None:
 def _command(row: Record) -> Command:
     run, workspace_id = None, row["workspace_id"]
     if row["run_id"] is not None:
-        run = OpenRun(row["run_id"], workspace_id, row["name"], row["run_kind"])
+        run = OpenRun(row["run_id"], workspace_id, row["summary"], row["run_kind"])
     kind, workflow_id = CommandKind(row["kind"]), row["workflow_id"]
     schedule_id = names.schedule_of(workflow_id) if kind is CommandKind.SCHEDULE else None
     return Command(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)

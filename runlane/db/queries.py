@@ -39,6 +39,8 @@ _JOB_COLUMNS: Final = (
     jobs.c.target_id,
     jobs.c.asset_id,
     jobs.c.service_id,
+    jobs.c.spec["host"].as_string().label("host"),
+    jobs.c.spec["port"].as_integer().label("port"),
     jobs.c.attempt,
     jobs.c.failures,
     jobs.c.free_attempts,
@@ -108,6 +110,7 @@ class JobFilter:
     step_id: str | None = None
     tool_id: str | None = None
     status: Sequence[JobStatus] = ()
+    retried: bool = False
 
 
 async def list_jobs(conn: AsyncConnection, workspace_id: UUID, wanted: JobFilter, page: PageRequest) -> Page:
@@ -126,6 +129,8 @@ def _job_statement(workspace_id: UUID, wanted: JobFilter) -> Statement:
             conditions.append(column == value)
     if wanted.status:
         conditions.append(jobs.c.status.in_(wanted.status))
+    if wanted.retried:
+        conditions.append(jobs.c.attempt > 1)
     return select(*_JOB_COLUMNS).where(*conditions)
 
 

@@ -129,7 +129,7 @@ class Installation:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
             return False
-        return any(summary.startswith(b'"batches of') for summary in summaries)
+        return any(summary.startswith(b'"Select jobs for') for summary in summaries)
 
     async def is_claimed(self, run_id: UUID) -> bool:
         """Whether a job of the run was ever claimed."""

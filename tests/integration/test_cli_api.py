@@ -3,6 +3,7 @@
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.db.commands import run_summary
 from runlane.db.pool import Pool
 from tests.integration.api_world import Caller
 from tests.support.cli import Terminal
@@ -146,3 +147,18 @@ async def test_workspace_and_key_made_by_an_operator_work(terminal: Terminal) ->
     assert (workspace.code, twin.code, strange.code) == (0, ExitCode.REFUSED, ExitCode.REFUSED)
     assert (read.code, written.code) == (0, ExitCode.REFUSED)
     assert "key.scope" in written.err
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [("a", "a.test"), ("abc", "a.test, b.test, c.test"), ("abcde", "a.test, b.test, c.test and more")],
+)
+async def test_temporal_summary_names_the_definition_and_targets(
+    terminal: Terminal, pool: Pool, hosts: str, expected: str
+) -> None:
+    await terminal.run("target", "add", *(f"{host}.test" for host in hosts))
+    await terminal.run("run", "start", *(f"--target={host}.test" for host in hosts))
+
+    async with pool.acquire() as conn:
+        [run] = await conn.fetch("SELECT workspace_id, id FROM job_histories")
+        assert await run_summary(conn, run["workspace_id"], run["id"]) == f"domain_discovery: {expected}"

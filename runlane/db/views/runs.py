@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane.db.engine import driver
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import job_histories, run_needs, run_steps, run_targets
+from runlane.db.tables import job_histories, run_needs, run_steps, run_targets, targets
 from runlane.db.views.tally import Tallies, Tally
 from runlane.errors import NotFound
 from runlane.jobs import JobStatus, RunStatus, StepStatus
@@ -19,6 +19,8 @@ from runlane.progress import Estimate, StepFacts, estimate_run, estimate_step
 
 SHOWN_TARGETS: Final = 1_000
 """Targets that the page of a run names."""
+
+SHOWN_TARGET_VALUES: Final = 10
 
 RUN_ORDERS: Final[Orders] = {
     "created_at": (job_histories.c.created_at, job_histories.c.id),
@@ -109,8 +111,19 @@ async def get_run(
     row = await _run(conn, workspace_id, run_id)
     tally = await tallies.tally(driver(conn), workspace_id, run_id)
     steps = await _steps(conn, workspace_id, run_id, tally)
-    total, targets = await _targets(conn, workspace_id, run_id)
-    return row | {"jobs": tally.by_status(), "steps": steps, "targets": targets, "targets_total": total}
+    total, target_ids = await _targets(conn, workspace_id, run_id)
+    values = await conn.scalars(
+        select(targets.c.value)
+        .where(targets.c.workspace_id == workspace_id, targets.c.id.in_(target_ids[:SHOWN_TARGET_VALUES]))
+        .order_by(targets.c.id)
+    )
+    return row | {
+        "jobs": tally.by_status(),
+        "steps": steps,
+        "targets": target_ids,
+        "target_values": list(values),
+        "targets_total": total,
+    }
 
 
 @dataclass(frozen=True, slots=True)
