@@ -1,7 +1,7 @@
-"""Every setting of every process: `RUNLANE_*` in the environment, or a file of that name in a folder.
+"""Process configuration from `RUNLANE_*` environment variables or secret files.
 
-Read once at process start (`Settings.load()`), passed down as values. A secret may come from a file: with
-`RUNLANE_SECRETS_DIR=/run/secrets`, `runlane_key_pepper` in that folder is `RUNLANE_KEY_PEPPER`.
+Each process calls `Settings.load()` once at startup. With `RUNLANE_SECRETS_DIR=/run/secrets`, the file
+`/run/secrets/runlane_key_pepper` supplies `RUNLANE_KEY_PEPPER`.
 """
 
 import os
@@ -36,15 +36,15 @@ LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_PG_BIN", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {names.WORK_MARK}
 )
-"""Variables with the prefix that are not settings: they belong to the stack, the launcher or the CLI."""
+"""Variables that the embedded stack, the launcher or the CLI read directly; they are not settings."""
 
 
 ALIASES = {
     "work_max_attempts": "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS",
     "work_item_timeout_s": "PIPELINE_WORK_ITEM_TIMEOUT_SECS",
 }
-"""Settings that have a second variable, by their names: that of the document, read where ours is nowhere set.
-Source: Work queue, Retry with Exponential Backoff."""
+"""Fallback variables, by setting name, read when the `RUNLANE_*` variable is unset.
+Source: work queue specification, "Retry with Exponential Backoff"."""
 
 
 def _none_if_empty(value: object) -> object:
@@ -52,203 +52,211 @@ def _none_if_empty(value: object) -> object:
 
 
 class Settings(BaseSettings):
-    """All settings. Each description ends with the unit or the form where there is one."""
+    """Settings of all Runlane processes. `.env.example` is generated from the field descriptions."""
 
     model_config = SettingsConfigDict(env_prefix=_PREFIX, frozen=True, extra="ignore", allow_inf_nan=False)
 
-    database_url: str = Field("", description="PostgreSQL as the owner role: migrations only (URL)")
-    database_api_url: str = Field("", description="PostgreSQL as runlane_api: rows of one workspace (URL)")
+    # Backing services
+    database_url: str = Field("", description="PostgreSQL URL of the owner role. Used only for migrations.")
+    database_api_url: str = Field("", description="PostgreSQL URL of the tenant-scoped role runlane_api.")
     database_system_url: str = Field(
-        "", description="PostgreSQL as runlane_system: core, results, lanes (URL)"
+        "", description="PostgreSQL URL of the cross-tenant role runlane_system."
     )
-    redis_url: str = Field("", description="Redis or Valkey with the event bus (URL)")
-    s3_endpoint: str = Field("", description="S3 as our own processes reach it (URL)")
-    s3_public_url: str = Field("", description="S3 as scan hosts reach it; empty: the same (URL)")
-    s3_access_key: SecretStr = Field(SecretStr(""), description="S3 access key")
-    s3_secret_key: SecretStr = Field(SecretStr(""), description="S3 secret key")
-    s3_region: str = Field("us-east-1", description="S3 region")
-    temporal_address: str = Field("", description="Temporal frontend (host:port)")
-    temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, description="Temporal namespace")
-    temporal_ui_url: str = Field("", description="Temporal Web UI, only printed for operators (URL)")
+    redis_url: str = Field("", description="URL of the Redis or Valkey server that carries the event bus.")
+    s3_endpoint: str = Field("", description="S3 URL that the server processes use.")
+    s3_public_url: str = Field("", description="S3 URL that scan workers use. Defaults to the S3 endpoint.")
+    s3_access_key: SecretStr = Field(SecretStr(""), description="S3 access key.")
+    s3_secret_key: SecretStr = Field(SecretStr(""), description="S3 secret key.")
+    s3_region: str = Field("us-east-1", description="S3 region.")
+    temporal_address: str = Field("", description="Address of the Temporal frontend, as host:port.")
+    temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, description="Temporal namespace.")
+    temporal_ui_url: str = Field("", description="URL of the Temporal Web UI. Only displayed to operators.")
+
+    # API and gateway
     gateway_public_address: str = Field(
         "",
-        description="the gateway as scan workers reach it; empty: where it listens (host:port, "
-        "https://host:port behind TLS)",
+        description="Gateway address that scan workers connect to: host:port, or https://host:port behind "
+        "TLS. Defaults to the listen address.",
     )
-    gateway_host: str = Field("127.0.0.1", description="address that the gateway listens on")
-    gateway_port: int = Field(7243, ge=1, le=65535, description="port that the gateway listens on")
-    api_url: str = Field("", description="the API as workers and the command line reach it (URL)")
-    api_host: str = Field("127.0.0.1", description="address that the API listens on")
-    api_port: int = Field(8300, ge=1, le=65535, description="port that the API listens on")
-    state_dir: Path = Field(
-        Path(".runlane"), description="folder for local state: embedded stack, worker credential"
-    )
-    key_pepper: SecretStr = Field(
-        SecretStr(""), description="pepper of API keys and worker tokens; at least 32 characters"
-    )
-    secret_keys: SecretStr = Field(
-        SecretStr(""),
-        description="keys that secrets are encrypted with, the newest first; at least 32 characters each "
-        "(separated by commas or blanks)",
-    )
-    worker_enrolment_key: SecretStr = Field(
-        SecretStr(""), description="API key with the scope worker:join, for the first start of a scan worker"
-    )
-    worker_name: str = Field("", description="name of this scan worker; empty: the host name")
-    worker_toolsets: str = Field(
-        "probe=8,projectdiscovery=2,nmap=2,browser=1,container=2",
-        description="tool sets of this scan worker and batches at once (name=slots,...); "
-        "a set whose programs are not on PATH is left out, `container` where no image is allowed",
-    )
-    container_allowed_images: str = Field(
-        "",
-        description="digests of the images that connectors may run on this host; empty: none, no container "
-        "mode (sha256:…,… or @file with one a line)",
-    )
-    container_engine_url: str = Field(
-        "",
-        description="container engine of this scan worker; empty: DOCKER_HOST, else the usual socket "
-        "(unix://… or tcp://…)",
-    )
-    max_containers: int = Field(
-        4, ge=1, le=256, description="containers at once on this host; others wait (containers)"
-    )
-    container_network: str = Field(
-        "bridge",
-        pattern="^[A-Za-z0-9][A-Za-z0-9_.-]*$",
-        description="network of the engine for connectors that contact their targets; never the host's own",
-    )
-    container_pull_images: bool = Field(
-        False, description="whether an allowed image that is not on this host is fetched, by its digest"
-    )
+    gateway_host: str = Field("127.0.0.1", description="Address that the gateway listens on.")
+    gateway_port: int = Field(7243, ge=1, le=65535, description="Port that the gateway listens on.")
+    api_url: str = Field("", description="API URL that workers and the CLI connect to.")
+    api_host: str = Field("127.0.0.1", description="Address that the API listens on.")
+    api_port: int = Field(8300, ge=1, le=65535, description="Port that the API listens on.")
     max_inline_result_bytes: int = Field(
         65_536,
         ge=0,
         le=1_000_000,
-        description="staged results below this stay in PostgreSQL, 0: none (bytes)",
+        description="Staged results smaller than this are stored in PostgreSQL. 0 stores all of them in S3.",
     )
-    body_limit_bytes: int = Field(1_048_576, ge=1024, description="largest request body (bytes)")
-    outbound_allowed_networks: str = Field(
-        "",
-        description="networks that integrations may send to besides public addresses, also by http; empty: "
-        "none (CIDRs, separated by commas or blanks)",
-    )
-    outbound_ca_file: str = Field(
-        "",
-        description="certificates of authorities that receivers are trusted by, besides the system's (file)",
-    )
+    body_limit_bytes: int = Field(1_048_576, ge=1024, description="Maximum size of a request body, in bytes.")
     max_tails_per_workspace: int = Field(
-        25, ge=1, le=100, description="live tails of one workspace at once, of 100 in one process of the API"
+        25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
     )
-    lanes_metrics_host: str = Field("127.0.0.1", description="address of the lanes' figures")
-    lanes_metrics_port: int = Field(
-        0, ge=0, le=65535, description="port on which the lanes serve their figures to a scraper, 0: none"
+
+    # Secrets and local state
+    state_dir: Path = Field(
+        Path(".runlane"), description="Directory for embedded server data and the worker credential."
     )
-    stream_max_length: int = Field(100_000, ge=100, description="entries kept on the event stream (entries)")
+    key_pepper: SecretStr = Field(
+        SecretStr(""), description="Secret for hashing API keys and worker tokens. At least 32 characters."
+    )
+    secret_keys: SecretStr = Field(
+        SecretStr(""),
+        description="Keys that encrypt stored secrets, newest first, separated by commas or spaces. At "
+        "least 32 characters each.",
+    )
+
+    # Scan workers
+    worker_enrolment_key: SecretStr = Field(
+        SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
+    )
+    worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
+    worker_toolsets: str = Field(
+        "probe=8,projectdiscovery=2,nmap=2,browser=1,container=2",
+        description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
+        "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
+    )
     worker_heartbeat_timeout_s: float = Field(
-        30.0, gt=0, description="a batch without a heartbeat this long is lost (seconds)"
+        30.0, gt=0, description="Seconds without a heartbeat before a batch is considered lost."
     )
     worker_reconnect_grace_s: float = Field(
-        2.0, ge=0, description="a broken control stream may come back within this (seconds)"
+        2.0, ge=0, description="Seconds that a scan worker has to reconnect its control stream."
     )
     worker_drain_timeout_s: float = Field(
-        0.0,
-        ge=0,
-        description="how long a scan worker's batches may finish once it is told to stop; what is left is "
-        "given back, 0: at once (seconds)",
+        0.0, ge=0, description="Seconds that a stopping scan worker waits before releasing unfinished jobs."
     )
     worker_credential_rotation_days: int = Field(
-        30, ge=0, description="a scan worker gets a new credential at this age, 0: only when asked (days)"
+        30, ge=0, description="Age in days at which worker credentials rotate. 0 rotates only on request."
     )
     worker_poll_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="a scan worker that lets work wait this long which it could take is told to renew its "
-        "polls, after as long again it is lost (seconds)",
+        description="Seconds that a scan worker may leave eligible work waiting before it must restart "
+        "polling. After twice this time it is considered lost.",
     )
-    dispatch_max_in_flight: int = Field(
-        16, ge=1, le=200, description="batches of one step in flight (batches)"
+
+    # Connector containers
+    container_allowed_images: str = Field(
+        "",
+        description="Image digests that connectors may run on this host: a comma-separated list, or @file "
+        "with one per line. Empty disables container mode.",
     )
+    container_engine_url: str = Field(
+        "",
+        description="Container engine URL (unix:// or tcp://). Defaults to DOCKER_HOST, then to the "
+        "standard Docker socket.",
+    )
+    max_containers: int = Field(4, ge=1, le=256, description="Maximum concurrent containers on this host.")
+    container_network: str = Field(
+        "bridge",
+        pattern="^[A-Za-z0-9][A-Za-z0-9_.-]*$",
+        description="Container network for connectors that contact targets. The host network is not allowed.",
+    )
+    container_pull_images: bool = Field(False, description="Whether to pull allowed images that are missing.")
+
+    # Job dispatch
+    dispatch_max_in_flight: int = Field(16, ge=1, le=200, description="Maximum batches in flight per step.")
     dispatch_max_per_workflow: int = Field(
-        200, ge=1, le=1000, description="dispatches of one workflow, retries included"
+        200, ge=1, le=1000, description="Maximum batches that one workflow dispatches, including retries."
     )
     dispatch_min_batch_size: int = Field(
-        1, ge=1, le=100, description="members of a batch while as many are due: more for throughput (jobs)"
+        1, ge=1, le=100, description="Minimum jobs per batch when enough are due. Raise it for throughput."
     )
-    max_open_shards: int = Field(4, ge=1, le=50, description="shards of one step open at once")
+    max_open_shards: int = Field(4, ge=1, le=50, description="Maximum concurrent shards per step.")
+
+    # Event bus and integrations
+    outbound_allowed_networks: str = Field(
+        "",
+        description="Non-public networks that integrations may send to, including over plain HTTP. CIDR "
+        "ranges separated by commas or spaces.",
+    )
+    outbound_ca_file: str = Field(
+        "", description="File of additional CA certificates that integrations trust."
+    )
+    lanes_metrics_host: str = Field("127.0.0.1", description="Address on which the lanes serve metrics.")
+    lanes_metrics_port: int = Field(
+        0, ge=0, le=65535, description="Port on which the lanes serve Prometheus metrics. 0 disables them."
+    )
+    stream_max_length: int = Field(100_000, ge=100, description="Number of entries kept on the event stream.")
+
+    # Work queue
     work_max_attempts: int = Field(
         MAX_ATTEMPTS,
         ge=ATTEMPTS[0],
         le=ATTEMPTS[-1],
-        description="transient failures until a work item fails; kinds may have numbers of their own; also "
-        f"{ALIASES['work_max_attempts']} (failures)",
+        description="Transient failures after which a work item fails, unless its kind sets a limit. Falls "
+        f"back to {ALIASES['work_max_attempts']}.",
     )
     work_item_timeout_s: float = Field(
         ITEM_TIMEOUT.total_seconds(),
         ge=TIMEOUTS[0].total_seconds(),
         le=TIMEOUTS[-1].total_seconds(),
-        description="an attempt of a work item that takes longer fails for good; kinds may have limits of "
-        f"their own; also {ALIASES['work_item_timeout_s']} (seconds)",
+        description="Seconds that an attempt may run before the work item fails permanently, unless its "
+        f"kind sets a timeout. Falls back to {ALIASES['work_item_timeout_s']}.",
     )
     work_slots: int = Field(
-        8, ge=1, le=256, description="work items that a work worker does at once, each in a process (items)"
+        8, ge=1, le=256, description="Concurrent work items per queue worker, each in its own process."
     )
     work_extraction_slots: Annotated[int | None, BeforeValidator(_none_if_empty)] = Field(
         None,
         ge=0,
         le=255,
-        description="of these, how many are for extraction alone, which may use the rest too; empty: "
-        f"{EXTRACTION_SLOTS}, or fewer if no other would be left (items)",
+        description="Work slots reserved for extraction, which may also use the others. Defaults to "
+        f"{EXTRACTION_SLOTS}, or fewer if that would leave no general slot.",
     )
     work_drain_timeout_s: float = Field(
         30.0,
         ge=0,
         le=86_400,
-        description="how long handlers may finish once a work worker is told to stop; what is left is given "
-        "back (seconds)",
+        description="Seconds that a stopping queue worker waits before releasing unfinished items.",
     )
     work_ageing_interval_s: int = Field(
         0,
         ge=0,
         le=2_592_000,
-        description="a work item that is due gains one priority each time that it has waited this long, 0: "
-        "priority is strict (seconds)",
+        description="A due work item gains one priority level each time it has waited this many seconds. 0 "
+        "disables ageing.",
     )
     work_ageing_max_priority: int = Field(
         Ageing().ceiling,
         ge=PRIORITIES[0],
         le=PRIORITIES[-1],
-        description="no work item rises above this by waiting (priority)",
+        description="Highest priority that a work item can reach through ageing.",
     )
-    retention_work_days: int = Field(
-        7, ge=1, description="work items that have ended, until payload and history are archived (days)"
-    )
+
+    # Retention
+    retention_work_days: int = Field(7, ge=1, description="Days before finished work items are archived.")
     retention_jobs_days: int = Field(
-        180, ge=1, description="jobs in a final state, with attempts and error logs (days)"
+        180, ge=1, description="Days to keep finished jobs with their attempts and error logs."
     )
-    retention_results_days: int = Field(30, ge=1, description="staged results that nobody needs (days)")
+    retention_results_days: int = Field(30, ge=1, description="Days to keep unreferenced staged results.")
     retention_audit_days: int = Field(
-        90, ge=90, description="audit events, until they are archived in the bucket audit-archive (days)"
+        90, ge=90, description="Days before audit events move to the audit-archive bucket."
     )
-    retention_commands_days: int = Field(7, ge=1, description="commands that Temporal was told (days)")
-    retention_notifications_days: int = Field(30, ge=1, description="notifications, read or not (days)")
-    retention_statistics_days: int = Field(800, ge=31, description="statistics by day (days)")
+    retention_commands_days: int = Field(7, ge=1, description="Days to keep commands relayed to Temporal.")
+    retention_notifications_days: int = Field(
+        30, ge=1, description="Days to keep notifications, read or not."
+    )
+    retention_statistics_days: int = Field(800, ge=31, description="Days to keep daily statistics.")
+    retention_deliveries_days: int = Field(30, ge=1, description="Days to keep finished deliveries.")
+
+    # Logging and redaction
     redaction: Redaction = Field(
         Redaction.PRECISE,
-        description="what is taken for a credential in events, errors and logs; strict also drops hashes and "
-        "every field with such a word in its name (precise or strict)",
+        description="Credential redaction in events, errors and logs: precise or strict. Strict also "
+        "removes hashes and every field whose name contains a credential-like word.",
     )
-    retention_deliveries_days: int = Field(
-        30, ge=1, description="deliveries to integrations that have ended, with their attempts (days)"
-    )
-    log_format: str = Field("console", pattern="^(console|json)$", description="console or json")
+    log_format: str = Field("console", pattern="^(console|json)$", description="Log format: console or json.")
     log_level: str = Field(
-        "info", pattern="^(debug|info|warning|error)$", description="lowest level that is logged"
+        "info",
+        pattern="^(debug|info|warning|error)$",
+        description="Log level: debug, info, warning or error.",
     )
 
     @classmethod
     def load(cls) -> Self:
-        """Reads the environment and, if RUNLANE_SECRETS_DIR names a folder, the files in it."""
+        """Read the environment and, if `RUNLANE_SECRETS_DIR` is set, the files in that directory."""
         folder = os.environ.get("RUNLANE_SECRETS_DIR")
         return cls(_secrets_dir=folder)  # type: ignore[call-arg]  # a keyword of BaseSettings, not a field
 
@@ -261,13 +269,13 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Where values come from, the first one that has it wins: ours from anywhere, then the document's."""
-        theirs = {name: os.environ[alias] for name, alias in ALIASES.items() if os.environ.get(alias)}
-        return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, theirs)
+        """Order the sources by precedence: arguments, environment, secret files, fallback variables."""
+        aliased = {name: os.environ[alias] for name, alias in ALIASES.items() if os.environ.get(alias)}
+        return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, aliased)
 
     @property
     def dispatch_limits(self) -> dict[str, int]:
-        """How much one workflow dispatches, by the names of `workflows.dispatching.Limits`."""
+        """Keyword arguments for `workflows.dispatching.Limits`."""
         return {
             "window": self.dispatch_max_in_flight,
             "budget": self.dispatch_max_per_workflow,
@@ -277,22 +285,22 @@ class Settings(BaseSettings):
 
     @property
     def work_limits(self) -> Limits:
-        """How often and how long work items are tried whose kind does not say."""
+        """Default attempt limit and timeout for work kinds that set none."""
         return Limits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
     def gateway_address(self) -> str:
-        """The gateway as scan workers reach it (host:port)."""
+        """Gateway address that scan workers connect to."""
         return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
 
     @property
     def engine_url(self) -> str:
-        """The container engine of this host (URL)."""
+        """Container engine URL, with defaults applied."""
         return self.container_engine_url or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
 
     @property
     def sweep_bounds(self) -> Bounds:
-        """What the sweeps keep for how long, and how patient they are."""
+        """Retention periods, poll timeout and ageing policy for the sweeps."""
         return Bounds(
             self.retention,
             self.worker_poll_timeout_s,
@@ -301,7 +309,7 @@ class Settings(BaseSettings):
 
     @property
     def retention(self) -> Retention:
-        """For how long things are kept."""
+        """Retention periods."""
         return Retention(
             jobs_days=self.retention_jobs_days,
             results_days=self.retention_results_days,
@@ -315,7 +323,7 @@ class Settings(BaseSettings):
 
     @property
     def bucket(self) -> dict[str, str]:
-        """Where the bucket is and who we are there, by the names of `runlane.storage.StorageConfig`."""
+        """Keyword arguments for `runlane.storage.StorageConfig`."""
         return {
             "endpoint": self.s3_endpoint,
             "access_key": self.s3_access_key.get_secret_value(),
@@ -326,7 +334,7 @@ class Settings(BaseSettings):
 
     @property
     def reach(self) -> dict[str, str]:
-        """Where endpoints of integrations may be, by the names of `runlane.outbound.reach.Reach.of`."""
+        """Keyword arguments for the egress policy of integrations, `runlane.outbound.reach.Reach.of`."""
         own = (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
@@ -336,34 +344,35 @@ class Settings(BaseSettings):
 
     @property
     def secret_key_texts(self) -> list[str]:
-        """The keys of `secret_keys`, the newest first."""
+        """Encryption keys, newest first."""
         return self.secret_keys.get_secret_value().replace(",", " ").split()
 
     @property
     def worker_slots(self) -> dict[str, int]:
-        """Slots by tool set, from `worker_toolsets`."""
+        """Slots per toolset, parsed from `worker_toolsets`."""
         pairs = (part.partition("=") for part in self.worker_toolsets.split(",") if part.strip())
         return {name.strip(): int(slots or "1") for name, _, slots in pairs}
 
 
 def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
-    """RUNLANE_* variables that no setting reads: usually a typing error, reported at start."""
+    """Return the `RUNLANE_*` variables that match no setting, which usually indicates a typo."""
     known = {_PREFIX + name.upper() for name in Settings.model_fields} | LAUNCH_VARIABLES
     found = environment if environment is not None else dict(os.environ)
     return sorted(name for name in found if name.startswith(_PREFIX) and name not in known)
 
 
-def contradictions(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
-    """Second variables that say something else than what holds: a sentence for each, reported at start."""
+def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
+    """Return a warning for each fallback variable that a different `RUNLANE_*` value overrides."""
     found = environment if environment is not None else dict(os.environ)
     return [
-        f"{alias} is {found[alias]}, but {_PREFIX}{name.upper()} is {getattr(settings, name):g} and holds"
+        f"{alias}={found[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "
+        "takes precedence. Unset one of them."
         for name, alias in ALIASES.items()
-        if found.get(alias) and not _is_number(found[alias], getattr(settings, name))
+        if found.get(alias) and not _equals_number(found[alias], getattr(settings, name))
     ]
 
 
-def _is_number(text: str, number: float) -> bool:
+def _equals_number(text: str, number: float) -> bool:
     try:
         return float(text) == number
     except ValueError:
@@ -371,8 +380,8 @@ def _is_number(text: str, number: float) -> bool:
 
 
 def example_environment() -> str:
-    """Text of `.env.example`: one commented line per setting, generated from the descriptions."""
-    lines = ["# Generated from runlane/settings.py by `runlane docs`; edit there.", ""]
+    """Render `.env.example` from the field descriptions and defaults."""
+    lines = ["# Generated from runlane/settings.py by `runlane docs`. Do not edit.", ""]
     for name, field in Settings.model_fields.items():
         default = field.default
         shown = "" if default is None or isinstance(default, SecretStr) else default

@@ -189,15 +189,15 @@ async def _open_engine(settings: "Settings") -> "Engine | None":
 def _load() -> "Settings":
     from runlane.events import use_redaction
     from runlane.observability import configure
-    from runlane.settings import Settings, contradictions, unknown_variables
+    from runlane.settings import Settings, alias_conflicts, unknown_variables
 
     settings = Settings.load()
     use_redaction(settings.redaction)
     configure(settings.log_format, settings.log_level)
     if unknown := unknown_variables():
         note(f"warning: no setting is called {', '.join(unknown)}")
-    for contradiction in contradictions(settings):
-        note(f"warning: {contradiction}")
+    for conflict in alias_conflicts(settings):
+        note(f"warning: {conflict}")
     return settings
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from runlane.db.keys import MIN_PEPPER
-from runlane.settings import Settings, contradictions, unknown_variables
+from runlane.settings import Settings, alias_conflicts, unknown_variables
 from runlane.stack import binaries
 from runlane.stack.errors import StackError
 from runlane.stack.findings import Check, Level
@@ -50,7 +50,7 @@ def check_machine(settings: Settings) -> list[Check]:
     return [
         Check("key pepper", Level.OK if strong else Level.FAIL, detail),
         Check("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}"),
-        *(Check("settings", Level.WARN, said) for said in contradictions(settings)),
+        *(Check("settings", Level.WARN, said) for said in alias_conflicts(settings)),
     ]
 
 

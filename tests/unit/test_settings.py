@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from runlane.settings import ALIASES, Settings, contradictions, unknown_variables
+from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
 from runlane.stack.doctor_program import check_machine
 from runlane.stack.findings import Level
 from runlane.work.kinds import MAX_ATTEMPTS, Limits
@@ -46,16 +46,16 @@ def test_names_of_the_document_are_read(load: Load) -> None:
     settings = load(**{ATTEMPTS_ALIAS: "5", TIMEOUT_ALIAS: "900"})
 
     assert settings.work_limits == Limits(max_attempts=5, timeout=timedelta(minutes=15))
-    assert contradictions(settings) == []
+    assert alias_conflicts(settings) == []
     assert set(ALIASES.values()) == {ATTEMPTS_ALIAS, TIMEOUT_ALIAS}
 
 
 def test_our_name_wins_and_the_contradiction_is_said_to_doctor_too(load: Load) -> None:
     settings = load(**{TIMEOUT: "60", TIMEOUT_ALIAS: "900"})
 
-    said = f"{TIMEOUT_ALIAS} is 900, but {TIMEOUT} is 60 and holds"
+    said = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
     assert settings.work_limits.timeout == timedelta(minutes=1)
-    assert contradictions(settings) == [said]
+    assert alias_conflicts(settings) == [said]
     assert [check.detail for check in check_machine(settings) if check.level is Level.WARN][-1] == said
 
 
@@ -63,12 +63,12 @@ def test_our_name_wins_from_a_file_as_well(load: Load) -> None:
     settings = load({ATTEMPTS: "4"}, **{ATTEMPTS_ALIAS: "9"})
 
     assert settings.work_max_attempts == 4
-    assert len(contradictions(settings)) == 1
+    assert len(alias_conflicts(settings)) == 1
 
 
 @pytest.mark.parametrize("same", ["60", "60.0", " 60 ", ""])
 def test_the_same_said_twice_is_no_contradiction(load: Load, same: str) -> None:
-    assert contradictions(load(**{TIMEOUT: "60", TIMEOUT_ALIAS: same})) == []
+    assert alias_conflicts(load(**{TIMEOUT: "60", TIMEOUT_ALIAS: same})) == []
 
 
 def test_empty_variable_of_the_document_is_as_none(load: Load) -> None:
@@ -107,4 +107,4 @@ def test_each_process_says_at_its_start_what_contradicts_its_settings(tmp_path: 
         check=True,
     )
 
-    assert f"warning: {TIMEOUT_ALIAS} is 900, but {TIMEOUT} is 60 and holds" in done.stderr
+    assert f"warning: {TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence." in done.stderr
