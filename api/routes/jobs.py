@@ -21,7 +21,7 @@ from api.deps import IdempotencyKey, PageQuery, ReadJobs, WriteJobs, WriteRuns, 
 from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import Job, JobDetail, PageOf
-from runlane.db import cancel, idempotency, operations, priorities, queries, remerge
+from runlane.db import cancel, idempotency, operations, priorities, queries, remerge, reruns
 from runlane.db.engine import driver
 from runlane.db.idempotency import Answer
 from runlane.db.operations import Which
@@ -106,7 +106,7 @@ async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) 
 async def remerge_job(
     access: WriteRuns,
     job_id: JobId,
-    reruns: Reruns,
+    rerunner: Reruns,
     body: Why | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
@@ -115,7 +115,7 @@ async def remerge_job(
     conn, act = driver(access.conn), access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
 
-    return await reruns.answer(
+    return await rerunner.answer(
         conn, request, lambda: remerge.remerge_job(conn, access.workspace_id, job_id, act)
     )
 
@@ -128,7 +128,7 @@ async def remerge_job(
 async def rerun_job(
     access: WriteRuns,
     job_id: JobId,
-    reruns: Reruns,
+    rerunner: Reruns,
     body: RerunJob | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
@@ -137,6 +137,6 @@ async def rerun_job(
     conn, act = driver(access.conn), access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
 
-    return await reruns.answer(
+    return await rerunner.answer(
         conn, request, lambda: reruns.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
     )

@@ -14,7 +14,7 @@ from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import NewRun, PageOf, Printable, Run, RunCancelled, RunDetail, RunRef
 from api.view_schemas import Moment, RunPlan
-from runlane.db import cancel, pauses, priorities, run_requests
+from runlane.db import cancel, pauses, priorities, reruns, run_requests
 from runlane.db.engine import driver
 from runlane.db.pauses import NewPause
 from runlane.db.run_requests import ROUTE, RunRequest, accept_run
@@ -146,7 +146,7 @@ async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) 
 async def rerun_run(
     access: WriteRuns,
     run_id: RunId,
-    reruns: Reruns,
+    rerunner: Reruns,
     body: RerunRun | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
@@ -155,7 +155,7 @@ async def rerun_run(
     conn, act = driver(access.conn), access.act(wanted.reason)
     request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, wanted)
 
-    return await reruns.answer(
+    return await rerunner.answer(
         conn,
         request,
         lambda: reruns.rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step),

@@ -117,6 +117,7 @@ def run_with_generator(directory: Path, *command: str, stdin: str = "") -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 async def test_generated_client_parses_a_validation_error(
     world: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
