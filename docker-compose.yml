@@ -203,6 +203,7 @@ services:
       test:
         - CMD
         - python
+        - -P
         - -c
         - import urllib.request; urllib.request.urlopen("http://127.0.0.1:8300/readyz", timeout=3)
       interval: 5s
@@ -225,7 +226,7 @@ services:
       temporal-namespace:
         condition: service_completed_successfully
     healthcheck:
-      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 7243), 3).close()"]
+      test: [CMD, python, -P, -c, "import socket; socket.create_connection(('127.0.0.1', 7243), 3).close()"]
       interval: 5s
       timeout: 5s
       retries: 12

@@ -18,6 +18,15 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 _ROUNDS: Final = 50
 
 
+def python_argv(module: str, *arguments: str, unbuffered: bool = False) -> tuple[str, ...]:
+    """Build the command line that runs a module in a child of this interpreter.
+
+    `-P` keeps the working directory off `sys.path`, where an application's own `api/` or `json.py` would
+    shadow the installed module.
+    """
+    return (sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
+
+
 def adopt_orphans() -> None:
     """Makes processes whose parent died children of this one, so that none can hide by forking twice."""
     if _IS_LINUX:

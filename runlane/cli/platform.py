@@ -1,7 +1,6 @@
 """The whole platform on one machine: servers, schema, a workspace with its keys, and every process."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from runlane.settings import Settings
 from runlane.stack.processes import ProcessSpec
 from runlane.stack.services import check_listening
 from runlane.stack.supervisor import Stack
+from runlane.strays import python_argv
 
 WORKSPACE: Final = "default"
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -183,5 +183,5 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
         env |= dict.fromkeys(_NOT_FOR_SCAN_HOSTS, "")
         env["RUNLANE_WORKER_ENROLMENT_KEY"] = profile.enrolment_key
-    argv = (sys.executable, "-m", "runlane.cli", *PROCESSES[name])
+    argv = python_argv("runlane.cli", *PROCESSES[name])
     return ProcessSpec(name=name, argv=argv, env=env, ready=ready)

@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from runlane.errors import Unavailable
 from runlane.scan.confine import MARK, Limits, blank_mark
 from runlane.scan.pipes import Pipes
 from runlane.scan.splitting import Splitter
+from runlane.strays import python_argv
 
 _CHUNK: Final = 65_536
 _CLOSE_GRACE_S: Final = 5.0
@@ -194,7 +194,7 @@ class _Connection:
         ours.setblocking(False)
         with theirs:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "runlane.scan.launcher", str(theirs.fileno())],
+                python_argv("runlane.scan.launcher", str(theirs.fileno())),
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

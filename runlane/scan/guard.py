@@ -13,6 +13,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from runlane.strays import python_argv
+
 _ALL_CLEAR: Final = b"."
 
 _PASSED_ON: Final = ("PATH", "HOME", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
@@ -32,7 +34,7 @@ async def guarded(engine_url: str, incarnation: str) -> AsyncIterator[Guard]:
     """Has a guard beside this process for the time of the block; then it clears up what is not all clear."""
     guard = Guard()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.scan.guard", engine_url, incarnation),
+        *python_argv("runlane.scan.guard", engine_url, incarnation),
         stdin=asyncio.subprocess.PIPE,
         env={"PATH": os.defpath, **{name: os.environ[name] for name in _PASSED_ON if name in os.environ}},
         start_new_session=True,  # what is sent to the worker's group is not for its guard
@@ -50,7 +52,7 @@ async def guarded(engine_url: str, incarnation: str) -> AsyncIterator[Guard]:
 def main() -> None:
     """Waits; then becomes the program that clears up, whose libraries are not loaded before."""
     if sys.stdin.buffer.read(1) != _ALL_CLEAR:
-        successor = [sys.executable, "-m", "runlane.scan.orphans", *sys.argv[1:]]
+        successor = python_argv("runlane.scan.orphans", *sys.argv[1:])
         os.execv(successor[0], successor)  # noqa: S606  # no shell is wanted
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from runlane.stack.errors import StackError
+from runlane.strays import python_argv
 
 PG_BIN_VARIABLE: Final = "RUNLANE_PG_BIN"
 """Folder of PostgreSQL programs to prefer over every wheel."""
@@ -77,7 +78,7 @@ def object_store_argv() -> tuple[str, ...]:
     """
     if _package_folder("nanio") is None:
         raise StackError(f"the S3 server (nanio) is not installed; {EMBEDDED_HINT}")
-    return (sys.executable, "-m", "nanio")
+    return python_argv("nanio")
 
 
 def _postgres_folders(env: Mapping[str, str]) -> Iterator[Path]:

@@ -4,7 +4,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -68,7 +67,7 @@ class RunningProcess:
 
     async def wait(self) -> int:
         """Waits for the end and returns the exit code as `exit_code()` does."""
-        if sys.platform == "linux":
+        if hasattr(os, "pidfd_open"):  # Some Linux builds of Python lack it too, such as conda-forge's.
             with suppress(OSError):  # gone already, or a kernel without pidfd: the loop below finds out
                 await _readable(os.pidfd_open(self.pid))
         while (code := self.exit_code()) is None:  # noqa: ASYNC110  # nothing announces another's child

@@ -13,6 +13,7 @@ from runlane.stack.keeper import stop_leftover
 from runlane.stack.processes import POLL_S
 from runlane.stack.state import ProcessRecord, State, hold_lock, lock_holder, prepare_folder
 from runlane.stack.urls import environment_file
+from runlane.strays import python_argv
 
 DOWN_TIMEOUT_S: Final = 90.0
 
@@ -77,7 +78,7 @@ class Guard:
     @classmethod
     async def start(cls, folder: Path) -> "Guard":
         """Starts guarding a folder."""
-        argv = (sys.executable, "-m", __name__, str(folder))
+        argv = python_argv(__name__, str(folder))
         pipe = asyncio.subprocess.PIPE
         return cls(await asyncio.create_subprocess_exec(*argv, stdin=pipe, start_new_session=True))
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, cast
@@ -11,7 +10,7 @@ from uuid import uuid4
 
 from runlane import names
 from runlane.errors import Unavailable
-from runlane.strays import kill_marked
+from runlane.strays import kill_marked, python_argv
 from runlane.work_host.frames import Frames, Order, encode
 from runlane.work_host.words import Broke, Done, Extend, Ready, Told, Word, read_word
 
@@ -60,7 +59,7 @@ class Child(asyncio.SubprocessProtocol):
             await asyncio.get_running_loop().subprocess_exec(
                 lambda: child,
                 # unbuffered: a child is ended by a kill, and what handlers printed would go with it
-                *(sys.executable, "-u", "-m", "runlane.work_host.child"),
+                *python_argv("runlane.work_host.child", unbuffered=True),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=None,

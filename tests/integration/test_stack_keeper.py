@@ -221,3 +221,12 @@ async def test_a_stranger_that_was_given_the_recorded_pid_is_left_alone(
 
 async def _never() -> None:
     raise errors.Unavailable("not yet open")
+
+
+async def test_process_stops_on_python_without_pidfd_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("os.pidfd_open", raising=False)
+    process = launch(ProcessSpec("sleeper", SLEEPER), tmp_path / "sleeper.log")
+
+    assert await process.stop(signal.SIGTERM, 60) == -signal.SIGTERM

@@ -31,7 +31,7 @@ def test_a_postgres_folder_without_all_programs_is_passed_over(tmp_path: Path) -
 def test_every_embedded_server_has_its_program() -> None:
     assert binaries.valkey_server().is_file()
     assert binaries.temporal_cli().is_file()
-    assert binaries.object_store_argv()[1:] == ("-m", "nanio")
+    assert binaries.object_store_argv()[1:] == ("-P", "-m", "nanio")
 
 
 def test_a_server_is_external_only_when_all_its_variables_are_set() -> None:
