@@ -14,13 +14,11 @@ COPY LICENSE README.md pyproject.toml ./
 COPY activities activities
 COPY api api
 COPY lanes lanes
+COPY migrations migrations
 COPY runlane runlane
 COPY workflows workflows
 RUN /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \
     && /opt/runlane/bin/pip install --compile --no-deps --no-index /dist/*.whl
-# Migrations are found beside the packages.
-COPY migrations migrations
-RUN cp -r migrations "$(/opt/runlane/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 
 FROM python:3.12-slim-bookworm
 ENV PATH=/opt/runlane/bin:$PATH \

@@ -2,7 +2,6 @@
 
 import asyncio
 from importlib import resources
-from pathlib import Path
 
 from alembic import command
 from alembic.config import Config
@@ -25,9 +24,8 @@ WHERE tools.workspace_id IS NULL
 
 
 def _config(url: str) -> Config:
-    root = Path(str(resources.files("runlane"))).parent
     config = Config()
-    config.set_main_option("script_location", str(root / "migrations"))
+    config.set_main_option("script_location", str(resources.files("migrations")))
     config.attributes["url"] = url
     return config
 

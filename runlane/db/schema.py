@@ -39,7 +39,7 @@ def revisions() -> tuple[str, ...]:
 
     Read from the files alone: a process that only asks needs nothing of what runs migrations.
     """
-    folder = Path(str(resources.files("runlane"))).parent / "migrations" / "versions"
+    folder = Path(str(resources.files("migrations"))) / "versions"
     texts = [path.read_text() for path in folder.glob("*.py")]
     before = {_first(_REVISION, text): _first(_BEFORE, text) for text in texts}
     (newest,) = before.keys() - before.values()

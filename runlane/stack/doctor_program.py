@@ -15,7 +15,7 @@ from runlane.stack.findings import Check, Level
 from runlane.tools import Toolset
 from runlane.tools.adapters import programs_of
 
-PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes")
+PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 OPTIONAL_TOOLS: Final = {
     **{program.name: f"the tool set {each}" for each in Toolset for program in programs_of(each)},
     "dockerd": "a private container engine for tests",

@@ -103,7 +103,7 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
 def test_the_image_holds_every_package_of_the_product() -> None:
     copied = re.findall(r"^COPY (\w+) \1$", (ROOT / "Dockerfile").read_text(), flags=re.MULTILINE)
 
-    assert {*PACKAGES, "migrations"} == set(copied)
+    assert set(PACKAGES) == set(copied)
 
 
 def test_every_dependency_says_what_it_waits_for(compose: Compose) -> None:
