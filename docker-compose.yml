@@ -80,17 +80,41 @@ services:
 
   s3:
     image: chrislusf/seaweedfs:4.47
-    command: [server, -s3, -s3.port=8333, -s3.config=/run/secrets/s3.json, -ip.bind=0.0.0.0]
+    command:
+      - server
+      # The master, volume server and filer do not authenticate, so they listen on loopback only.
+      - -ip=127.0.0.1
+      - -ip.bind=127.0.0.1
+      - -s3
+      - -s3.ip.bind=0.0.0.0
+      - -s3.port=8333
+      - -s3.port.iceberg=0
+      - -s3.config=/run/secrets/s3.json
     secrets: [s3.json]
     volumes: ["s3-data:/data"]
     restart: unless-stopped
-    networks: [servers, scan]
+    networks: [servers]
     healthcheck:
       test: [CMD, wget, -q, --spider, "http://127.0.0.1:8333/healthz"]
       interval: 5s
       timeout: 3s
       retries: 12
       start_period: 20s
+
+  # Forwards only the S3 port to scan workers. SeaweedFS always opens a gRPC port on the same address, and
+  # that port accepts new administrator credentials without authentication.
+  s3-proxy:
+    image: nginx:1.28.0-alpine
+    user: nginx
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    sysctls:
+      net.ipv4.ip_forward: 0
+    tmpfs: [/tmp]
+    volumes: ["./deploy/s3-proxy.conf:/etc/nginx/nginx.conf:ro"]
+    restart: unless-stopped
+    networks: [servers, scan]
 
   temporal-schema:
     image: temporalio/admin-tools:1.32.0
@@ -182,7 +206,7 @@ services:
       RUNLANE_API_URL: http://api:8300
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       # As scan hosts reach them. The address of S3 is part of what is signed.
-      RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-http://s3:8333}
+      RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-http://s3-proxy:8333}
       RUNLANE_GATEWAY_PUBLIC_ADDRESS: ${RUNLANE_GATEWAY_PUBLIC_ADDRESS:-gateway:7243}
     secrets:
       - runlane_database_api_url

@@ -155,6 +155,20 @@ def test_scan_workers_reach_no_database_and_no_bus(compose: Compose) -> None:
         assert compose.services[server].networks == ["servers"]
 
 
+def test_scan_workers_reach_only_the_s3_port_of_the_object_store(compose: Compose) -> None:
+    on_scan_network = {name for name, service in compose.services.items() if "scan" in service.networks}
+
+    assert on_scan_network == {"worker-scan", "api", "gateway", "s3-proxy"}
+    assert re.findall(r"\bs3:(\d+)", (ROOT / "deploy" / "s3-proxy.conf").read_text()) == ["8333"]
+    assert "http://s3-proxy:8333" in compose.services["api"].environment["RUNLANE_S3_PUBLIC_URL"]
+
+
+def test_object_store_internals_listen_on_loopback(compose: Compose) -> None:
+    assert {"-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.port.iceberg=0"} <= set(
+        compose.services["s3"].command
+    )
+
+
 def test_what_sends_to_integrations_gets_out_and_has_their_secrets(compose: Compose) -> None:
     sender = compose.services["worker-results"]
 
