@@ -10,12 +10,7 @@ from pathlib import Path
 from typing import Annotated, Self
 
 from pydantic import BeforeValidator, Field, SecretStr
-from pydantic_settings import (
-    BaseSettings,
-    InitSettingsSource,
-    PydanticBaseSettingsSource,
-    SettingsConfigDict,
-)
+from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from runlane import names
 from runlane.events.scrub import Redaction
@@ -113,7 +108,7 @@ class Settings(BaseSettings):
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
     worker_toolsets: str = Field(
-        "probe=8,projectdiscovery=2,nmap=2,browser=1,container=2",
+        "probe=8,subfinder=2,naabu=2,httpx=2,nuclei=2,katana=2,nmap=2,browser=1,container=2",
         description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
         "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
     )

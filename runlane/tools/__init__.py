@@ -49,7 +49,11 @@ class Toolset(StrEnum):
     """Tools that a worker carries whole or not at all; part of the task queue's name."""
 
     PROBE = "probe"  # our own programs
-    PROJECTDISCOVERY = "projectdiscovery"
+    SUBFINDER = "subfinder"
+    NAABU = "naabu"
+    HTTPX = "httpx"
+    NUCLEI = "nuclei"
+    KATANA = "katana"
     NMAP = "nmap"
     BROWSER = "browser"
     CONTAINER = "container"  # connectors: tools that come as an image
@@ -111,7 +115,7 @@ def _many(name: str, category: Category, fans_out: FansOut, timeout_s: float) ->
         fans_out,
         timeout_s=timeout_s,
         parallelism=10,
-        toolset=Toolset.PROJECTDISCOVERY,
+        toolset=Toolset(name),
         shape=Shape.MANY,
         large_max_batch=50,
     )
@@ -143,7 +147,7 @@ _ALL: Final = (
     _many("httpx", Category.HTTP_PROBE, FansOut.SERVICES, timeout_s=60),
     _many("nuclei", Category.VULNERABILITIES, FansOut.WEB_SERVICES, timeout_s=900),
     _many("katana", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, timeout_s=300),
-    _each("subfinder", Category.SUBDOMAINS, FansOut.TARGETS, Toolset.PROJECTDISCOVERY, timeout_s=900),
+    _each("subfinder", Category.SUBDOMAINS, FansOut.TARGETS, Toolset.SUBFINDER, timeout_s=900),
     _each("nmap", Category.PORTS_SCANNER, FansOut.ASSETS, Toolset.NMAP, timeout_s=300),
     _each("screenshot", Category.SCREENSHOT, FansOut.WEB_SERVICES, Toolset.BROWSER, timeout_s=60),
 )

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-TOOLSETS: Final = "projectdiscovery=4,nmap=4"
+TOOLSETS: Final = "naabu=4,nmap=4"
 """Tool sets that they make up."""
 
 _NAMES: Final = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")

@@ -251,6 +251,6 @@ async def test_tool_set_without_its_programs_is_left_out(
     other.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    toolbox = await find_tools({"probe": 3, "nmap": 1, "projectdiscovery": 2, "browser": 1}, launcher)
+    toolbox = await find_tools({"probe": 3, "nmap": 1, "nuclei": 2, "browser": 1}, launcher)
 
     assert (dict(toolbox.slots), dict(toolbox.versions)) == ({"probe": 3}, {})

@@ -316,7 +316,7 @@ async def test_jobs_of_a_program_that_takes_one_list_go_alone_under_a_rate(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     run_id = await running(pool)
     await set_rate(pool, workspace_id, 1_000)
-    await enrol(pool, workspace_id, toolset="projectdiscovery")
+    await enrol(pool, workspace_id, toolset="naabu")
 
     found = await ask(pool, run_id, 101)
 

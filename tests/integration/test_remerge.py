@@ -135,7 +135,7 @@ async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_mo
     )
     config = {"providers": {"shodan": {"secret_ref": "provider"}}}
     asks = {"name": "t", "jobs": {"a": {"run": "subfinder", "config": config}}}
-    async with run_harness.broken_merge(), run_harness.host(found, toolset="projectdiscovery"):
+    async with run_harness.broken_merge(), run_harness.host(found, toolset="subfinder"):
         await run_harness.end_of(await run_harness.start(parse_definition(asks)))
     await run_harness.pool.execute("DELETE FROM secrets")
     await run_harness.pool.execute("UPDATE workspaces SET max_open_runs = 1")

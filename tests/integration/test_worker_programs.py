@@ -17,7 +17,9 @@ import pytest
 
 from runlane.db.starting import StartRun, start_run
 from runlane.definitions import parse_definition
+from runlane.scan.children import Launcher
 from runlane.scan.join import JoinFailed
+from runlane.scan.toolbox import find_tools
 from runlane.scan.worker import run_scan_worker
 from tests.integration.worker_world import World
 from tests.support.factories import insert_target
@@ -28,22 +30,32 @@ pytestmark = pytest.mark.integration
 PROGRAM = """#!{python}
 import json, sys
 if "-version" in sys.argv:
-    sys.stderr.write("[INF] Current Version: v9.8.7\\n")
+    sys.stderr.write({banner!r})
     sys.exit(0)
 for line in sys.stdin:
     print(json.dumps({{"ip": line.strip(), "port": 8080, "protocol": "tcp"}}))
 print('{{"ip": "127.0.0.')
 """
-NAMES = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")
+INFO = "[\x1b[34mINF\x1b[0m]"
+BANNERS = {
+    "subfinder": f"{INFO} Current Version: v9.8.7\n",
+    "dnsx": f"{INFO} Current Version: 9.8.7\n",
+    "naabu": f"{INFO} Current Version: 9.8.7\n",
+    "httpx": f"{INFO} Current Version: v9.8.7\n",
+    "nuclei": f"{INFO} Nuclei Engine Version: v9.8.7\n{INFO} Nuclei Config Directory: /home/scan\n",
+    "katana": f"{INFO} Current version: v9.8.7\n",
+}
+"""The output of `-version`, in the format of each real program."""
+SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
 
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder in front of PATH with the programs of the tool set `projectdiscovery`."""
+    """A folder in front of PATH with the ProjectDiscovery programs."""
     folder = tmp_path / "bin"
     folder.mkdir()
-    for name in NAMES:
-        (folder / name).write_text(PROGRAM.format(python=sys.executable))
+    for name, banner in BANNERS.items():
+        (folder / name).write_text(PROGRAM.format(python=sys.executable, banner=banner))
         (folder / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
     return folder
@@ -79,7 +91,7 @@ async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
 async def test_what_a_foreign_program_finds_reaches_the_inventory(
     full_deployment: World, programs: Path
 ) -> None:
-    async with worker_with(full_deployment, probe=1, projectdiscovery=1):
+    async with worker_with(full_deployment, probe=1, naabu=1):
         run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
 
         assert await full_deployment.closed(run_id) == "completed"
@@ -99,12 +111,12 @@ async def test_worker_tells_which_tools_it_carries_in_which_version(
     (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
     (programs / "nmap").chmod(0o755)
 
-    async with worker_with(full_deployment, probe=1, projectdiscovery=2, nmap=3):
+    async with worker_with(full_deployment, probe=1, nmap=3, **SLOTS):
         row = await full_deployment.pool.fetchrow("SELECT toolsets, slots, tools FROM workers")
 
     assert row is not None
-    assert sorted(row["toolsets"]) == ["probe", "projectdiscovery"]
-    assert row["slots"] == {"probe": 1, "projectdiscovery": 2}
+    assert sorted(row["toolsets"]) == sorted(["probe", *SLOTS])
+    assert row["slots"] == {"probe": 1, **SLOTS}
     assert row["tools"] == dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), "9.8.7")
 
 
@@ -112,7 +124,20 @@ async def test_worker_with_none_of_its_programs_ends_with_the_reason(
     full_deployment: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    settings = replace(full_deployment.scan_settings(), toolsets={"projectdiscovery": 1})
+    settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
 
     with pytest.raises(JoinFailed, match="none of its tool sets"):
         await run_scan_worker(settings, asyncio.Event())
+
+
+@pytest.mark.parametrize(("program", "tool"), [("nuclei", "nuclei"), ("dnsx", "subfinder")])
+async def test_missing_program_disables_only_its_tool(
+    programs: Path, monkeypatch: pytest.MonkeyPatch, program: str, tool: str
+) -> None:
+    (programs / program).unlink()
+    monkeypatch.setenv("PATH", str(programs))
+
+    async with Launcher() as launcher:
+        toolbox = await find_tools(SLOTS, launcher)
+
+    assert set(toolbox.slots) == set(toolbox.versions) == SLOTS.keys() - {tool}

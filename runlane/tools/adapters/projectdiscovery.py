@@ -19,7 +19,7 @@ _CONFIG: Final = "config.yaml"
 def program(name: str) -> Program:
     """One of their programs. The version is asked for because others have taken the same names."""
     return Program(
-        name, (name, "-version", "-disable-update-check"), r"Current (?:\w+ )?[Vv]ersion:? v?(\S+)"
+        name, (name, "-version", "-disable-update-check"), r"(?:Current|Nuclei Engine) [Vv]ersion: v?(\S+)"
     )
 
 
