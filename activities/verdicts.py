@@ -8,7 +8,7 @@ from uuid import UUID
 from runlane import names
 from runlane.db.settle import Attempt, Decision
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads import JobCompleted, JobFailed, JobPayload, JobReleased, JobRetried
+from runlane.events.payloads import JobCompleted, JobFailed, JobPayload, JobReleased, JobRetried, JobSkipped
 from runlane.jobs import JobVerb
 
 _JOB = EVENT_CATALOG.job
@@ -38,6 +38,8 @@ def _event(decision: Decision, now: datetime) -> Envelope:
                 **_about(attempt), reason=verdict.reason, error=decision.error, failures=failures
             )
             return _of(_JOB.failed, failed, attempt)
+        case JobVerb.REFUSE:
+            return _of(_JOB.skipped, JobSkipped(**_about(attempt), reason=verdict.reason), attempt)
         case JobVerb.RETRY:
             due_at = (now + verdict.delay).astimezone(UTC).isoformat()
             retried = JobRetried(

@@ -108,7 +108,7 @@ class MemberBody(_Body):
 
     job_id: UUID
     attempt: Attempt
-    outcome: Literal["completed", "tool_failed", "timed_out", "fatal", "rejected"]
+    outcome: Literal["completed", "tool_failed", "timed_out", "fatal", "skipped", "rejected"]
     error: str | None
     complete: bool
     reachable: bool

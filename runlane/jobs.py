@@ -33,6 +33,7 @@ class JobVerb(StrEnum):
     FAIL = "fail"
     CANCEL = "cancel"
     SKIP = "skip"
+    REFUSE = "refuse"  # the worker found that the host is excluded or not allowed
     RELEASE = "release"  # the worker was lost or gave it back: nobody's fault
     RETRY = "retry"  # the tool failed and budget is left
 
@@ -48,6 +49,7 @@ JOBS: Final = Machine(
         (JobStatus.PENDING, JobVerb.CANCEL): JobStatus.CANCELLED,
         (JobStatus.IN_PROGRESS, JobVerb.CANCEL): JobStatus.CANCELLED,
         (JobStatus.PENDING, JobVerb.SKIP): JobStatus.SKIPPED,
+        (JobStatus.IN_PROGRESS, JobVerb.REFUSE): JobStatus.SKIPPED,
         (JobStatus.IN_PROGRESS, JobVerb.RELEASE): JobStatus.PENDING,
         (JobStatus.IN_PROGRESS, JobVerb.RETRY): JobStatus.PENDING,
     },
@@ -132,6 +134,7 @@ class Outcome(StrEnum):
     TOOL_FAILED = "tool_failed"
     TIMED_OUT = "timed_out"
     FATAL = "fatal"
+    SKIPPED = "skipped"
     MERGE_FAILED = "merge_failed"
     LOST = "lost"
     RELEASED = "released"
@@ -154,6 +157,9 @@ CLAIM_CAP: Final = 100
 
 QUARANTINED: Final = "quarantined"
 """Reason of a job that failed because it seems to end the workers that have it."""
+
+OUT_OF_SCOPE: Final = "out_of_scope"
+"""Reason of a job that was skipped because its host or port is excluded or not allowed."""
 
 CHARGED: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
 """Outcomes that spend the budget."""
@@ -195,7 +201,7 @@ class Verdict:
     delay: timedelta = timedelta(0)
     """How long a job that goes back to pending waits (`due_at`)."""
     reason: str = ""
-    """Why a job failed: `fatal`, `budget`, `infrastructure`, `quarantined`, `merge`; empty otherwise."""
+    """Why a job failed (`fatal`, `budget`, `infrastructure`, `quarantined`, `merge`) or was skipped."""
     retryable: bool = False
     """Whether the stuck sweep may re-run a failed job: only a failed merge."""
 
@@ -225,6 +231,8 @@ def judge(
     """
     if outcome is Outcome.COMPLETED:
         return Verdict(JobVerb.COMPLETE, charged=False)
+    if outcome is Outcome.SKIPPED:
+        return Verdict(JobVerb.REFUSE, charged=False, reason=OUT_OF_SCOPE)
     if outcome is Outcome.FATAL:
         return Verdict(JobVerb.FAIL, charged=False, reason="fatal")
     if outcome is Outcome.MERGE_FAILED:

@@ -19,6 +19,7 @@ from runlane.db.pool import Connection, Record
 from runlane.db.workspaces import concerned_by
 from runlane.errors import Conflict, NotFound
 from runlane.events import Envelope
+from runlane.jobs import OUT_OF_SCOPE
 from runlane.tools.exclusions import ExclusionKind, parse_exclusion
 
 MAX_EXCLUSIONS: Final = 500
@@ -136,7 +137,7 @@ async def _end_covered(conn: Connection, exclusion_id: UUID, act: Act) -> dict[U
     await nudges.nudge_runs(conn, sorted({row["run_id"] for row in rows}))
     await scope.skip_jobs(conn, [row["id"] for row in rows if row["is_pending"]])
     ended: dict[UUID, int] = {}
-    why = Act(act.actor, act.name, scope.OUT_OF_SCOPE)
+    why = Act(act.actor, act.name, OUT_OF_SCOPE)
     for workspace_id, jobs in groupby(rows, key=lambda row: row["workspace_id"]):
         ids = [row["id"] for row in jobs]
         await cancel.cancel_jobs(conn, workspace_id, ids, why, cause=cancel.CAUSE_SCOPE)

@@ -12,11 +12,8 @@ from runlane.db import outbox
 from runlane.db.guards import job_may
 from runlane.db.pool import Connection
 from runlane.db.skips import skipped
-from runlane.jobs import JOBS, JobVerb
+from runlane.jobs import JOBS, OUT_OF_SCOPE, JobVerb
 from runlane.tools.exclusions import Exclusion, ExclusionKind
-
-OUT_OF_SCOPE: Final = "out_of_scope"
-"""Reason of a job that was skipped because an exclusion covers what it is about."""
 
 
 def covers(job: str) -> str:

@@ -15,7 +15,7 @@ from runlane.db.guards import COMPLETED, FAILED, is_rerun
 from runlane.db.pool import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.inventory_payloads import TargetScanPayload
-from runlane.jobs import JOBS, JobVerb
+from runlane.jobs import JOBS, OUT_OF_SCOPE, JobVerb
 
 TARGETS: Final = 2_000
 """Targets of one portion: each reads the jobs of the run once."""
@@ -39,7 +39,8 @@ _ENDED: Final = f"""
 SELECT r.target_id, count(j.id)::int AS jobs,
        count(*) FILTER (WHERE j.status = {COMPLETED})::int AS completed,
        count(*) FILTER (WHERE j.status = {FAILED})::int AS failed,
-       count(*) FILTER (WHERE j.status = {_SKIPPED})::int AS skipped,
+       count(*) FILTER (WHERE j.status = {_SKIPPED}
+                              AND j.reason IS DISTINCT FROM '{OUT_OF_SCOPE}')::int AS skipped,
        count(*) FILTER (WHERE j.status = {_CANCELLED}
                               AND j.cause IS DISTINCT FROM '{CAUSE_SCOPE}')::int AS cancelled
 FROM (

@@ -29,6 +29,7 @@ class DoneOutcome(StrEnum):
     COMPLETED = "completed"  # also with no record at all: an empty result is a result
     FAILED = "failed"  # doing it again may help
     FATAL = "fatal"  # doing it again never helps
+    SKIPPED = "skipped"  # the host or port is excluded or not allowed
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ import traceback
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
-from runlane.probes.job import BadInput, Done, DoneOutcome, ProbeJob, RunJob, parse_job
+from runlane.probes.job import BadInput, Done, DoneOutcome, ProbeJob, Refused, RunJob, parse_job
 from runlane.tools import Tool
 from runlane.tools.clean import JsonValue
 
@@ -133,6 +133,8 @@ class _Stream:
 def _judge(error: Exception) -> Done:
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
+    if isinstance(error, Refused):
+        return Done(DoneOutcome.SKIPPED, str(error), complete=False)
     if isinstance(error, BadInput):
         return Done(DoneOutcome.FATAL, str(error), complete=False)
     traceback.print_exception(error, file=sys.stderr)

@@ -58,6 +58,7 @@ _OUTCOMES: Final[Mapping[str, Outcome | None]] = {
     "completed": Outcome.COMPLETED,
     "failed": Outcome.TOOL_FAILED,
     "fatal": Outcome.FATAL,
+    "skipped": Outcome.SKIPPED,
     "cancelled": None,
 }
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from runlane.jobs import Outcome
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput
+from runlane.probes.job import BadInput, Refused
 from runlane.probes.job import Options as ProbeOptions
 from runlane.probes.resolver import NoVerdict
 from runlane.scan.wire import ClaimedJob
@@ -46,6 +46,8 @@ async def pin(job: ClaimedJob, adapter: Adapter, options: Options) -> ToolJob | 
         if tool_job.address is not None:
             return replace(tool_job, address=egress.permit(tool_job.address))
         addresses = await egress.resolve(tool_job.host)
+    except Refused as error:
+        return Refusal(Outcome.SKIPPED, str(error))
     except (BadTarget, BadInput) as error:
         return Refusal(Outcome.FATAL, str(error))
     except NoVerdict as error:

@@ -124,7 +124,7 @@ async def test_nmap_refuses_an_address_that_may_not_be_contacted(nmap: ProgramHo
         )
     )
 
-    assert {member.outcome for member in members.values()} == {Outcome.FATAL}
+    assert {member.outcome for member in members.values()} == {Outcome.SKIPPED}
     assert all("may not be contacted" in (member.error or "") for member in members.values())
     assert all(member.argv == () for member in members.values())
 

@@ -137,3 +137,14 @@ async def test_new_settings_of_a_workspace_are_told_and_the_same_ones_are_not(
         "SELECT data -> 'changes' AS changes FROM outbox WHERE type = 'workspace.updated'"
     )
     assert [row["changes"] for row in rows] == [["allow_shared", "max_open_runs"], ["allowed_networks"]]
+
+
+async def test_out_of_scope_job_does_not_fail_the_target_scan(pool: Pool) -> None:
+    world = await World.make(pool)
+    await scanned(world, {"a.test": [("completed", None), ("skipped", None)]})
+    await pool.execute("UPDATE jobs SET reason = 'out_of_scope' WHERE status = 'skipped'")
+
+    await close(world)
+    await lane.tell(pool)
+
+    assert [row["type"] for row in await pool.fetch(TOLD)] == ["target.scan.completed"]

@@ -23,6 +23,7 @@ from runlane.scan.toolbox import find_tools
 from runlane.scan.worker import run_scan_worker
 from tests.integration.worker_world import World
 from tests.support.factories import insert_target
+from tests.unit.probe_servers import serve_dns
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -141,3 +142,37 @@ async def test_missing_program_disables_only_its_tool(
         toolbox = await find_tools(SLOTS, launcher)
 
     assert set(toolbox.slots) == set(toolbox.versions) == SLOTS.keys() - {tool}
+
+
+@pytest.mark.parametrize("tool", ["portprobe", "naabu"])
+async def test_run_continues_past_discovered_host_that_is_not_allowed(
+    full_deployment: World, programs: Path, tool: str
+) -> None:
+    await full_deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/24}'")
+    target_id = await full_deployment.pool.fetchval(
+        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
+        full_deployment.workspace_id,
+    )
+    zone = {"lab.test": {"A": ["127.0.0.5"]}, "intranet.lab.test": {"A": ["127.200.0.1"]}}
+    async with serve_dns(zone) as dns, worker_with(full_deployment, probe=1, naabu=1):
+        config = {"resolver": dns.address}
+        steps = {
+            "names": {"run": "dnsprobe", "config": config},
+            "ports": {"run": tool, "needs": ["names"], "config": {**config, "ports": "8080"}},
+            "last": {"run": "noop", "needs": ["ports"]},
+        }
+        definition = parse_definition({"name": "t", "jobs": steps})
+        async with full_deployment.pool.acquire() as conn, conn.transaction():
+            started = await start_run(
+                conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+            )
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+
+        assert await full_deployment.closed(started.run_id) == "completed"
+
+    assert await full_deployment.statuses(started.run_id) == {"completed": 3, "skipped": 1}
+    (skipped,) = await full_deployment.pool.fetch(
+        "SELECT j.reason, e.message FROM jobs j JOIN job_error_logs e ON e.job_id = j.id"
+    )
+    assert skipped["reason"] == "out_of_scope"
+    assert "127.200.0.1" in skipped["message"]

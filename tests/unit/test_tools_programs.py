@@ -174,7 +174,7 @@ async def test_no_program_is_started_at_what_is_excluded(deny: dict[str, list[st
     refused = await pin(ClaimedJob("job", 1, target), ADAPTERS["httpx"], options)
 
     assert isinstance(refused, Refusal)
-    assert refused.outcome is Outcome.FATAL
+    assert refused.outcome is (Outcome.FATAL if deny == {"target": ["?"]} else Outcome.SKIPPED)
 
 
 def test_no_third_party_hears_of_a_name_in_an_internal_network() -> None:
