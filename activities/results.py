@@ -275,6 +275,8 @@ def _merge_job(attempt: Attempt, parsed: Parsed) -> MergeJob:
 def _completed(attempt: Attempt, parsed: Parsed, counts: MergeSummary | None) -> Decision:
     decision = settle.decide(attempt, Outcome.COMPLETED)
     summary: dict[str, object] = {"records": len(parsed.records)}
+    if attempt.error:
+        summary["note"] = attempt.error
     if parsed.quarantined:
         sample = [scrub_text(reason) for reason in parsed.sample]
         summary |= {"quarantined": parsed.quarantined, "sample": sample}

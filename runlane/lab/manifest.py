@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from http import HTTPStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +134,9 @@ class Difference:
 def compare(manifest: Manifest, inventory: Inventory) -> Difference:
     """Compares what was found with the truth."""
     truth, found = manifest.inventory().keys(), inventory.keys()
-    return Difference(missing=sorted(truth - found), unexpected=sorted(found - truth))
+    # The headless shell renders the page behind a login prompt; full Chromium does not.
+    optional = {picture_key(each.url) for each in manifest.web if each.status == HTTPStatus.UNAUTHORIZED}
+    return Difference(missing=sorted(truth - found - optional), unexpected=sorted(found - truth))
 
 
 def asset_key(name: str) -> str:

@@ -115,6 +115,7 @@ class Run:
         self._alive_at = self._loop.time()
         self._is_silent = False
         self._is_killed = False
+        self._done_markers: tuple[bytes, ...] = ()
 
     @property
     def is_alive(self) -> bool:
@@ -170,6 +171,7 @@ class Run:
 
     async def _read(self, child: Child, command: Command, on_line: Callable[[bytes], None]) -> ExitInfo:
         self._child = child
+        self._done_markers = command.done_markers
         self._alive_at = self._loop.time()
         if self._is_killed:
             child.kill()
@@ -197,12 +199,17 @@ class Run:
         self._plan_check()
         if self._child is None:
             return
-        if was_frozen or self._child.heard_bytes != self._heard_bytes:
+        if self._is_done(self._child):
+            self._child.kill()
+        elif was_frozen or self._child.heard_bytes != self._heard_bytes:
             self._heard_bytes = self._child.heard_bytes
             self._alive_at = now
         elif now - self._alive_at > self._bounds.silence_s:
             self._is_silent = True
             self._child.kill()
+
+    def _is_done(self, child: Child) -> bool:
+        return any(marker in child.stderr_tail for marker in self._done_markers)
 
     def _judge(self, child: Child, info: ExitInfo) -> RunEnd:
         stderr = child.stderr_tail.decode(errors="replace").strip()
@@ -212,6 +219,8 @@ class Run:
             return RunEnd(How.LOST)
         if child.truncated:
             return RunEnd(How.FAILED, "the tool wrote too much", stderr=stderr)
+        if self._is_done(child):
+            return RunEnd(How.EXITED, code=0, stderr=stderr)
         if self._is_silent:
             return RunEnd(How.TIMED_OUT, "the tool gave no life sign", stderr=stderr)
         if info.wall_exceeded:

@@ -3,7 +3,10 @@
 import asyncio
 import os
 import re
+import shutil
+import subprocess
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -23,7 +26,9 @@ from runlane.scan.toolbox import Toolbox, find_tools
 from runlane.scan.wire import ClaimedJob, Member
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
-from runlane.tools.adapters.adapter import Each
+from runlane.tools.adapters.adapter import Each, ToolJob, Workplace
+from runlane.tools.adapters.chromium import take_picture
+from runlane.tools.adapters.options import Options
 from runlane.tools.ports_scanner import PortRecord
 from runlane.tools.screenshot import ScreenshotRecord
 from tests.unit.probe_servers import Reply, page, serve_http
@@ -32,6 +37,8 @@ from tests.waiting import until
 NETWORK = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}"
 BASE = f"{NETWORK}.0/24"
 WAIT_S = 120.0
+(CHROMIUM,) = ADAPTERS["screenshot"].programs
+INSTALLED_BROWSERS = [name for name in (CHROMIUM.name, *CHROMIUM.others) if shutil.which(name)]
 
 
 @pytest_asyncio.fixture(scope="module")
@@ -56,9 +63,13 @@ def nmap(toolbox: Toolbox, launcher: Launcher, tmp_path: Path) -> ProgramHost:
     return host_with("nmap", toolbox, launcher, tmp_path)
 
 
-@pytest.fixture
-def browser(toolbox: Toolbox, launcher: Launcher, tmp_path: Path) -> ProgramHost:
-    return host_with("browser", toolbox, launcher, tmp_path)
+@pytest.fixture(params=INSTALLED_BROWSERS or [CHROMIUM.name])
+def browser(
+    request: pytest.FixtureRequest, toolbox: Toolbox, launcher: Launcher, tmp_path: Path
+) -> ProgramHost:
+    """Run the test once with each installed browser."""
+    host = host_with("browser", toolbox, launcher, tmp_path)
+    return replace(host, paths={CHROMIUM.name: str(shutil.which(request.param))})
 
 
 def host_with(toolset: str, toolbox: Toolbox, launcher: Launcher, folder: Path) -> ProgramHost:
@@ -221,6 +232,54 @@ async def test_hostile_page_cannot_make_the_browser_contact_anybody_else(browser
     assert other.connections == 0
     assert [len(pictures_of(members[name])) for name in ("lures", "away")] == [1, 0]
     assert members["away"].error == "no picture: net::ERR_NAME_NOT_RESOLVED"
+
+
+@pytest.mark.slow
+async def test_page_that_cannot_be_displayed_completes_its_job(browser: ProgramHost) -> None:
+    replies = {
+        "/login": page("Sign in", {"WWW-Authenticate": 'Basic realm="site"'}, 401),
+        "/proxy-login": page("Sign in", {"Proxy-Authenticate": 'Basic realm="proxy"'}, 407),
+        "/download": Reply(b"data", 200, {"Content-Disposition": "attachment"}),
+        "/embedded-download": page('<iframe src="/download"></iframe>'),
+        "/no-content": Reply(status=204),
+        "/empty-error": Reply(status=500),
+        "/loop": Reply(b"", 302, {"Location": "/loop"}),
+    }
+    async with serve_http(lambda request: replies.get(request.target, Reply(status=404))) as server:
+        targets = {
+            path: {"host": server.host, "url": f"http://{server.host}:{server.port}{path}"}
+            for path in replies
+        }
+        members = await run(batch_of(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
+
+    assert {path: member.outcome for path, member in members.items()} == dict.fromkeys(
+        replies, Outcome.COMPLETED
+    )
+    for member in members.values():
+        assert pictures_of(member) or "net::ERR_" in (member.error or "")
+    assert pictures_of(members["/embedded-download"])
+
+
+@pytest.mark.slow
+async def test_browser_makes_no_background_connections(browser: ProgramHost, tmp_path: Path) -> None:
+    log_path = tmp_path / "network.json"
+    async with serve_http(lambda _: page("Welcome")) as server:
+        job = ToolJob("a", "front.test", server.host, url=f"http://front.test:{server.port}/")
+        command, _ = take_picture(job, Options(), Workplace(str(tmp_path)))
+        argv = (browser.paths[CHROMIUM.name], f"--log-net-log={log_path}", *command.argv[1:])
+        env = {"HOME": str(tmp_path), "PATH": os.defpath}
+        await asyncio.to_thread(subprocess.run, argv, env=env, check=True, timeout=WAIT_S)
+
+    log = orjson.loads(log_path.read_bytes())
+    types = log["constants"]["logEventTypes"]
+    attempts = [
+        event.get("params", {}) for event in log["events"] if event["type"] == types["TCP_CONNECT_ATTEMPT"]
+    ]
+    assert {attempt["address"] for attempt in attempts if "address" in attempt} == {
+        f"{server.host}:{server.port}"
+    }
+    forbidden = {types[name] for name in ("UDP_BYTES_SENT", "UDP_SEND_ERROR", "HOST_RESOLVER_SYSTEM_TASK")}
+    assert [event for event in log["events"] if event["type"] in forbidden] == []
 
 
 async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None:

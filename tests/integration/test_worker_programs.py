@@ -100,7 +100,7 @@ async def test_what_a_foreign_program_finds_reaches_the_inventory(
     ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
     assert [tuple(row) for row in ports] == [("127.0.0.5", 8080), ("127.0.0.6", 8080)]
     attempts = await full_deployment.pool.fetch(
-        "SELECT argv[1] AS program, tool_version, is_complete, staged_error FROM job_attempts"
+        "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
     )
     unreadable = "1 parts of the output could not be read: a line of output is no JSON"
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}

@@ -240,8 +240,8 @@ def test_picture_is_a_record_and_an_error_page_is_none() -> None:
     _, reader = chromium.take_picture(APP, Options(), PLACE)
 
     taken = reader.conclude(Ended(0, "", PNG))
-    away = reader.conclude(Ended(1, "x: Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
-    refused = reader.conclude(Ended(1, "x: Page load failed: net::ERR_CONNECTION_REFUSED\n"))
+    away = reader.conclude(Ended(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
+    refused = reader.conclude(Ended(1, "[x] Page load failed: net::ERR_CONNECTION_REFUSED\n"))
 
     assert parse_records(Category.SCREENSHOT, taken.records).quarantined == 0
     assert (away.complete, away.records, away.failure) == (True, (), None)

@@ -5,6 +5,7 @@ page can make it contact nothing but its own host: no redirect, image or script 
 """
 
 import base64
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -25,10 +26,18 @@ from runlane.tools.adapters.options import Options, Whole
 from runlane.tools.screenshot import MAX_PNG_BYTES
 
 _PICTURE: Final = "page.png"
-_LEADS_AWAY: Final = ("net::ERR_NAME_NOT_RESOLVED", "net::ERR_ABORTED", "net::ERR_BLOCKED")
-"""How it says that a page leads to another host, or to nothing that can be shown."""
+_TRANSIENT_ERRORS: Final = re.compile(
+    r"net::ERR_(CONNECTION_|NETWORK_|SOCKET_|ADDRESS_|INTERNET_|TIMED_OUT|EMPTY_RESPONSE"
+    r"|INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|FAILED)"
+)
+"""Load errors that a retry may fix. All others describe the page, such as a login prompt or a download."""
 
-_FAILED: Final = "Page load failed: "
+_BACKGROUND_FEATURES: Final = (
+    "AutofillServerCommunication,HttpsUpgrades,MediaRouter,NetworkTimeServiceQuerying,OptimizationHints"
+)
+"""Features that open connections of their own despite `--disable-background-networking`."""
+
+_FAILED: Final = "] Page load failed: "
 
 
 def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Command, Reader]:
@@ -44,6 +53,7 @@ def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Comm
         *("--disable-extensions", "--disable-default-apps", "--no-first-run", "--no-default-browser-check"),
         *("--hide-scrollbars", "--mute-audio", "--ignore-certificate-errors", "--deny-permission-prompts"),
         *("--webrtc-ip-handling-policy=disable_non_proxied_udp", "--disable-quic", "--no-proxy-server"),
+        *("--disable-domain-reliability", "--no-pings", f"--disable-features={_BACKGROUND_FEATURES}"),
         "--js-flags=--max-old-space-size=512",
         f"--host-resolver-rules=MAP {job.host} {address},MAP * ~NOTFOUND",
         f"--user-data-dir={place.folder}/profile",
@@ -53,7 +63,9 @@ def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Comm
         f"--timeout={options.whole('page_s', 20) * 1_000}",
         *("--", url),
     )
-    return Command(argv, output=_PICTURE), _Picture(url)
+    # Full Chromium does not exit once a page has started a download.
+    done_markers = (_FAILED.encode(), f"bytes written to file {place.folder}/{_PICTURE}".encode())
+    return Command(argv, output=_PICTURE, done_markers=done_markers), _Picture(url)
 
 
 class _Picture:
@@ -66,7 +78,7 @@ class _Picture:
     def conclude(self, ended: Ended) -> Conclusion:
         coverage = {"url": self._url}
         failure = ended.stderr.rpartition(_FAILED)[2].split("\n")[0] if _FAILED in ended.stderr else None
-        if failure is not None and failure.startswith(_LEADS_AWAY):
+        if failure is not None and not _TRANSIENT_ERRORS.match(failure):
             return Conclusion(complete=True, coverage=coverage, note=f"no picture: {failure[:100]}")
         if ended.code or not ended.output:
             return Conclusion(failure=failure or f"exit code {ended.code}, no picture")
