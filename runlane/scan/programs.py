@@ -150,7 +150,7 @@ class Run:
             attempt=self._mark,
             timeout_s=self._bounds.timeout_s,
             argv=[self._host.paths.get(name, name), *arguments],
-            env={"HOME": str(home), "TMPDIR": str(folder)},
+            env={"HOME": str(home), "TMPDIR": str(folder), **command.env},
             cwd=str(folder),
             output_cap_bytes=self._bounds.output_bytes,
             limits=Limits(address_space_bytes=self._bounds.address_space_bytes),

@@ -68,7 +68,7 @@ def browser(
     request: pytest.FixtureRequest, toolbox: Toolbox, launcher: Launcher, tmp_path: Path
 ) -> ProgramHost:
     """Run the test once with each installed browser."""
-    host = host_with("browser", toolbox, launcher, tmp_path)
+    host = host_with("browser", toolbox, launcher, tmp_path / ("longer-than-a-socket-path" * 5))
     return replace(host, paths={CHROMIUM.name: str(shutil.which(request.param))})
 
 

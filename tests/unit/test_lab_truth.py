@@ -219,3 +219,11 @@ def test_empty_inventory_misses_everything(small: Manifest) -> None:
 def test_unknown_scenario_is_refused_with_the_known_ones() -> None:
     with pytest.raises(Invalid, match="full, small"):
         find_scenario("huge")
+
+
+def test_only_screenshots_of_login_prompts_are_optional(full: Manifest) -> None:
+    manifest = full.with_pictures()
+
+    missing = compare(manifest, full.inventory()).missing
+
+    assert manifest.inventory().pictures - set(missing) == {"picture http://admin.lab.test:18080/"}

@@ -272,3 +272,12 @@ def test_large_picture_is_not_cut_on_its_way() -> None:
     record = screenshot.parse({"url": "http://app.lab.test/", "png": base64.b64encode(png).decode()})
 
     assert (record.png, record.width, record.height) == (png, 1280, 800)
+
+
+@pytest.mark.parametrize("user_id", [0, 1000])
+def test_browser_sandbox_is_disabled_only_for_root(monkeypatch: pytest.MonkeyPatch, user_id: int) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: user_id)
+
+    command, _ = chromium.take_picture(APP, Options(), PLACE)
+
+    assert ("--no-sandbox" in command.argv) is (user_id == 0)

@@ -46,6 +46,8 @@ class Command:
     """File in the private folder that holds the result after a clean end; None: all is on standard output."""
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     """Files in the private folder by name, written before the start: what must not be among arguments."""
+    env: Mapping[str, str] = field(default_factory=dict)
+    """Overrides for the environment of a local process."""
     done_markers: tuple[bytes, ...] = ()
     """Messages on standard error that mean the program has finished. It is then killed if it still runs."""
 

@@ -5,6 +5,7 @@ page can make it contact nothing but its own host: no redirect, image or script 
 """
 
 import base64
+import os
 import re
 from collections.abc import Sequence
 from typing import Final
@@ -48,7 +49,8 @@ def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Comm
     address = f"[{job.address}]" if ":" in job.address else job.address
     width, height = options.whole("width", 1_280), options.whole("height", 800)
     argv = (
-        *("chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"),
+        *("chromium", "--headless", "--disable-gpu", "--disable-dev-shm-usage"),
+        *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium cannot use its sandbox as root.
         *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
         *("--disable-extensions", "--disable-default-apps", "--no-first-run", "--no-default-browser-check"),
         *("--hide-scrollbars", "--mute-audio", "--ignore-certificate-errors", "--deny-permission-prompts"),
@@ -65,7 +67,9 @@ def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Comm
     )
     # Full Chromium does not exit once a page has started a download.
     done_markers = (_FAILED.encode(), f"bytes written to file {place.folder}/{_PICTURE}".encode())
-    return Command(argv, output=_PICTURE, done_markers=done_markers), _Picture(url)
+    # It also creates a Unix socket in TMPDIR and aborts if that path exceeds about 100 bytes. The working
+    # directory is the private folder, so a relative path is always short enough.
+    return Command(argv, output=_PICTURE, env={"TMPDIR": "."}, done_markers=done_markers), _Picture(url)
 
 
 class _Picture:
