@@ -299,9 +299,9 @@ services:
       temporal-namespace:
         condition: service_completed_successfully
 
-  worker-work:
+  worker-queue:
     <<: *product
-    command: [worker, work]
+    command: [worker, queue]
     environment:
       <<: *addresses
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}

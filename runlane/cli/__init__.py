@@ -1,7 +1,6 @@
-"""The `runlane` command.
+"""The `runlane` command line.
 
-Command modules import what is heavy inside their functions: a process that runs lanes loads no web framework,
-and `--help` loads nothing.
+Commands import heavy dependencies lazily, so that `--help` is fast and each process loads only what it uses.
 """
 
 import gc
@@ -9,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli import (
+from runlane.cli.commands import (
     blackouts,
     config_profiles,
     connectors,
@@ -17,12 +16,10 @@ from runlane.cli import (
     definitions,
     events,
     exclusions,
-    feeds,
     groups,
     integrations,
     inventory,
     jobs,
-    key_rotation,
     keys,
     lanes,
     limits,
@@ -34,27 +31,26 @@ from runlane.cli import (
     processes,
     projects,
     rates,
-    rotation,
     runs,
     schedules,
     secrets,
     statistics,
-    steps,
     sweeps,
     targets,
-    views,
     work,
-    worker_acts,
+    workers,
 )
 from runlane.cli.errors import CommandError, from_runlane_error
+from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
 from runlane.errors import RunlaneError
 
-GARBAGE: Final = 50_000
-"""New objects until garbage is looked for: with Python's own 700 a sixth of each start goes into that."""
+GC_THRESHOLD: Final = 50_000
+"""With the default of 700, garbage collection takes a sixth of the startup time."""
 
 app = typer.Typer(
     name="runlane",
+    cls=RootGroup,
     help="A durable job registry, event bridge and work queue on Temporal.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -69,25 +65,20 @@ app.add_typer(secrets.app, name="secret")
 app.add_typer(integrations.app, name="integration")
 app.add_typer(connectors.app, name="connector")
 app.add_typer(schedules.app, name="schedule")
-app.add_typer(steps.app, name="step")
+app.add_typer(runs.step_app, name="step")
 app.add_typer(jobs.app, name="job")
 app.add_typer(operations.app, name="operation")
 app.add_typer(notifications.app, name="notification")
-feeds.register(events.app)
 app.add_typer(pauses.app, name="pause")
 app.add_typer(limits.app, name="limit")
 app.add_typer(rates.app, name="rate")
 app.add_typer(exclusions.app, name="exclusion")
 app.add_typer(blackouts.app, name="blackout")
-views.register(jobs.app, runs.app)
 app.add_typer(targets.app, name="target")
 app.add_typer(groups.app, name="group")
 app.add_typer(projects.app, name="project")
 app.add_typer(networks.app, name="network")
-worker_acts.register(processes.worker_app)
-rotation.register(processes.worker_app)
-key_rotation.register(keys.key_app)
-app.add_typer(processes.worker_app, name="worker")
+app.add_typer(workers.app, name="worker")
 app.add_typer(sweeps.app, name="sweep")
 app.add_typer(events.app, name="event")
 app.add_typer(dead_letters.app, name="dlq")
@@ -99,8 +90,8 @@ inventory.register(app)
 statistics.register(app)
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(requested: bool) -> None:
+    if requested:
         from importlib.metadata import version
 
         print(version("runlane"))
@@ -110,15 +101,15 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def _options(
     _: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Say which.")
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
     """A durable job registry, event bridge and work queue on Temporal."""
 
 
 def main() -> None:
-    """Runs the command line; the exit code says how it ended (see `ExitCode`)."""
-    gc.set_threshold(GARBAGE)
+    """Run the CLI and map errors to an `ExitCode`."""
+    gc.set_threshold(GC_THRESHOLD)
     try:
         app()
     except CommandError as error:

@@ -1,4 +1,4 @@
-"""Lets `python -m runlane.cli` be the command."""
+"""Entry point for `python -m runlane.cli`."""
 
 from runlane.cli import main
 

@@ -1,4 +1,4 @@
-"""`runlane docs`: documents that are generated from the program, so that they cannot say something else."""
+"""Generate reference documentation from the code."""
 
 import json
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from runlane.work.docs import render_kinds
 
 
 def generated_documents() -> Mapping[Path, str]:
-    """Text of every generated document by its place in the repository."""
+    """Return the content of each generated file, keyed by repository path."""
     return {
         Path("docs/generated/openapi.json"): openapi_document(),
         Path("docs/generated/connector.schema.json"): manifest_schema(),
@@ -28,20 +28,20 @@ def generated_documents() -> Mapping[Path, str]:
 
 
 def openapi_document() -> str:
-    """OpenAPI description of the REST interface, keys sorted."""
+    """Render the OpenAPI document with sorted keys."""
     schema = create_app(Settings.model_validate({})).openapi()
     schema["x-generated"] = "from the package `api` by `runlane docs`; edit there"
     return json.dumps(schema, indent=1, sort_keys=True, ensure_ascii=False) + "\n"
 
 
 def write_docs(root: Path, *, is_check: bool) -> list[Path]:
-    """Writes documents that are not as they should be; returns them. With `is_check` nothing is written."""
+    """Rewrite outdated files and return their paths. With `is_check`, only report them."""
     changed: list[Path] = []
-    for place, text in generated_documents().items():
-        path = root / place
+    for relative_path, text in generated_documents().items():
+        path = root / relative_path
         if path.exists() and path.read_text() == text:
             continue
-        changed.append(place)
+        changed.append(relative_path)
         if not is_check:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)

@@ -1,4 +1,4 @@
-"""`runlane doctor`: is everything here, and does the data hold what it promises?"""
+"""Health and data consistency checks for `runlane doctor`."""
 
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ SIGNS: Final = {Level.OK: "✓", Level.WARN: "!", Level.FAIL: "✗"}
 
 
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[Check]:
-    """Runs the checks against the stack of the folder, or the servers that the environment names."""
+    """Check the local stack, or the servers configured in the environment."""
     adopt_running_stack(state_dir)
     more: list[Examine] = [check_gateway, check_containers]
     if invariants:
@@ -35,7 +35,7 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[Check]
     try:
         pool = await open_pool(settings.database_system_url, size=1, name="runlane-doctor")
         try:
-            # One snapshot for all statements: a running system moves between two of them.
+            # Use one snapshot, because a running system changes between statements.
             async with (
                 pool.acquire() as conn,
                 conn.transaction(isolation="repeatable_read", readonly=True),
@@ -44,12 +44,12 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[Check]
         finally:
             await pool.close()
     except (*DRIVER_ERRORS, RedisError) as error:
-        return [Check("invariants", Level.FAIL, f"cannot be checked: {error}")]
+        return [Check("invariants", Level.FAIL, f"The check could not run: {error}")]
     finally:
         await redis.aclose()
     if not violations:
-        return [Check("invariants", Level.OK, f"all hold ({len(INVARIANTS)} statements)")]
+        return [Check("invariants", Level.OK, f"All {len(INVARIANTS)} invariants hold.")]
     return [
-        Check(each.name, Level.FAIL, f"not true of {each.count}: {each.sentence} ({', '.join(each.sample)})")
+        Check(each.name, Level.FAIL, f"{each.count} violations: {each.sentence} ({', '.join(each.sample)})")
         for each in violations
     ]

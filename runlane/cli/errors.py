@@ -1,4 +1,4 @@
-"""How a command ends: exit codes, and errors that say what, why, and what to try."""
+"""CLI errors and exit codes."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -26,16 +26,16 @@ class ExitCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """What the API, or a function of ours, said of an error for programs; all of it may be empty."""
+    """Optional machine-readable details of an error."""
 
     code: str = ""
     request_id: str = ""
     fields: Mapping[str, str] = field(default_factory=dict)
-    """Path → what is wrong there."""
+    """Validation messages by field path."""
 
 
 class CommandError(Exception):
-    """Ends a command. `hint` is the next command to try."""
+    """A failure to report to the user. `hint` is a command that may resolve it."""
 
     def __init__(self, message: str, exit_code: ExitCode, *, cause: Cause = Cause(), hint: str = "") -> None:
         super().__init__(message)
@@ -46,7 +46,7 @@ class CommandError(Exception):
 
 
 def exit_code_of_status(status: int) -> ExitCode:
-    """Exit code of an HTTP status that is no success."""
+    """Map an HTTP error status to an exit code."""
     match status:
         case 401:
             return ExitCode.UNAUTHENTICATED
@@ -59,7 +59,7 @@ def exit_code_of_status(status: int) -> ExitCode:
 
 
 def from_runlane_error(error: RunlaneError) -> CommandError:
-    """Translates an error of a command that works without the API."""
+    """Convert a domain error raised by a command that bypasses the API."""
     match error:
         case NotFound():
             exit_code = ExitCode.NOT_FOUND

@@ -1,7 +1,6 @@
-"""Scanning a lab through the API, and reading what was found in the form in which the truth is written."""
+"""Scan the lab through the API and read the results for comparison with its manifest."""
 
-from runlane.cli.answers import as_object, integer_in, texts_in
-from runlane.cli.client import ApiClient, Json
+from runlane.cli.client import ApiClient, Json, get_field
 from runlane.definitions import BUILTIN
 from runlane.lab.manifest import (
     Inventory,
@@ -18,14 +17,16 @@ DEFINITION = "domain_discovery"
 
 
 def has_browser(client: ApiClient) -> bool:
-    """Whether a worker can take pictures."""
-    return any("browser" in texts_in(worker, "toolsets") for worker in client.items("/v1/workers"))
+    """Return whether any worker can take screenshots."""
+    return any(
+        "browser" in get_field(worker, "toolsets", list[str]) for worker in client.items("/v1/workers")
+    )
 
 
 def start_scan(client: ApiClient, manifest: Manifest, resolver: str, *, name: str = "demo") -> str:
-    """Adds a lab's zone as a target if need be and starts a discovery of it; returns the run's id.
+    """Start a discovery run on the lab's domain and return the run ID.
 
-    It takes pictures if the manifest has any.
+    The run includes a screenshot step if the manifest expects screenshots.
     """
     config = {
         "*": {"resolver": resolver, "allow": list(manifest.networks)},
@@ -38,27 +39,27 @@ def start_scan(client: ApiClient, manifest: Manifest, resolver: str, *, name: st
         "name": name,
         "config": config,
     }
-    return str(client.post("/v1/runs", body, once=True)["run_id"])
+    return str(client.post("/v1/runs", body, idempotent=True)["run_id"])
 
 
 def target_id(client: ApiClient, manifest: Manifest) -> str:
-    """Id of the lab's target, which is added first if need be."""
+    """Return the ID of the lab's target, creating it if necessary."""
     known = list(client.items("/v1/targets", {"value": manifest.target}))
     target = known[0] if known else client.post("/v1/targets", {"value": manifest.target})
     return str(target["id"])
 
 
 def read_inventory(client: ApiClient, manifest: Manifest) -> Inventory:
-    """Reads all that is known of the lab's target."""
+    """Fetch the full inventory of the lab's target."""
     query = {"target": target_id(client, manifest)}
     inventory = Inventory()
     for asset in client.items("/v1/assets", query):
         inventory.assets.add(asset_key(str(asset["value"])))
     for service in client.items("/v1/services", query):
-        port = integer_in(service, "port")
+        port = get_field(service, "port", int)
         inventory.services.add(service_key(str(service["host"]), port, str(service["protocol"])))
         if service["url"] is not None:
-            inventory.web.add(web_key(str(service["url"]), integer_in(service, "status")))
+            inventory.web.add(web_key(str(service["url"]), get_field(service, "status", int)))
     for url in client.items("/v1/urls", query):
         inventory.urls.add(url_key(str(url["url"])))
     for finding in client.items("/v1/findings", query):
@@ -72,4 +73,4 @@ def read_inventory(client: ApiClient, manifest: Manifest) -> Inventory:
 def _with_pictures() -> Json:
     definition = BUILTIN[DEFINITION].as_json()
     step = {"name": "Pictures", "run": "screenshot", "needs": ["http"]}
-    return {**definition, "jobs": {**as_object(definition["jobs"]), "pictures": step}}
+    return {**definition, "jobs": {**get_field(definition, "jobs", Json), "pictures": step}}

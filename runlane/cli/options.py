@@ -1,16 +1,125 @@
-"""Options that many commands share."""
+"""Options and argument parsers shared by several command groups."""
 
+import json
+import sys
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-Reason = Annotated[str | None, typer.Option("--reason", help="For those who ask later.")]
-PriorityName = Annotated[str, typer.Argument(help="critical, high, normal, low, background")]
-JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON for programs.")]
-Limit = Annotated[int, typer.Option("--limit", min=1, max=100_000, help="Rows at most.")]
+from runlane.cli.client import ApiClient, Json
+from runlane.cli.errors import CommandError, ExitCode
+
+Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
+PriorityName = Annotated[str, typer.Argument(help="One of: critical, high, normal, low, background.")]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print the output as JSON.")]
+Limit = Annotated[int, typer.Option("--limit", min=1, max=100_000, help="Maximum number of rows.")]
 InNetwork = Annotated[
-    str | None, typer.Option("--in-network", help="Only in this internal network: its name or id.")
+    str | None, typer.Option("--in-network", help="Apply only to this internal network (name or ID).")
 ]
 Sort = Annotated[
-    str | None, typer.Option("--sort", help="Order of the list, such as -created_at (descending).")
+    str | None, typer.Option("--sort", help="Sort field; prefix with - for descending, as in -created_at.")
 ]
+
+
+RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix or @last.")]
+Targets = Annotated[
+    list[str] | None,
+    typer.Option("--target", "-t", help="Target value, ID or ID suffix. Repeatable."),
+]
+Groups = Annotated[
+    list[str] | None, typer.Option("--group", "-g", help="Target group name or ID. Repeatable.")
+]
+Tags = Annotated[list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")]
+Definition = Annotated[
+    str,
+    typer.Option(
+        "--definition", "-d", help="Name of a saved or built-in definition, or @file (YAML or JSON)."
+    ),
+]
+Options = Annotated[
+    list[str] | None,
+    typer.Option("--set", help="STEP.OPTION=VALUE; use * for all steps. Repeatable."),
+]
+JobId = Annotated[str, typer.Argument(help="Job ID, ID suffix or @last.")]
+PlatformFlag = Annotated[
+    bool, typer.Option("--platform", help="Apply to all workspaces. Requires a platform key.")
+]
+Toolset = Annotated[str | None, typer.Option("--toolset", help="Apply only to this toolset.")]
+Allow = Annotated[
+    list[str] | None,
+    typer.Option("--allow", metavar="CIDR", help="Allow scans of this non-public range. Repeatable."),
+]
+
+
+def new_run(definition: str, options: list[str] | None) -> Json:
+    """Build the `definition` and `config` fields of a run request."""
+    return {"definition": read_definition(definition), "config": parse_options(options or [])}
+
+
+def selection(
+    client: ApiClient, targets: list[str] | None, groups: list[str] | None, tags: list[str] | None
+) -> Json:
+    """Build the target selection fields of a request.
+
+    Raises:
+        CommandError: The selection is empty, or a target does not exist.
+    """
+    if not (targets or groups or tags):
+        raise CommandError("Specify --target, --group or --tag.", ExitCode.USAGE)
+    found = [client.resolve_target(each) for each in targets or []]
+    return {"targets": found, "groups": groups or [], "tags": tags or []}
+
+
+def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
+    """Parse `step.option=value` pairs. Values that are not valid JSON are kept as strings.
+
+    Raises:
+        CommandError: A pair is malformed.
+    """
+    config: dict[str, dict[str, object]] = {}
+    for text in options:
+        path, equals, value = text.partition("=")
+        step, dot, option = path.partition(".")
+        if not (equals and dot and step and option):
+            raise CommandError(f"--set expects STEP.OPTION=VALUE, but got {text!r}.", ExitCode.USAGE)
+        try:
+            config.setdefault(step, {})[option] = json.loads(value)
+        except ValueError:
+            config.setdefault(step, {})[option] = value
+    return config
+
+
+def read_definition(text: str) -> object:
+    """Load the definition in `@file`, or return a definition name unchanged.
+
+    Raises:
+        CommandError: The file cannot be read.
+    """
+    if not text.startswith("@"):
+        return text
+    from runlane.definitions import load_definition
+
+    try:
+        source = Path(text[1:]).read_bytes()
+    except OSError as error:
+        raise CommandError(f"Cannot read {text[1:]}: {error.strerror}.", ExitCode.USAGE) from error
+    return load_definition(source)
+
+
+def without_none(**values: str | None) -> dict[str, str]:
+    """Drop the options that were not given."""
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
+    """Prompt before a bulk cancellation. Without a terminal, require --yes."""
+    if yes:
+        return
+    conditions = " ".join(f"{name}={value}" for name, value in filters.items())
+    if not sys.stdin.isatty():
+        raise CommandError(
+            f"This cancels every {noun} with {conditions}. Confirm with --yes.", ExitCode.USAGE
+        )
+    typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)

@@ -1,42 +1,60 @@
-"""What commands print: data on stdout, everything else on stderr."""
+"""Terminal output. Data goes to stdout; progress, hints and errors go to stderr."""
 
 import json
+import re
 import sys
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final
 
-from runlane.cli.errors import CommandError
-from runlane.cli.text import age, visible
+from runlane.cli.client import Json, Query, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
 
-_TIMES: Final = ("_at", "_seen")
-"""Endings of the keys that hold a time."""
+_TIME_SUFFIXES: Final = ("_at", "_seen")
+"""Suffixes of keys whose values are timestamps."""
+_CONTROL_NAMES: Final = {
+    "\x1b": "ESC",
+    "\r": "CR",
+    "\n": "LF",
+    "\t": "TAB",
+    "\0": "NUL",
+    "\x07": "BEL",
+    "\x08": "BS",
+}
+_HIDDEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
+"""Unicode categories of invisible characters, such as controls, bidi marks and surrogates."""
+
+_DAY_S: Final = 86_400
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": _DAY_S}
+_AGO: Final = re.compile(r"(\d{1,6})([smhd])")
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """One column of a list: its heading, and the key of the row (dots go into objects)."""
+    """A table column. `key` is a dotted path into each row."""
 
     heading: str
     key: str
 
 
 def print_json(value: object) -> None:
-    """Prints one line of JSON. Only ASCII: nothing in it can steer a terminal."""
+    """Print one line of JSON, escaped to ASCII so that it cannot control the terminal."""
     print(json.dumps(value, separators=(",", ":"), ensure_ascii=True), flush=True)
 
 
 def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) -> None:
-    """Prints a table: fitted to a terminal, tab-separated with its heading for a pipe."""
+    """Print a table: aligned on a terminal, tab-separated in a pipe."""
     headings = [column.heading for column in columns]
     if not sys.stdout.isatty():
-        cells = [[visible(_pick(row, column.key)) for column in columns] for row in rows]
+        cells = [[escape_controls(_pick(row, column.key)) for column in columns] for row in rows]
         for line in (headings, *cells):
             print("\t".join(line))
         return
     now = datetime.now(UTC)
-    cells = [[_for_people(_pick(row, column.key), column.key, now) for column in columns] for row in rows]
+    cells = [[_format_cell(_pick(row, column.key), column.key, now) for column in columns] for row in rows]
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -45,51 +63,59 @@ def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) 
     for heading in headings:
         table.add_column(heading, overflow="fold" if heading == "ID" else "ellipsis", no_wrap=heading == "ID")
     for line in cells:
-        table.add_row(*(Text(cell) for cell in line))  # Text: brackets in foreign text are no markup
+        table.add_row(*(Text(cell) for cell in line))  # Text disables markup in untrusted values.
     Console().print(table)
 
 
 def print_fields(pairs: Sequence[tuple[str, object]]) -> None:
-    """Prints one thing as `name: value` lines."""
+    """Print aligned name and value pairs."""
     width = max(len(name) for name, _ in pairs)
     for name, value in pairs:
-        print(f"{name:<{width}}  {visible(value)}")
+        print(f"{name:<{width}}  {escape_controls(value)}")
 
 
-def print_done(done: object, said: str, *, as_json: bool) -> None:
-    """Prints what was done: as JSON, or as a word to the person."""
+def print_resource(resource: object, pairs: Sequence[tuple[str, object]], *, as_json: bool) -> None:
+    """Print a resource as JSON, or its selected fields."""
     if as_json:
-        print_json(done)
+        print_json(resource)
     else:
-        note(said)
+        print_fields(pairs)
 
 
-def print_made(made: object, value: object, said: str, *, as_json: bool) -> None:
-    """Prints what was made: as JSON, or the value that a script goes on with and a word to the person."""
+def print_result(result: object, message: str, *, as_json: bool) -> None:
+    """Print the result as JSON, or a confirmation on stderr."""
     if as_json:
-        print_json(made)
+        print_json(result)
+    else:
+        note(message)
+
+
+def print_created(created: object, value: object, message: str, *, as_json: bool) -> None:
+    """Print a new resource as JSON, or `value` on stdout and a confirmation on stderr."""
+    if as_json:
+        print_json(created)
     else:
         print(value)
-        note(said)
+        note(message)
 
 
 def note(text: str) -> None:
-    """Says something to the person: progress, hints, warnings."""
-    print(visible(text), file=sys.stderr, flush=True)
+    """Print a progress message, hint or warning on stderr."""
+    print(escape_controls(text), file=sys.stderr, flush=True)
 
 
 def print_error(error: CommandError) -> None:
-    """Prints what went wrong, why, and what to try; no credential that a server's message quotes."""
+    """Print an error with its details and hint, redacting credentials."""
     from runlane.events.scrub import scrub_text
 
     first, *rest = scrub_text(error.message).splitlines() or [""]
     note(f"error: {first}")
-    for line in rest:  # the end of a log, say
+    for line in rest:  # For example, a log excerpt.
         note(line)
     cause = error.cause
-    for path, fault in cause.fields.items():
-        if fault != error.message:
-            note(f"       {path}: {scrub_text(fault)}")
+    for path, problem in cause.fields.items():
+        if problem != error.message:
+            note(f"       {path}: {scrub_text(problem)}")
     details = [f"code: {cause.code}"] if cause.code else []
     details += [f"request: {cause.request_id}"] if cause.request_id else []
     if details:
@@ -98,9 +124,9 @@ def print_error(error: CommandError) -> None:
         note(f"  try: {error.hint}")
 
 
-def _for_people(value: object, key: str, now: datetime) -> str:
-    is_time = isinstance(value, str) and key.endswith(_TIMES)
-    return age(str(value), now) if is_time else visible(value)
+def _format_cell(value: object, key: str, now: datetime) -> str:
+    is_time = isinstance(value, str) and key.endswith(_TIME_SUFFIXES)
+    return format_age(str(value), now) if is_time else escape_controls(value)
 
 
 def _pick(row: Mapping[str, object], key: str) -> object:
@@ -112,3 +138,108 @@ def _pick(row: Mapping[str, object], key: str) -> object:
     if isinstance(value, list):
         return ", ".join(str(each) for each in value)
     return value
+
+
+def write_new_file(path: Path, body: bytes) -> None:
+    """Write a file without overwriting an existing one.
+
+    Raises:
+        CommandError: The file exists or cannot be written.
+    """
+    try:
+        with path.open("xb") as file:
+            file.write(body)
+    except OSError as error:
+        raise CommandError(f"Cannot write {path}: {error.strerror}.", ExitCode.USAGE) from error
+
+
+def escape_controls(value: object) -> str:
+    """Escape control characters in untrusted text as `⟦…⟧`. None becomes `-`."""
+    if value is None:
+        return "-"
+    text = str(value)
+    if text.isprintable():
+        return text
+    return "".join(_escape(character) for character in text)
+
+
+def format_age(text: str, now: datetime) -> str:
+    """Format a timestamp as an age (`3 h ago`) within the past day, or else as a local date and time."""
+    moment = datetime.fromisoformat(text)
+    seconds = int((now - moment).total_seconds())
+    if not 0 <= seconds < _DAY_S:
+        return moment.astimezone().strftime("%Y-%m-%d %H:%M")
+    for unit, size in (("h", 3600), ("min", 60)):
+        if seconds >= size:
+            return f"{seconds // size} {unit} ago"
+    return f"{seconds} s ago"
+
+
+def parse_time(text: str | None) -> str | None:
+    """Convert an age (`30s`, `15m`, `24h`, `7d`) to a timestamp. Return other input unchanged."""
+    ago = _AGO.fullmatch(text) if text is not None else None
+    if ago is None:
+        return text
+    return (datetime.now(UTC) - timedelta(seconds=int(ago[1]) * _UNITS_S[ago[2]])).isoformat()
+
+
+def _escape(character: str) -> str:
+    if character in _CONTROL_NAMES:
+        return f"⟦{_CONTROL_NAMES[character]}⟧"
+    if unicodedata.category(character) in _HIDDEN:
+        return f"⟦U+{ord(character):04X}⟧"
+    return character
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """A collection's path and display options."""
+
+    path: str
+    columns: Sequence[Column]
+    limit: int
+    sort: str | None
+    as_json: bool
+
+
+def print_list(listing: Listing, query: Query | None = None, *, extra_rows: Sequence[Json] = ()) -> None:
+    """Print up to `limit` rows, with a note if more exist. JSON output is `{"items": […]}`."""
+    params: dict[str, str | int | list[str]] = dict(query or {})
+    if listing.sort:
+        params["sort"] = listing.sort
+    with open_client() as client:
+        rows: list[Mapping[str, object]] = list(client.items(listing.path, params, listing.limit + 1))
+    rows += extra_rows
+    shown = rows[: listing.limit]
+    if listing.as_json:
+        print_json({"items": shown})
+    else:
+        print_rows(shown, listing.columns)
+    if len(rows) > listing.limit:
+        note(f"Showing the first {listing.limit} rows. Increase --limit to see more.")
+
+
+def print_all(path: str, columns: Sequence[Column], query: Query | None = None, *, as_json: bool) -> None:
+    """Fetch and print an unpaginated collection."""
+    with open_client() as client:
+        found = client.get(path, query)
+    if as_json:
+        print_json(found)
+    else:
+        print_rows(get_field(found, "items", list[Json]), columns)
+
+
+@dataclass(frozen=True, slots=True)
+class ScopedCollection:
+    """A collection that exists both per workspace and platform-wide."""
+
+    kind: str
+    columns: Sequence[Column]
+
+    def path(self, platform: bool) -> str:
+        """Return the platform or workspace API path."""
+        return f"/v1/platform/{self.kind}" if platform else f"/v1/{self.kind}"
+
+    def print(self, platform: bool, *, as_json: bool) -> None:
+        """Fetch and print the collection."""
+        print_all(self.path(platform), self.columns, as_json=as_json)

@@ -1,21 +1,24 @@
-"""The whole platform on one machine: servers, schema, a workspace with its keys, and every process."""
+"""Run a complete local installation: servers, schema, default workspace and Runlane processes."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 from uuid import UUID
 
-from runlane.cli.processes import migrate_database
-from runlane.cli.profile import FILE, Profile, read_profile, write_profile
-from runlane.cli.readiness import ApiProbe, WorkerProbe
+import httpx2
+
+from runlane.cli.client import PROFILE_FILE, Json, Profile, as_object, get_field, read_profile, write_profile
+from runlane.cli.commands.processes import migrate_database
 from runlane.db import keys, workers, workspaces
 from runlane.db.pool import Connection, Pool, open_pool
-from runlane.errors import NotFound, Unauthenticated
+from runlane.db.workers import WorkerStatus
+from runlane.errors import NotFound, Unauthenticated, Unavailable
 from runlane.settings import Settings
 from runlane.stack.processes import ProcessSpec
 from runlane.stack.services import check_listening
@@ -27,12 +30,12 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "api": ("api",),
     "core": ("worker", "core"),
     "results": ("worker", "results"),
-    "work": ("worker", "work"),
+    "work": ("worker", "queue"),
     "lanes": ("lanes",),
     "gateway": ("gateway",),
     "scan": ("worker", "scan"),
 }
-"""Product processes by name, as arguments of the command."""
+"""CLI arguments of each process, by name."""
 
 _NOT_FOR_SCAN_HOSTS: Final = (
     "RUNLANE_DATABASE_URL",
@@ -45,19 +48,21 @@ _NOT_FOR_SCAN_HOSTS: Final = (
     "RUNLANE_KEY_PEPPER",
     "RUNLANE_SECRET_KEYS",
 )
-"""A scan worker gets none of these, here as little as on a host of its own."""
+"""Withheld from the local scan worker, just as from a remote one."""
+_TIMEOUT_S: Final = 3.0
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
 class PlatformOptions:
-    """What to run and where."""
+    """The state directory and processes of a local installation."""
 
     state_dir: Path
     allowed_networks: tuple[str, ...] = ()
-    """Networks that the workspace may scan besides global addresses; added to those it has."""
+    """Non-public networks to add to the workspace's allowlist."""
     processes: tuple[str, ...] = tuple(PROCESSES)
     guarded: bool = False
-    """Take the servers down even if this process is killed: for tests."""
+    """Stop the servers even if this process is killed. Used by tests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,17 +75,17 @@ class Platform:
 
     @property
     def workspace_id(self) -> UUID:
-        """The workspace `default`."""
+        """The ID of the default workspace."""
         return UUID(self.profile.workspace_id)
 
 
 @asynccontextmanager
 async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> AsyncIterator[Platform]:
-    """Runs everything for the length of the block; state stays, so that the next call goes on from it.
+    """Run the platform for the duration of the context. Its data is kept for the next start.
 
     Raises:
-        StackBusy: another process runs this folder.
-        StackError: a server or process could not be started.
+        StackBusy: Another process is using the state directory.
+        StackError: A server or process could not be started.
     """
     async with Stack.open(options.state_dir, env, guarded=options.guarded) as stack:
         url = f"http://127.0.0.1:{stack.port('api')}"
@@ -93,11 +98,11 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """What the processes are started with."""
+    """Initial state needed to start the processes."""
 
     profile: Profile
     last_join: datetime | None
-    """When a worker joined last, before ours was started."""
+    """The latest worker join before this startup."""
 
 
 async def _start_processes(stack: Stack, options: PlatformOptions, seeded: _Seeded) -> None:
@@ -116,8 +121,8 @@ def _settings(environment: Mapping[str, str]) -> Settings:
 
 
 async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
-    """Finds or makes the workspace and its two keys, and writes them down for commands in other terminals."""
-    path = options.state_dir / FILE
+    """Ensure that the default workspace and its keys exist, and write the CLI profile."""
+    path = options.state_dir / PROFILE_FILE
     known = read_profile(path) or Profile(settings.api_url, "")
     pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
     try:
@@ -136,6 +141,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         api_key=api_key,
         workspace_id=str(workspace_id),
         temporal_ui_url=settings.temporal_ui_url,
+        temporal_namespace=settings.temporal_namespace,
         enrolment_key=enrolment_key,
     )
     write_profile(path, profile)
@@ -158,7 +164,7 @@ class _Seeder:
     pepper: bytes
 
     async def key(self, known: str, name: str, scopes: list[str]) -> str:
-        """Keeps a key that still opens this workspace, else makes one."""
+        """Return the known key if it is valid for this workspace; otherwise create one."""
         async with self.pool.acquire() as conn, conn.transaction():
             try:
                 principal = await keys.authenticate(conn, known, self.pepper)
@@ -185,3 +191,89 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         env["RUNLANE_WORKER_ENROLMENT_KEY"] = profile.enrolment_key
     argv = python_argv("runlane.cli", *PROCESSES[name])
     return ProcessSpec(name=name, argv=argv, env=env, ready=ready)
+
+
+@dataclass(frozen=True, slots=True)
+class ApiProbe:
+    """A readiness probe for the API."""
+
+    profile: Profile
+
+    async def ready(self) -> None:
+        """Check that the API accepts requests.
+
+        Raises:
+            Unavailable: The process is not ready.
+        """
+        await self.get("/readyz")
+
+    async def get(self, path: str) -> dict[str, object]:
+        """Fetch a JSON object from the API.
+
+        Raises:
+            Unavailable: The API is unreachable or returned an error.
+        """
+        headers = {"Authorization": f"Bearer {self.profile.api_key}"}
+        url = self.profile.api_url
+        async with httpx2.AsyncClient(base_url=url, trust_env=False, timeout=_TIMEOUT_S) as client:
+            try:
+                response = await client.get(path, headers=headers)
+            except httpx2.TransportError as error:
+                raise Unavailable(f"Cannot reach the API: {error}") from error
+        if not response.is_success:
+            raise Unavailable(f"{path} returned HTTP {response.status_code}.")
+        return as_object(response.json())
+
+
+class WorkerProbe:
+    """A readiness probe for a newly started scan worker.
+
+    A worker that was killed together with the API is still recorded as `online`, so status alone
+    is not enough. The worker must have joined after `last_join`, which advances on every
+    successful check.
+    """
+
+    def __init__(self, api: ApiProbe, last_join: datetime | None) -> None:
+        self._api = api
+        self._last_join = last_join
+
+    async def ready(self) -> None:
+        """Check that a new scan worker has joined and is online.
+
+        Raises:
+            Unavailable: The process is not ready.
+        """
+        page = await self._api.get("/v1/workers?limit=200")
+        online = [row for row in get_field(page, "items", list[Json]) if row["status"] == WorkerStatus.ONLINE]
+        newest = max((datetime.fromisoformat(str(row["joined_at"])) for row in online), default=None)
+        if newest is None or (self._last_join is not None and newest <= self._last_join):
+            raise Unavailable("No new scan worker is online yet.")
+        self._last_join = newest
+
+
+async def until_interrupted(work: Coroutine[object, object, ResultT]) -> ResultT | None:
+    """Run `work`. On the first signal, cancel it, wait for its cleanup and return None.
+
+    Later signals are ignored, because a second cancellation would interrupt the cleanup.
+    """
+    loop = asyncio.get_running_loop()
+    task = asyncio.create_task(work)
+    interrupted = False
+
+    def stop() -> None:
+        nonlocal interrupted
+        if not interrupted:
+            interrupted = True
+            task.cancel()
+
+    for each in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(each, stop)
+    try:
+        await asyncio.wait([task])
+    finally:
+        if not task.done():
+            task.cancel()
+            await asyncio.wait([task])
+        for each in (signal.SIGINT, signal.SIGTERM):
+            loop.remove_signal_handler(each)
+    return None if interrupted and task.cancelled() else task.result()

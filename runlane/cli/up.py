@@ -1,4 +1,4 @@
-"""`runlane up`: everything in the foreground, with a live view of what runs."""
+"""Run the local stack with a live view of its processes."""
 
 import asyncio
 import os
@@ -12,11 +12,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from runlane.cli.client import PROFILE_FILE
 from runlane.cli.errors import Cause, CommandError, ExitCode
-from runlane.cli.interrupt import until_interrupted
 from runlane.cli.output import note
-from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.cli.profile import FILE
+from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
 from runlane.errors import Conflict
 from runlane.observability import configure
 
@@ -28,10 +27,10 @@ _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "
 
 
 async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: bool) -> None:
-    """Runs the platform until SIGINT or SIGTERM, at any moment of its start too.
+    """Run the platform until SIGINT or SIGTERM, which may also arrive during startup.
 
     Raises:
-        CommandError: another supervisor runs this folder.
+        CommandError: Another supervisor is using the state directory.
     """
     configure("console", "warning")
     try:
@@ -40,25 +39,25 @@ async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: boo
         cause = Cause(error.code)
         raise CommandError(error.detail, ExitCode.REFUSED, cause=cause, hint="runlane down") from error
     if not is_detached:
-        note("stopped")
+        note("Stopped.")
 
 
 async def _run(options: PlatformOptions, *, is_detached: bool) -> None:
-    note(f"starting servers and processes in {options.state_dir} …")
+    note(f"Starting servers and processes in {options.state_dir}…")
     async with open_platform(options, os.environ) as platform:
-        _say_where(platform)
+        _print_endpoints(platform)
         if is_detached:
             platform.stack.detach()
         else:
             await _show(platform)
 
 
-def _say_where(platform: Platform) -> None:
+def _print_endpoints(platform: Platform) -> None:
     profile = platform.profile
     note(f"API           {profile.api_url}/v1")
-    note(f"key           in {platform.settings.state_dir / FILE}, where commands look for it")
+    note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     note(f"Temporal UI   {profile.temporal_ui_url}")
-    note("next:         runlane target add example.com && runlane run start --target example.com")
+    note("Next:         runlane target create YOUR_DOMAIN && runlane run start --target YOUR_DOMAIN")
 
 
 async def _show(platform: Platform) -> None:
@@ -67,12 +66,12 @@ async def _show(platform: Platform) -> None:
             while True:
                 live.update(_table(platform.stack.status()), refresh=True)
                 await asyncio.sleep(REFRESH_S)
-    told: dict[str, str] = {}
+    printed: dict[str, str] = {}
     while True:
         for each in platform.stack.status():
             line = f"{each.name}: {each.state} pid={each.pid} restarts={each.restarts}"
-            if told.get(each.name) != line:
-                told[each.name] = line
+            if printed.get(each.name) != line:
+                printed[each.name] = line
                 note(line)
         await asyncio.sleep(REFRESH_S)
 

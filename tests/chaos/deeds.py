@@ -18,8 +18,7 @@ import httpx2
 import structlog
 
 from runlane import names
-from runlane.cli.answers import as_object, objects_in
-from runlane.cli.client import Json
+from runlane.cli.client import Json, as_object, get_field
 from tests.e2e.installation import Installation
 
 log = structlog.get_logger(__name__)
@@ -153,7 +152,7 @@ class Operator:
             except httpx2.TransportError:
                 response = None
             if response is not None and response.is_success:
-                return objects_in(as_object(response.json()), "items")
+                return get_field(as_object(response.json()), "items", list[Json])
             await asyncio.sleep(RETRY_S)
 
     async def faults(self) -> list[str]:

@@ -138,7 +138,7 @@ class Load:
         }
         targets = [target_id(api, manifest)]
         body: Json = {"definition": DEFINITION, "targets": targets, "name": "scan", "config": config}
-        return str(api.post("/v1/runs", body, once=True)["run_id"])
+        return str(api.post("/v1/runs", body, idempotent=True)["run_id"])
 
     async def _start(self, source: Mapping[str, object], targets: list[UUID], kind: str = "bench") -> UUID:
         workspace_id = self.installation.platform.workspace_id

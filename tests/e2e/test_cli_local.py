@@ -84,12 +84,12 @@ def _processes_of(folder: Path) -> list[str]:
 async def test_up_serves_until_it_is_told_to_end_and_goes_on_from_its_state(tmp_path: Path) -> None:
     async with _command(tmp_path, "up", "--allow", BASE) as process:
         await _wait_for(process, "scan: ready")
-        added = await _run(tmp_path, "target", "add", "127.21.0.3")
+        added = await _run(tmp_path, "target", "create", "127.21.0.3")
         twin = await _run(tmp_path, "up")
         doctor = await _run(tmp_path, "doctor", "--invariants", "--json")
         process.send_signal(signal.SIGTERM)
         _, err = await process.communicate()
-    assert (process.returncode, err.decode().splitlines()[-1]) == (0, "stopped")
+    assert (process.returncode, err.decode().splitlines()[-1]) == (0, "Stopped.")
     assert added.code == 0, added.err
     assert (twin.code, "stack.busy" in twin.err) == (ExitCode.REFUSED, True)
     assert doctor.code == 0, doctor.out
@@ -106,7 +106,7 @@ async def test_up_serves_until_it_is_told_to_end_and_goes_on_from_its_state(tmp_
     assert [row["value"] for row in json.loads(listed.out)["items"]] == ["127.21.0.3"]
     assert [row["status"] for row in json.loads(workers.out)["items"]] == ["online"]
     assert "scan" in stopped.err
-    assert again.err == "nothing was running\n"
+    assert again.err == "Nothing was running.\n"
     assert _processes_of(tmp_path) == []
 
 

@@ -346,7 +346,7 @@ async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
         ):
             added = await terminal.run(
                 "integration",
-                "add",
+                "create",
                 "webhook",
                 "siem",
                 "--set",
@@ -360,7 +360,7 @@ async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
                 await until(partial(_reached, target, number))
             tested = await terminal.run("integration", "test", "siem")
         listed = await terminal.run("integration", "deliveries", "siem", "--json")
-        removed = await terminal.run("integration", "remove", "siem")
+        removed = await terminal.run("integration", "delete", "siem")
 
     key = json.loads(added.out)["signing_key"]
     for request in target.received:

@@ -132,9 +132,9 @@ async def test_limits_and_shares_are_set_on_the_command_line(
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         put = await terminal.run("limit", "set", "--toolset", "probe", "--in-progress", "4", "--json")
         listed = await terminal.run("limit", "list")
-        removed = await terminal.run("limit", "remove", "--toolset", "probe")
+        removed = await terminal.run("limit", "delete", "--toolset", "probe")
         rules = await terminal.run(
-            "workspace", "set", "ours", "--allow-shared", "--shared-share", "0.25", "--json"
+            "workspace", "update", "ours", "--allow-shared", "--shared-fraction", "0.25", "--json"
         )
 
     assert put.json["max_in_progress"] == 4

@@ -77,8 +77,8 @@ async def test_picture_is_saved_to_a_new_file(
         listed = await terminal.run("screenshot", "list", "--json")
         (row,) = json.loads(listed.out)["items"]
 
-        saved = await terminal.run("screenshot", "save", row["id"], "page.png")
-        again = await terminal.run("screenshot", "save", row["id"], "page.png")
+        saved = await terminal.run("screenshot", "download", row["id"], "page.png")
+        again = await terminal.run("screenshot", "download", row["id"], "page.png")
 
     assert (saved.code, again.code) == (0, ExitCode.USAGE), saved.err
     assert (tmp_path / "page.png").read_bytes() == png()

@@ -32,9 +32,9 @@ async def test_person_reads_what_it_is_told_and_says_what_it_wants_to_hear(
         read = await terminal.run("notification", "read", rows[0]["id"], "--json")
         neither = await terminal.run("notification", "read")
         muted = await terminal.run("notification", "mute", "--type", "job", "--minutes", "5", "--json")
-        removed = await terminal.run("notification", "rule", "remove", "mine")
+        removed = await terminal.run("notification", "rule", "delete", "mine")
 
-    assert (saved.code, saved.err) == (0, "rule mine\n")
+    assert (saved.code, saved.err) == (0, "Saved rule mine.\n")
     assert (len(rows), read.json) == (2, {"changed": 1})
     assert neither.code == ExitCode.USAGE
     assert (muted.json["type"], removed.code) == ("job", 0)

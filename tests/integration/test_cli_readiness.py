@@ -6,8 +6,8 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.cli.profile import Profile
-from runlane.cli.readiness import ApiProbe, WorkerProbe
+from runlane.cli.client import Profile
+from runlane.cli.platform import ApiProbe, WorkerProbe
 from runlane.db.pool import Pool
 from runlane.db.workers import Home, Life, enrol, last_join, rejoin
 from runlane.errors import Unavailable

@@ -90,10 +90,10 @@ async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal)
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is no JSON"),
-        (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is no number"),
+        (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
+        (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is not a valid number"),
         (("@nothing.json",), ExitCode.USAGE, "nothing.json"),
-        (("@nothing.json", "--key", "k"), ExitCode.USAGE, "options in it"),
+        (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them in the file"),
         (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),
         (("paint_fence",), ExitCode.REFUSED, "code: kind.unknown"),
         (("render_doc",), ExitCode.REFUSED, "code: kind.no_handler"),
@@ -122,7 +122,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     assert [(each["id"], each["last_error"]) for each in found] == [(other, "it broke"), (one, "it broke")]
     assert of_one.json == {"id": one, "status": "runnable", "changed": True}
     assert (again.code, "code: work.not_failed" in again.err) == (ExitCode.REFUSED, True)
-    assert "1 item is tried again" in by_filter.err
+    assert "Requeued 1 item." in by_filter.err
     assert await queue.status(UUID(one), UUID(other)) == ["runnable", "runnable"]
     assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
 
@@ -136,7 +136,7 @@ async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal,
     of_kind = await terminal.run("work", "cancel", "--kind", "render_doc", "--yes", "--json")
 
     assert of_one.json["changed"] is True
-    assert (unasked.code, "say --yes" in unasked.err) == (ExitCode.USAGE, True)
+    assert (unasked.code, "Confirm with --yes" in unasked.err) == (ExitCode.USAGE, True)
     assert nothing.code == ExitCode.USAGE
     assert of_kind.json == {"items": 2}
     assert await queue.status(one, two, three) == ["cancelled"] * 3

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from asyncpg.connection import LoggedQuery
 
-from runlane.cli.answers import objects_in
+from runlane.cli.client import Json, get_field
 from runlane.connectors import Manifest, read_manifest
 from runlane.db.acts import Act
 from runlane.db.config_profiles import NewProfile, save_profile
@@ -258,9 +258,11 @@ async def test_connectors_over_http_and_on_the_command_line(
     digest = str(ECHO["digest"])
     async with api.caller("ours") as ours, api.caller("theirs") as theirs, served(api.app) as url:
         terminal = Terminal(url, ours.key, tmp_path, api.settings)
-        unfit = await terminal.run("connector", "check", ".")
-        fits = await terminal.run("connector", "check", ".", "--digest", digest, "--json")
-        added = await terminal.run("connector", "add", ".", "--digest", digest, "--reason", "new", "--json")
+        unfit = await terminal.run("connector", "validate", ".")
+        fits = await terminal.run("connector", "validate", ".", "--digest", digest, "--json")
+        added = await terminal.run(
+            "connector", "create", ".", "--digest", digest, "--reason", "new", "--json"
+        )
         listed = await terminal.run("connector", "list", "--json")
         shown = await terminal.run("connector", "show", "echo")
         off = await terminal.run("connector", "disable", "echo", "--json")
@@ -286,7 +288,7 @@ async def test_connectors_over_http_and_on_the_command_line(
     assert "digest" in unfit.err
     assert fits.json["limits"] == manifest().as_json()["limits"]
     assert (added.json["slug"], added.json["is_changed"], added.json["enabled"]) == ("echo", True, True)
-    assert [each["digest"] for each in objects_in(listed.json, "items")] == [digest]
+    assert [each["digest"] for each in get_field(listed.json, "items", list[Json])] == [digest]
     assert digest in shown.out
     assert (off.json["enabled"], on.code) == (False, 0)
     assert f"the tool {added.json['tool_id']} is switched off" in plan.json()["missing"]

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.cli.answers import objects_in
+from runlane.cli.client import Json, get_field
 from runlane.db import scope
 from runlane.db.acts import Act
 from runlane.db.exclusions import MAX_EXCLUSIONS, NewExclusion, add_exclusion
@@ -177,9 +177,9 @@ async def test_exclusions_over_http_and_on_the_command_line(
     async with api.caller("ours") as ours, api.caller("theirs") as theirs, served(api.app) as url:
         terminal = Terminal(url, ours.key, tmp_path, api.settings)
         added = await terminal.run(
-            "exclusion", "add", "--domain", "pay.example.com", "--reason", "fragile", "--json"
+            "exclusion", "create", "--domain", "pay.example.com", "--reason", "fragile", "--json"
         )
-        both = await terminal.run("exclusion", "add", "--domain", "a.test", "--port", "22")
+        both = await terminal.run("exclusion", "create", "--domain", "a.test", "--port", "22")
         listed = await terminal.run("exclusion", "list", "--json")
         row = added.json
 
@@ -189,7 +189,7 @@ async def test_exclusions_over_http_and_on_the_command_line(
             "/v1/exclusions", json={"kind": "port", "value": "22", "target_id": row["id"]}
         )
         refused = await ours.http.post("/v1/platform/exclusions", json={"kind": "port", "value": "22"})
-        removed = await terminal.run("exclusion", "remove", str(row["id"]), "--json")
+        removed = await terminal.run("exclusion", "delete", str(row["id"]), "--json")
 
     assert (row["kind"], row["value"], row["reason"], row["jobs"]) == (
         "domain",
@@ -199,7 +199,7 @@ async def test_exclusions_over_http_and_on_the_command_line(
     )
     assert row["created_by"]
     assert both.code == 2
-    assert [each["id"] for each in objects_in(listed.json, "items")] == [row["id"]]
+    assert [each["id"] for each in get_field(listed.json, "items", list[Json])] == [row["id"]]
     assert_problem(bad, 422, "exclusion.network")
     assert_problem(foreign, 404, "exclusion.not_found")
     assert_problem(no_target, 404, "target.not_found")

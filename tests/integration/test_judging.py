@@ -197,12 +197,12 @@ async def test_person_judges_findings_on_the_command_line(
     one, other = await ids_of(caller)
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        single = await terminal.run("finding", "judge", "confirmed", one[-12:], "--reason", "seen")
-        both = await terminal.run("finding", "judge", "accepted", one, other, "--reason", "old", "--json")
+        single = await terminal.run("finding", "triage", "confirmed", one[-12:], "--reason", "seen")
+        both = await terminal.run("finding", "triage", "accepted", one, other, "--reason", "old", "--json")
         listed = await terminal.run("finding", "list", "--json")
-        wrong = await terminal.run("finding", "judge", "fixed", one, "--reason", "no")
+        wrong = await terminal.run("finding", "triage", "fixed", one, "--reason", "no")
 
-    assert "1 judged" in single.err
+    assert "Findings updated: 1." in single.err
     assert both.json == {"changed": 2}
     assert {row["status"] for row in listed.json["items"]} == {"accepted"}  # type: ignore[attr-defined]  # JSON
     assert wrong.code != 0

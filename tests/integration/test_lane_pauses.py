@@ -231,7 +231,7 @@ async def test_operator_pauses_a_lane_and_purges_entries_of_no_workspace_on_the_
     assert none.code != 0
     assert foreign.json() == {"letters": 0}
     assert (purged.json, listed.json) == ({"letters": 1}, {"items": []})
-    assert ("audit paused" in paused.err, "was paused before" in again.err) == (True, True)
+    assert ("audit was paused" in paused.err, "was already paused" in again.err) == (True, True)
     assert "a move" in status.out + status.err
     assert resumed.json == {"lane": "audit", "changed": True}
 

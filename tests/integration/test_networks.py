@@ -323,9 +323,9 @@ async def test_networks_are_managed_from_the_command_line(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         made = await terminal.run("network", "create", "site", SITE, "--json")
-        edited = await terminal.run("network", "edit", "site", "--cidr", "10.1.0.0/17")
+        edited = await terminal.run("network", "update", "site", "--cidr", "10.1.0.0/17")
         shown = await terminal.run("network", "show", "site")
-        added = await terminal.run("target", "add", "10.1.2.3", "--network", "site")
+        added = await terminal.run("target", "create", "10.1.2.3", "--network", "site")
         listed = await terminal.run("target", "list", "--network", "site", "--json")
         key = await terminal.run(
             "key", "create", "edge", "-w", str(caller.workspace_id), "--network", "site", "--json"

@@ -337,10 +337,10 @@ async def test_project_is_made_listed_changed_and_deleted_from_the_command_line(
 async def _use(terminal: Terminal) -> None:
     made = await terminal.run("project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443")
     listed = await terminal.run("project", "list", "--json")
-    edited = await terminal.run("project", "edit", "shop", "--rule", "tag=shop", "--json")
+    edited = await terminal.run("project", "update", "shop", "--rule", "tag=shop", "--json")
     shown = await terminal.run("project", "show", "shop")
     inside = await terminal.run("project", "assets", "shop", "--json")
-    wrong = await terminal.run("project", "edit", "shop", "--rule", "shop.test")
+    wrong = await terminal.run("project", "update", "shop", "--rule", "shop.test")
     deleted = await terminal.run("project", "delete", "shop")
 
     assert [each.code for each in (made, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err

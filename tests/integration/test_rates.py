@@ -246,7 +246,7 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed = await terminal.run("rate", "list", "--json")
-        removed = await terminal.run("rate", "remove", first.json()["id"], "--json")
+        removed = await terminal.run("rate", "delete", first.json()["id"], "--json")
 
     assert first.json() == again.json()
     assert_problem(both, 422, "request.invalid")

@@ -243,7 +243,7 @@ async def test_secrets_on_the_command_line_come_from_a_file_and_are_not_shown(
         done = await terminal.run("secret", "set", "site", "--file", str(tmp_path / "value"), "--json")
         listed = await terminal.run("secret", "list")
         refused = await terminal.run("secret", "rotate")
-        removed = await terminal.run("secret", "remove", "site")
+        removed = await terminal.run("secret", "delete", "site")
 
     assert (done.code, listed.code, removed.code) == (0, 0, 0), done.err
     assert refused.code != 0

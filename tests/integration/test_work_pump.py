@@ -56,7 +56,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
     }
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.cli", "worker", "work"), env=os.environ | environment
+        *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
     )
     try:
         yield process

@@ -1,18 +1,24 @@
 """The command line without any server: its tree, its weight, its exit codes, its profile."""
 
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from typer.core import TyperGroup
+from typer.main import get_command
 
+from runlane.cli import app
+from runlane.cli.client import Json, Profile, get_field, load_profile, read_profile, write_profile
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
-from runlane.cli.profile import Profile, load_profile, read_profile, write_profile
-from runlane.cli.runs import parse_options
+from runlane.cli.help import EXAMPLES, SECTIONS
+from runlane.cli.options import parse_options
 from runlane.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
 from tests.support.cli import run_cli
 from tests.support.paths import ROOT
 
+CLI = get_command(app)
 HEAVY = (
     "httpx2",
     "asyncpg",
@@ -29,35 +35,37 @@ HEAVY = (
     "command",
     [
         "up", "down", "doctor", "demo", "migrate", "api", "gateway", "lanes", "docs",
-        "worker core", "worker results", "worker work", "worker scan",
+        "worker core", "worker results", "worker queue", "worker scan",
         "worker list", "worker revoke", "worker rotate",
         "worker show", "worker drain", "worker undrain", "worker delete",
-        "network create", "network list", "network show", "network edit", "network delete", "target move",
+        "network create", "network list", "network show", "network update", "network delete", "target move",
         "run start", "run watch", "run show", "run list", "run cancel", "run resume",
         "run pause", "run priority", "run rerun", "step cancel", "step priority",
         "job cancel", "job priority", "job rerun", "operation list", "operation show", "operation abort",
-        "pause list", "pause set", "pause lift",
+        "pause list", "pause create", "pause delete",
         "notification list", "notification count", "notification read", "notification unread",
         "notification mute", "notification mutes", "notification unmute", "notification tail",
-        "notification rule list", "notification rule set", "notification rule remove", "event tail",
-        "stats", "summary", "lane rebuild", "exclusion list", "exclusion add", "exclusion remove",
-        "blackout list", "blackout once", "blackout weekly", "blackout remove",
-        "job list", "job show", "job why", "job waiting",
-        "target add", "target import", "target tag", "target list", "target show",
-        "asset list", "service list", "url list", "screenshot list", "screenshot save", "finding list",
+        "notification rule list", "notification rule set", "notification rule delete", "event tail",
+        "stats", "summary", "lane rebuild", "exclusion list", "exclusion create", "exclusion delete",
+        "blackout list", "blackout once", "blackout weekly", "blackout delete",
+        "job list", "job show", "job explain", "job backlog",
+        "target create", "target import", "target tag", "target list", "target show",
+        "asset list", "service list", "url list", "screenshot list", "screenshot download", "finding list",
         "key create", "key list", "key rotate", "key revoke", "workspace create",
         "definition save", "definition list", "definition show", "definition versions", "definition delete",
-        "group create", "group list", "group show", "group targets", "group edit", "group delete",
+        "group create", "group list", "group show", "group targets", "group update", "group delete",
         "group add", "group remove",
-        "project create", "project list", "project show", "project edit", "project assets", "project delete",
+        "project create", "project list", "project show", "project update", "project assets",
+        "project delete",
         "config-profile save", "config-profile list", "config-profile delete",
-        "rate list", "rate set", "rate remove",
-        "integration add", "integration list", "integration show", "integration set", "integration remove",
+        "rate list", "rate set", "rate delete",
+        "integration create", "integration list", "integration show", "integration update",
+        "integration delete",
         "integration enable", "integration disable", "integration rotate", "integration test",
         "integration deliveries", "integration delivery", "integration replay", "integration redeliver",
-        "secret set", "secret list", "secret remove", "secret rotate",
+        "secret set", "secret list", "secret delete", "secret rotate",
         "schedule create", "schedule list", "schedule show", "schedule pause", "schedule resume",
-        "schedule delete", "schedule fires", "schedule edit", "schedule run",
+        "schedule delete", "schedule history", "schedule update", "schedule run",
         "sweep list", "sweep run",
         "work list", "work show", "work enqueue", "work retry", "work cancel", "work counts", "work kinds",
         "work dead-letters", "work wait",
@@ -95,7 +103,7 @@ def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
 
     assert done.code == ExitCode.UNAUTHENTICATED
     assert done.out == ""
-    assert "error: no API to talk to" in done.err
+    assert "error: No API is configured" in done.err
     assert "try: runlane up" in done.err
 
 
@@ -103,17 +111,17 @@ def test_unreachable_api_is_code_6(tmp_path: Path) -> None:
     (tmp_path / ".runlane").mkdir()
     write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
 
-    done = run_cli("target", "add", "example.com", cwd=tmp_path)
+    done = run_cli("target", "create", "example.com", cwd=tmp_path)
 
     assert done.code == ExitCode.UNREACHABLE
-    assert "127.0.0.1:1 does not answer" in done.err
+    assert "Cannot reach the API at http://127.0.0.1:1" in done.err
 
 
 def test_key_is_made_only_with_a_database(tmp_path: Path) -> None:
     done = run_cli("workspace", "create", "x", cwd=tmp_path)
 
     assert done.code == ExitCode.UNREACHABLE
-    assert "no database" in done.err
+    assert "No database is configured" in done.err
 
 
 def test_exit_codes_tell_the_kinds_of_failure_apart() -> None:
@@ -178,3 +186,33 @@ def test_generated_documents_are_up_to_date() -> None:
     )
 
     assert done.returncode == 0, done.stderr
+
+
+def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> None:
+    page = run_cli("--help", cwd=tmp_path).out
+
+    assert isinstance(CLI, TyperGroup)
+    assert sorted(name for names in SECTIONS.values() for name in names) == sorted(CLI.commands)
+    assert all(f"{title}:\n  {names[0]} " in page for title, names in SECTIONS.items())
+
+
+@pytest.mark.parametrize("name", [name for names in SECTIONS.values() for name in names])
+def test_help_shows_examples(name: str, tmp_path: Path) -> None:
+    assert f"Examples:\n    runlane {name}" in run_cli(name, "--help", cwd=tmp_path).out
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_example_parses(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("targets.csv").touch()
+    command, arguments = CLI, shlex.split(example)
+    while isinstance(command, TyperGroup):
+        command = command.commands[arguments.pop(0)]
+
+    assert command.make_context(command.name, arguments).args == []
+
+
+@pytest.mark.parametrize("response", [{}, {"items": "text"}, {"items": [1]}])
+def test_malformed_response_names_the_field(response: Json) -> None:
+    with pytest.raises(CommandError, match="invalid 'items'"):
+        get_field(response, "items", list[Json])

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 import pytest
 from rich.console import Console
 
-from runlane.cli.client import ApiClient, Json, Query
+from runlane.cli.client import ApiClient, Json, Profile, Query
 from runlane.cli.errors import ExitCode
-from runlane.cli.profile import Profile
 from runlane.cli.watch import render, watch_run
 
 

@@ -25,7 +25,7 @@ STARTS_WITHOUT_BEING_ASKED = {
     "lanes",
     "worker core",
     "worker results",
-    "worker work",
+    "worker queue",
 }
 
 
@@ -178,7 +178,7 @@ def test_what_sends_to_integrations_gets_out_and_has_their_secrets(compose: Comp
 
 
 def test_handlers_of_work_items_get_out(compose: Compose) -> None:
-    assert compose.services["worker-work"].networks == ["servers", "outside"]
+    assert compose.services["worker-queue"].networks == ["servers", "outside"]
 
 
 def test_mounted_files_exist(compose: Compose) -> None:

@@ -18,7 +18,7 @@ from temporalio.exceptions import ApplicationError
 
 from api import problems
 from lanes.letters import describe
-from runlane.cli import processes
+from runlane.cli.commands import processes
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import print_error
 from runlane.errors import Invalid, Unavailable

@@ -95,7 +95,7 @@ def test_names_of_the_document_are_no_unknown_variables() -> None:
 
 
 def test_each_process_says_at_its_start_what_contradicts_its_settings(tmp_path: Path) -> None:
-    start = "from runlane.cli.processes import _load; _load()"
+    start = "from runlane.cli.commands.processes import _load; _load()"
     environment = {TIMEOUT: "60", TIMEOUT_ALIAS: "900", "PATH": os.environ["PATH"]}
 
     done = subprocess.run(

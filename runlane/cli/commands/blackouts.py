@@ -1,0 +1,88 @@
+"""The `runlane blackout` commands."""
+
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import Json, open_client
+from runlane.cli.options import InNetwork, JsonFlag, Reason
+from runlane.cli.output import Column, print_all, print_result
+
+app = typer.Typer(no_args_is_help=True, help="Manage time windows in which scans must not start.")
+
+COLUMNS = (
+    Column("ID", "id"), Column("TARGET", "target_id"), Column("GROUP", "group_id"), Column("TAG", "tag"),
+    Column("NETWORK", "network_id"),
+    Column("POLICY", "policy"), Column("FROM", "starts_at"), Column("TO", "ends_at"),
+    Column("DAYS", "weekdays"), Column("BEGINS", "begins"), Column("ENDS", "ends"),
+    Column("ZONE", "time_zone"), Column("BY", "created_by"), Column("REASON", "reason"),
+)  # fmt: skip
+
+Target = Annotated[str | None, typer.Option("--target", help="Apply only to this target (value or ID).")]
+Group = Annotated[str | None, typer.Option("--group", help="Apply only to this target group (name or ID).")]
+Tag = Annotated[str | None, typer.Option("--tag", help="Apply only to targets with this tag.")]
+Cancel = Annotated[bool, typer.Option("--cancel", help="Stop running jobs and retry them after the window.")]
+
+
+@app.command("list")
+def list_blackouts(as_json: JsonFlag = False) -> None:
+    """List blackout windows."""
+    print_all("/v1/blackouts", COLUMNS, as_json=as_json)
+
+
+@app.command("once")
+def once(
+    starts_at: Annotated[str, typer.Argument(help="Start time, such as 2026-12-24T18:00:00Z.")],
+    ends_at: Annotated[str, typer.Argument(help="End time (ISO 8601).")],
+    target: Target = None,
+    group: Group = None,
+    tag: Tag = None,
+    in_network: InNetwork = None,
+    cancel: Cancel = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create a one-time blackout window."""
+    when: Json = {"starts_at": starts_at, "ends_at": ends_at, "reason": reason}
+    _create(when | _scope(target, group, tag, in_network), cancel, as_json)
+
+
+@app.command("weekly")
+def weekly(
+    days: Annotated[str, typer.Argument(help="Weekdays, such as 1,2,3 (1 is Monday).")],
+    begins: Annotated[str, typer.Argument(help="Start time, such as 22:00.")],
+    ends: Annotated[str, typer.Argument(help="End time; on the next day unless after the start time.")],
+    zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
+    target: Target = None,
+    group: Group = None,
+    tag: Tag = None,
+    in_network: InNetwork = None,
+    cancel: Cancel = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create a blackout window that repeats every week."""
+    window: Json = {"weekdays": days.split(","), "begins": begins, "ends": ends, "time_zone": zone}
+    _create({"weekly": window, "reason": reason} | _scope(target, group, tag, in_network), cancel, as_json)
+
+
+@app.command("delete")
+def delete(
+    window_id: Annotated[str, typer.Argument(metavar="ID")], reason: Reason = None, as_json: JsonFlag = False
+) -> None:
+    """Delete a blackout window. Jobs that it blocked resume immediately."""
+    with open_client() as client:
+        result = client.delete(f"/v1/blackouts/{window_id}", reason)
+    print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)
+
+
+def _scope(target: str | None, group: str | None, tag: str | None, in_network: str | None) -> Json:
+    return {"target_id": target, "group": group, "tag": tag, "network": in_network}
+
+
+def _create(body: Json, cancel: bool, as_json: bool) -> None:
+    with open_client() as client:
+        if body["target_id"] is not None:
+            body["target_id"] = client.resolve_target(str(body["target_id"]))
+        result = client.post("/v1/blackouts", body | {"policy": "cancel" if cancel else "finish"})
+    print_result(result, f"Created blackout window {result['id']}.", as_json=as_json)

@@ -1,0 +1,275 @@
+"""The `runlane job` commands."""
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import Json, get_field, open_client, parse_sse
+from runlane.cli.commands.operations import print_operation, wait_for_operation
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import (
+    JobId,
+    JsonFlag,
+    Limit,
+    PriorityName,
+    Reason,
+    Sort,
+    confirm_cancel,
+    without_none,
+)
+from runlane.cli.output import (
+    Column,
+    Listing,
+    escape_controls,
+    note,
+    print_all,
+    print_created,
+    print_fields,
+    print_json,
+    print_list,
+    print_result,
+    print_rows,
+    write_new_file,
+)
+
+app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun scan jobs.")
+
+PATH = "/v1/jobs"
+COLUMNS = (
+    Column("ID", "id"), Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
+    Column("HOST", "host"), Column("PORT", "port"),
+    Column("ATTEMPT", "attempt"), Column("FAILURES", "failures"), Column("REASON", "reason"),
+    Column("CREATED", "created_at"), Column("COMPLETED", "completed_at"),
+)  # fmt: skip
+ATTEMPT_COLUMNS = (
+    Column("ATTEMPT", "attempt"), Column("WORKER", "worker_id"), Column("CLAIMED", "claimed_at"),
+    Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("CHARGED", "charged"),
+)  # fmt: skip
+ERROR_COLUMNS = (
+    Column("ATTEMPT", "attempt"), Column("OUTCOME", "outcome"), Column("COUNT", "occurrences"),
+    Column("MESSAGE", "message"),
+)  # fmt: skip
+BACKLOG_COLUMNS = (
+    Column("TOOLSET", "toolset"), Column("PRIORITY", "priority"), Column("SINCE", "since"),
+    Column("SECONDS", "waited_s"), Column("JOB", "job_id"), Column("RUN", "run_id"),
+    Column("STEP", "step_id"),
+)  # fmt: skip
+ATTEMPT_DETAIL_COLUMNS = (
+    Column("ATTEMPT", "attempt"), Column("WORKER", "worker"), Column("CLAIMED", "claimed_at"),
+    Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("CHARGED", "charged"),
+    Column("VERSION", "tool_version"), Column("COMMAND", "argv"),
+)  # fmt: skip
+
+
+@app.command("list")
+def list_jobs(
+    run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
+    step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
+    tool: Annotated[str | None, typer.Option("--tool", help="Filter by tool.")] = None,
+    status: Annotated[
+        list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
+    ] = None,
+    retried: Annotated[bool, typer.Option("--retried", help="Show only jobs with several attempts.")] = False,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List jobs, newest first."""
+    query: dict[str, str | int | list[str]] = {"status": status or []}
+    query |= without_none(step=step, tool=tool, retried="true" if retried else None)
+    if run is not None:
+        with open_client() as client:
+            query["run"] = client.resolve("/v1/runs", run)
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
+
+
+@app.command("show")
+def show(job: JobId, as_json: JsonFlag = False) -> None:
+    """Show a job with its attempts and errors."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, job)}")
+    if as_json:
+        print_json(found)
+        return
+    print_fields([(column.heading, found[column.key]) for column in COLUMNS])
+    for title, columns in (("attempts", ATTEMPT_COLUMNS), ("errors", ERROR_COLUMNS)):
+        if rows := get_field(found, title, list[Json]):
+            print(f"\n{title}")
+            print_rows(rows, columns)
+
+
+@app.command("cancel")
+def cancel(
+    job: Annotated[str | None, typer.Argument(help="Job ID, ID suffix or @last.")] = None,
+    run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
+    step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
+    tool: Annotated[str | None, typer.Option("--tool", help="Filter by tool.")] = None,
+    status: Annotated[str | None, typer.Option("--status", help="One of: pending or in_progress.")] = None,
+    reason: Reason = None,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until all jobs are cancelled.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Cancel one job or all matching unfinished jobs. This cannot be undone."""
+    filters = without_none(run=run, step=step, tool=tool, status=status)
+    if (job is None) is (not filters):
+        raise CommandError("Specify either a job ID or filter options, but not both.", ExitCode.USAGE)
+    with open_client() as client:
+        if job is not None:
+            result = client.post(f"{PATH}/{client.resolve(PATH, job)}/cancel", {"reason": reason})
+            message = (
+                f"Cancelled job {result['job_id']}."
+                if result["changed"]
+                else "The job was already cancelled."
+            )
+            print_result(result, message, as_json=as_json)
+            return
+        if run is not None:
+            filters["run"] = client.resolve("/v1/runs", run)
+        confirm_cancel("job", filters, yes=yes)
+        operation = client.post(f"{PATH}/cancel", {**filters, "reason": reason}, idempotent=True)
+        if wait:
+            operation = wait_for_operation(client, str(operation["id"]))
+    print_operation(operation, as_json)
+    if operation["finished_at"] is None:
+        note("Cancellation is in progress. Follow it with `runlane operation show @last --wait`.")
+
+
+@app.command("priority")
+def priority(job: JobId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Change the priority of an unfinished job."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, job)}/priority"
+        result = client.post(path, {"priority": name, "reason": reason})
+    print_result(
+        result,
+        f"Set priority to {name}." if result["jobs"] else f"The priority is already {name}.",
+        as_json=as_json,
+    )
+
+
+@app.command("rerun")
+def rerun(
+    job: JobId,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="If a new run is created, also run dependent steps.")
+    ] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Rerun a finished job. Creates a new run unless the job's step is still open."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, job)}/rerun"
+        result = client.post(path, {"follow": follow, "reason": reason}, idempotent=True)
+    print_created(result, result["job_id"], f"Queued in run {result['run_id']}.", as_json=as_json)
+
+
+@app.command("remerge")
+def remerge(job: JobId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Retry a failed merge from the stored result, without scanning again."""
+    with open_client() as client:
+        result = client.post(
+            f"{PATH}/{client.resolve(PATH, job)}/remerge", {"reason": reason}, idempotent=True
+        )
+    print_created(result, result["job_id"], f"Queued in run {result['run_id']}.", as_json=as_json)
+
+
+@app.command("explain")
+def explain(job: JobId, as_json: JsonFlag = False) -> None:
+    """Explain why a job is pending."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, job)}/pending-reasons")
+    if as_json:
+        print_json(found)
+        return
+    print(f"Job {found['job_id']} ({escape_controls(found['step_id'])}) is {found['status']}.")
+    print(f"Reason: {escape_controls(found['text'])}")
+    if found["explanation"] is not None:
+        for check in get_field(get_field(found, "explanation", Json), "checks", list[Json]):
+            print(
+                "  ✗" if check["is_holding"] else "  ✓",
+                f"{check['reason']:<18} {escape_controls(check['text'])}",
+            )
+
+
+@app.command("backlog")
+def backlog(as_json: JsonFlag = False) -> None:
+    """Show the oldest pending job for each toolset and priority."""
+    print_all("/v1/backlog", BACKLOG_COLUMNS, as_json=as_json)
+
+
+@app.command("attempts")
+def attempts(job: JobId, as_json: JsonFlag = False) -> None:
+    """List a job's attempts, newest first."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, job)}/attempts"
+    print_all(path, ATTEMPT_DETAIL_COLUMNS, as_json=as_json)
+
+
+@app.command("errors")
+def errors(job: JobId, as_json: JsonFlag = False) -> None:
+    """Show a job's errors and partial output, newest first."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, job)}/errors")
+    if as_json:
+        print_json(found)
+        return
+    for error in get_field(found, "items", list[Json]):
+        head = (
+            f"attempt {error['attempt']}: {error['outcome']}, "
+            f"{error['occurrences']} times, last {error['last_occurred_at']}"
+        )
+        print(f"{head}\n  {escape_controls(error['message'])}")
+        if error["partial"]:
+            print(f"  Partial output: {escape_controls(error['partial'])}")
+
+
+@app.command("result")
+def download_result(
+    job: JobId,
+    attempt: Annotated[
+        int | None, typer.Option("--attempt", min=1, help="Attempt number; defaults to the latest.")
+    ] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="Output file; must not exist.")
+    ] = None,
+) -> None:
+    """Download a job's raw result as NDJSON, if it is still retained."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, job)}/result"
+        with client.streamed(path, {"attempt": attempt} if attempt is not None else None) as response:
+            body = response.read()
+    if output is not None:
+        write_new_file(output, body)
+        note(f"Wrote {len(body)} bytes to {output}.")
+    elif sys.stdout.isatty():
+        for line in body.decode(errors="replace").splitlines():
+            print(escape_controls(line))
+    else:
+        sys.stdout.buffer.write(body)
+
+
+@app.command("tail")
+def tail(job: JobId, as_json: JsonFlag = False) -> None:
+    """Follow a job's output. Ctrl-C stops following; the job keeps running."""
+    try:
+        with open_client() as client:
+            path = f"{PATH}/{client.resolve(PATH, job)}/tail"
+            with client.streamed(path) as response:
+                for name, _, value in parse_sse(response.iter_lines()):
+                    if name:
+                        _print_tail_event(name, json.loads(value), as_json=as_json)
+    except KeyboardInterrupt:
+        raise typer.Exit(ExitCode.INTERRUPTED) from None
+
+
+def _print_tail_event(event: str, data: dict[str, object], *, as_json: bool) -> None:
+    if as_json:
+        print_json({"event": event, **data})
+    elif event == "line":
+        print(escape_controls(data["text"]), flush=True)
+    elif event == "state":
+        note(f"{data['status']}, attempt {data['attempt']}")

@@ -1,0 +1,228 @@
+"""Commands for API keys and workspaces. They connect directly to the database and need no API key."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from uuid import UUID
+
+import typer
+
+from runlane.cli.client import state_dir
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.output import (
+    Column,
+    print_created,
+    print_json,
+    print_resource,
+    print_result,
+    print_rows,
+)
+
+if TYPE_CHECKING:
+    from runlane.db.pool import Connection
+    from runlane.settings import Settings
+
+key_app = typer.Typer(no_args_is_help=True, help="Create, rotate and revoke API keys.")
+workspace_app = typer.Typer(no_args_is_help=True, help="Create and configure workspaces (tenants).")
+
+ResultT = TypeVar("ResultT")
+_COLUMNS: Final = (
+    Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"), Column("SCOPES", "scopes"),
+    Column("NETWORK", "network"),
+    Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
+)  # fmt: skip
+
+Key = Annotated[UUID, typer.Argument(help="Key ID, from `runlane key list`.")]
+
+
+@key_app.command("create")
+def create_key(
+    name: Annotated[str, typer.Argument(help="A name that describes the key's purpose.")],
+    workspace: Annotated[str, typer.Option("--workspace", "-w", help="Name or ID.")] = "default",
+    platform: Annotated[
+        bool, typer.Option("--platform", help="Create a platform key that belongs to no workspace.")
+    ] = False,
+    scope: Annotated[
+        list[str] | None, typer.Option("--scope", help="Scope to grant. Repeatable; defaults to all.")
+    ] = None,
+    network: Annotated[
+        str | None,
+        typer.Option("--network", help="Create a key that only enrols workers in this internal network."),
+    ] = None,
+    days: Annotated[int | None, typer.Option("--days", min=1, help="Days until the key expires.")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create an API key. Its value is shown only once."""
+    if network is not None and platform:
+        raise CommandError("--network cannot be combined with --platform.", ExitCode.USAGE)
+    from runlane.db import keys, networks, workspaces
+
+    settings = _load_settings()
+    pepper = keys.check_pepper(settings.key_pepper.get_secret_value())
+    expires_at = datetime.now(UTC) + timedelta(days=days) if days else None
+
+    async def operation(conn: "Connection") -> keys.CreatedKey:
+        workspace_id = None if platform else await workspaces.find_workspace(conn, workspace)
+        network_id = None
+        if network is not None and workspace_id is not None:
+            network_id = await networks.keep_network(conn, workspace_id, network)
+        default_scope = keys.Scope.PLATFORM_ADMIN if platform else keys.ALL_SCOPES
+        scopes = scope or [default_scope if network is None else keys.Scope.WORKER_JOIN]
+        new = keys.NewKey(name, workspace_id, scopes, expires_at, network_id)
+        return await keys.create_key(conn, new, pepper)
+
+    created = asyncio.run(in_transaction(settings, operation))
+    print_created(
+        {"id": str(created.key_id), "key": created.plaintext},
+        created.plaintext,
+        f"Created key {created.key_id}. Save it now; it cannot be shown again.",
+        as_json=as_json,
+    )
+
+
+@workspace_app.command("create")
+def create_workspace(
+    name: str,
+    allow: Allow = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create a workspace."""
+    from runlane.db import workspaces
+
+    settings = _load_settings()
+
+    async def operation(conn: "Connection") -> str:
+        return str(await workspaces.create_workspace(conn, name, allow or ()))
+
+    workspace_id = asyncio.run(in_transaction(settings, operation))
+    print_created(
+        {"id": workspace_id, "name": name},
+        workspace_id,
+        f"Next: runlane key create --workspace {workspace_id} 'first key'",
+        as_json=as_json,
+    )
+
+
+@workspace_app.command("update")
+def update_workspace(
+    name: Annotated[str, typer.Argument(help="Name or ID.")],
+    allow: Allow = None,
+    allow_shared: Annotated[
+        bool | None,
+        typer.Option(
+            "--allow-shared/--no-shared", help="Allow shared scan workers to run this workspace's jobs."
+        ),
+    ] = None,
+    shared_share: Annotated[
+        float | None,
+        typer.Option("--shared-fraction", help="Maximum fraction of shared slots under contention (0 to 1)."),
+    ] = None,
+    max_open_runs: Annotated[
+        int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of concurrent runs.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Update a workspace and show its current limits."""
+    from dataclasses import asdict
+
+    from runlane.db import workspaces
+
+    changes = workspaces.WorkspaceRules(allow_shared, shared_share, max_open_runs)
+
+    async def change(conn: "Connection") -> workspaces.WorkspaceRules:
+        workspace_id = await workspaces.find_workspace(conn, name)
+        await workspaces.allow_networks(conn, workspace_id, allow or ())
+        return await workspaces.set_rules(conn, workspace_id, changes)
+
+    rules = asdict(asyncio.run(in_transaction(_load_settings(), change)))
+    print_resource(rules, list(rules.items()), as_json=as_json)
+
+
+def _load_settings() -> "Settings":
+    """Load settings from the environment and the running local stack."""
+    from runlane.events import use_redaction
+    from runlane.settings import Settings
+    from runlane.stack.urls import adopt_running_stack
+
+    adopt_running_stack(state_dir())
+    settings = Settings.load()
+    use_redaction(settings.redaction)
+    return settings
+
+
+async def in_transaction(
+    settings: "Settings", operation: "Callable[[Connection], Awaitable[ResultT]]"
+) -> ResultT:
+    """Run `operation` in a new transaction and return its result.
+
+    Raises:
+        CommandError: No database is configured.
+    """
+    from runlane.db.pool import open_pool
+
+    if not settings.database_system_url:
+        message = "No database is configured. Set RUNLANE_DATABASE_SYSTEM_URL or start the local stack."
+        raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
+    pool = await open_pool(settings.database_system_url, size=1, name="runlane-cli")
+    try:
+        async with pool.acquire() as conn, conn.transaction():
+            return await operation(conn)
+    finally:
+        await pool.close()
+
+
+@key_app.command("list")
+def list_keys(as_json: JsonFlag = False) -> None:
+    """List active API keys without their secret values."""
+    from runlane.db import keys
+
+    found = asyncio.run(in_transaction(_load_settings(), keys.list_keys))
+    if as_json:
+        print_json({"items": found})
+    else:
+        print_rows(found, _COLUMNS)
+
+
+@key_app.command("rotate")
+def rotate(
+    key: Key,
+    overlap: Annotated[
+        float, typer.Option("--overlap", min=0, max=720, help="Hours for which the old key remains valid.")
+    ] = 24.0,
+    as_json: JsonFlag = False,
+) -> None:
+    """Replace an API key with a new one that has the same scopes."""
+    from runlane.db import keys
+
+    settings = _load_settings()
+    pepper = keys.check_pepper(settings.key_pepper.get_secret_value())
+
+    async def operation(conn: "Connection") -> keys.CreatedKey:
+        return await keys.rotate_key(conn, key, overlap * 3600, pepper)
+
+    created = asyncio.run(in_transaction(settings, operation))
+    print_created(
+        {"id": str(created.key_id), "key": created.plaintext, "replaces": str(key)},
+        created.plaintext,
+        f"Created key {created.key_id}. Save it now; it cannot be shown again. "
+        f"The old key expires in {overlap:g} h.",
+        as_json=as_json,
+    )
+
+
+@key_app.command("revoke")
+def revoke(key: Key, as_json: JsonFlag = False) -> None:
+    """Revoke an API key immediately and permanently."""
+    from runlane.db import keys
+
+    async def operation(conn: "Connection") -> bool:
+        return await keys.revoke_key(conn, key)
+
+    is_new = asyncio.run(in_transaction(_load_settings(), operation))
+    print_result(
+        {"id": str(key), "revoked": is_new},
+        f"Revoked key {key}." if is_new else f"Key {key} was already invalid.",
+        as_json=as_json,
+    )

@@ -1,0 +1,117 @@
+"""Commands for a local installation: up, down, doctor, demo and docs."""
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import state_dir
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.output import escape_controls, note, print_json, print_result
+
+StateDir = Annotated[
+    Path | None,
+    typer.Option("--state-dir", help="State directory; defaults to RUNLANE_STATE_DIR or .runlane."),
+]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the top-level commands."""
+    app.command("up")(up)
+    app.command("down")(down)
+    app.command("doctor")(doctor)
+    app.command("demo")(demo)
+    app.command("docs")(docs)
+
+
+def up(
+    allow: Allow = None,
+    state: StateDir = None,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", help="Run in the background until `runlane down`, without automatic restarts."
+        ),
+    ] = False,
+) -> None:
+    """Run Runlane and its servers locally until Ctrl-C."""
+    from runlane.cli.up import run_up
+
+    asyncio.run(run_up(state or state_dir(), tuple(allow or ()), is_detached=detach))
+
+
+def down(state: StateDir = None, as_json: JsonFlag = False) -> None:
+    """Stop the local stack and keep its data."""
+    from runlane.observability import configure
+    from runlane.stack.takedown import down as take_down
+
+    configure("console", "warning")
+    stopped = asyncio.run(take_down(state or state_dir()))
+    print_result(
+        {"stopped": stopped},
+        f"Stopped {', '.join(stopped)}." if stopped else "Nothing was running.",
+        as_json=as_json,
+    )
+
+
+def doctor(
+    invariants: Annotated[
+        bool, typer.Option("--invariants", help="Also check data consistency (read-only).")
+    ] = False,
+    at_rest: Annotated[
+        bool,
+        typer.Option("--at-rest", help="With --invariants, add checks that require an idle system."),
+    ] = False,
+    state: StateDir = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Check servers, schema and settings. Exits with code 10 if a check fails."""
+    from runlane.cli.doctor import SIGNS, run_doctor
+    from runlane.stack.findings import Level, worst
+
+    checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
+    if as_json:
+        print_json([{"name": each.name, "level": each.level, "detail": each.detail} for each in checks])
+    else:
+        for each in checks:
+            print(f"{SIGNS[each.level]} {escape_controls(each.name):<20} {escape_controls(each.detail)}")
+    if worst(checks) is Level.FAIL:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def demo(
+    keep: Annotated[bool, typer.Option("--keep", help="Leave everything running.")] = False,
+    base: Annotated[str, typer.Option("--base", help="Loopback network of the lab.")] = "127.7.0.0/24",
+    state: Annotated[
+        Path | None,
+        typer.Option("--state-dir", help="State directory; defaults to `demo` inside the usual one."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Scan a local lab network and verify the results."""
+    from runlane.cli.demo import DemoOptions, run_demo
+
+    options = DemoOptions(state or state_dir() / "demo", base, keep_running=keep, is_json=as_json)
+    if not asyncio.run(run_demo(options)):
+        raise typer.Exit(ExitCode.RUN_FAILED)
+
+
+def docs(
+    check: Annotated[
+        bool, typer.Option("--check", help="Write nothing; fail if a file would change.")
+    ] = False,
+    folder: Annotated[Path, typer.Option(help="Root of the repository.")] = Path(),
+) -> None:
+    """Regenerate the reference docs and .env.example."""
+    from runlane.cli.docs import write_docs
+
+    changed = write_docs(folder, is_check=check)
+    if check and changed:
+        names = ", ".join(str(path) for path in changed)
+        raise CommandError(
+            f"These generated files are out of date: {names}.", ExitCode.CHECK_FAILED, hint="runlane docs"
+        )
+    for path in changed:
+        note(f"Wrote {path}.")

@@ -1,0 +1,85 @@
+"""The `runlane network` commands."""
+
+from typing import Annotated, Final
+
+import typer
+
+from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.output import (
+    Column,
+    Listing,
+    print_created,
+    print_list,
+    print_resource,
+    print_result,
+)
+
+app = typer.Typer(no_args_is_help=True, help="Manage internal networks with dedicated workers.")
+
+PATH: Final = "/v1/networks"
+COLUMNS = (
+    Column("ID", "id"), Column("NAME", "name"), Column("CIDRS", "cidrs"), Column("BY", "created_by"),
+    Column("CREATED", "created_at"),
+)  # fmt: skip
+
+NetworkName = Annotated[str, typer.Argument(metavar="NETWORK", help="Network name, ID or @last.")]
+
+
+@app.command("create")
+def create(
+    name: str,
+    cidr: Annotated[list[str], typer.Argument(help="Address ranges that the network's workers may scan.")],
+    as_json: JsonFlag = False,
+) -> None:
+    """Create an internal network. Its CIDRs may overlap other networks, but not each other."""
+    with open_client() as client:
+        created = client.post(PATH, {"name": name, "cidrs": cidr})
+    hint = f"Next: runlane key create --network {name} 'workers of {name}'"
+    print_created(created, created["id"], hint, as_json=as_json)
+
+
+@app.command("list")
+def list_networks(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List networks."""
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
+
+
+@app.command("show")
+def show(network: NetworkName, as_json: JsonFlag = False) -> None:
+    """Show a network."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve_name(PATH, network)}")
+    print_resource(
+        found, [(key.upper(), found[key]) for key in ("id", "name", "cidrs", "version")], as_json=as_json
+    )
+
+
+@app.command("update")
+def update(
+    network: NetworkName,
+    name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
+    cidr: Annotated[
+        list[str] | None, typer.Option("--cidr", help="Replacement address range. Repeatable.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Rename a network or replace its CIDRs. They must cover all of its targets."""
+    changes: Json = {"name": name} if name else {}
+    if cidr:
+        changes["cidrs"] = cidr
+    with open_client() as client:
+        result = client.patch(f"{PATH}/{client.resolve_name(PATH, network)}", changes)
+    print_result(
+        result,
+        f"Updated network {result['name']}: {', '.join(get_field(result, 'cidrs', list[str]))}.",
+        as_json=as_json,
+    )
+
+
+@app.command("delete")
+def delete(network: NetworkName, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Delete a network. Fails if a target, worker, active key or rate limit uses it."""
+    with open_client() as client:
+        result = client.delete(f"{PATH}/{client.resolve_name(PATH, network)}", reason)
+    print_result(result, f"Deleted network {result['name']}.", as_json=as_json)

@@ -1,0 +1,67 @@
+"""The `runlane pause` commands."""
+
+import typer
+
+from runlane.cli.client import ApiClient, Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag, PlatformFlag, Reason, Toolset
+from runlane.cli.output import Column, print_all, print_result
+
+app = typer.Typer(no_args_is_help=True, help="Pause and resume job dispatch.")
+
+COLUMNS = (
+    Column("ID", "id"), Column("SCOPE", "scope"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
+    Column("BY", "created_by"), Column("SINCE", "created_at"), Column("REASON", "reason"),
+)  # fmt: skip
+
+
+@app.command("list")
+def list_pauses(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
+    """List active pauses."""
+    print_all(_path(platform), COLUMNS, as_json=as_json)
+
+
+@app.command("create")
+def create(
+    toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
+) -> None:
+    """Pause a workspace, a toolset or the platform. Running jobs finish."""
+    body: Json = {"reason": reason}
+    if toolset is not None:
+        body["toolset"] = toolset
+    with open_client() as client:
+        result = client.post(_path(platform, toolset), body)
+    print_result(result, f"Paused {_describe(result)}.", as_json=as_json)
+
+
+@app.command("delete")
+def delete(
+    toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
+) -> None:
+    """Delete a pause and resume dispatch. Pass the options that created it."""
+    path = _path(platform, toolset)
+    with open_client() as client:
+        result = client.delete(f"{path}/{_find(client, path, toolset)}", reason)
+    print_result(result, f"Resumed {_describe(result)}.", as_json=as_json)
+
+
+def _path(platform: bool, toolset: str | None = None) -> str:
+    if platform and toolset is not None:
+        raise CommandError("--platform cannot be combined with --toolset.", ExitCode.USAGE)
+    return "/v1/platform/pauses" if platform else "/v1/pauses"
+
+
+def _find(client: ApiClient, path: str, toolset: str | None) -> object:
+    scopes = (
+        {"platform"} if path.startswith("/v1/platform") else {"workspace" if toolset is None else "toolset"}
+    )
+    for row in get_field(client.get(path), "items", list[Json]):
+        if row["scope"] in scopes and row["toolset"] == toolset:
+            return row["id"]
+    raise CommandError(
+        f"No pause is active for {toolset or 'this scope'}.", ExitCode.NOT_FOUND, hint="runlane pause list"
+    )
+
+
+def _describe(pause: Json) -> str:
+    return f"{pause['scope']} {pause['toolset'] or ''}".strip()

@@ -1,0 +1,232 @@
+"""Commands that run server processes until SIGINT or SIGTERM, and database migration."""
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag
+from runlane.cli.output import note, print_result
+
+if TYPE_CHECKING:
+    from runlane.containers.engine import Engine
+    from runlane.scan.config import ContainerSettings
+    from runlane.settings import Settings
+
+    Process = Callable[[Settings, asyncio.Event], Awaitable[None]]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the top-level commands."""
+    app.command("api")(api)
+    app.command("gateway")(gateway)
+    app.command("lanes")(lanes)
+    app.command("migrate")(migrate)
+
+
+def api() -> None:
+    """Run the REST API server."""
+    from api.server import serve
+
+    serve(_load())
+
+
+def gateway() -> None:
+    """Run the gateway between scan workers and Temporal."""
+    from runlane.gateway.server import run_gateway
+
+    _run(run_gateway)
+
+
+def lanes() -> None:
+    """Run the outbox relays and event consumers."""
+    from lanes.runner import run_lanes
+
+    _run(run_lanes)
+
+
+def core() -> None:
+    """Run the worker for workflows and maintenance schedules."""
+    _run(_run_core)
+
+
+def results() -> None:
+    """Run the worker that merges results into the inventory."""
+    from runlane.worker import run_results
+
+    _run(run_results)
+
+
+def queue() -> None:
+    """Run the work queue worker with the installed handlers."""
+    from runlane.work_worker import run_work
+
+    _run(run_work)
+
+
+def scan() -> None:
+    """Run a scan worker on this host."""
+    _run(_run_scan)
+
+
+def migrate(
+    check: Annotated[
+        bool, typer.Option("--check", help="Only check; exit with code 10 if migrations are pending.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Apply pending database migrations."""
+    from runlane.db.schema import head
+
+    settings = _load()
+    if check:
+        asyncio.run(_check_schema(settings))
+    else:
+        asyncio.run(migrate_database(settings))
+    print_result({"revision": head()}, f"The schema is at revision {head()}.", as_json=as_json)
+
+
+async def _check_schema(settings: "Settings") -> None:
+    from runlane.db.pool import open_pool
+    from runlane.db.schema import require_current
+    from runlane.errors import Unavailable
+
+    pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
+    try:
+        async with pool.acquire() as conn:
+            await require_current(conn)
+    except Unavailable as error:
+        raise CommandError(error.detail, ExitCode.CHECK_FAILED) from error
+    finally:
+        await pool.close()
+
+
+async def migrate_database(settings: "Settings") -> None:
+    """Apply migrations, register built-in tools and create buckets. Idempotent."""
+    from runlane.db.migrate import seed_tools, upgrade
+    from runlane.db.pool import open_pool
+    from runlane.storage import Storage, StorageConfig
+
+    await upgrade(settings.database_url)
+    pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
+    try:
+        await seed_tools(pool)
+    finally:
+        await pool.close()
+    if settings.s3_endpoint:
+        storage = Storage(StorageConfig(**settings.bucket))
+        await storage.ensure_bucket()
+        await storage.of_pictures().ensure_bucket()
+
+
+async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
+    from runlane.worker import keep_schedules, run_core
+
+    scheduling = asyncio.create_task(keep_schedules(settings))
+    try:
+        await run_core(settings, stop)
+    finally:
+        scheduling.cancel()
+
+
+async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
+    import socket
+
+    from runlane.scan.config import ScanLimits, ScanSettings
+    from runlane.scan.worker import run_scan_worker
+
+    scan_settings = ScanSettings(
+        api_url=settings.api_url,
+        state_dir=settings.state_dir / "worker",
+        name=settings.worker_name or socket.gethostname(),
+        toolsets=settings.worker_slots,
+        enrolment_key=settings.worker_enrolment_key.get_secret_value(),
+        temporal_address=settings.gateway_public_address,
+        limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
+        containers=_container_settings(settings),
+    )
+    engine = await _open_engine(settings) if scan_settings.containers is not None else None
+    try:
+        await run_scan_worker(scan_settings, stop, engine)
+    finally:
+        if engine is not None:
+            engine.close()
+
+
+def _container_settings(settings: "Settings") -> "ContainerSettings | None":
+    from runlane.scan.config import ContainerSettings, read_digests
+
+    allowed = read_digests(settings.container_allowed_images)
+    if not allowed:
+        return None
+    return ContainerSettings(
+        allowed, settings.max_containers, settings.container_network, may_pull=settings.container_pull_images
+    )
+
+
+async def _open_engine(settings: "Settings") -> "Engine | None":
+    """Connect to the container engine, or warn and return None if it is unavailable."""
+    from runlane.containers.engine import Engine
+    from runlane.errors import Unavailable
+
+    try:
+        return await Engine.open(settings.engine_url, settings.max_containers)
+    except Unavailable as error:
+        note(f"warning: Connectors are disabled on this host: {error.detail}")
+        return None
+
+
+def _load() -> "Settings":
+    from runlane.events import use_redaction
+    from runlane.observability import configure
+    from runlane.settings import Settings, alias_conflicts, unknown_variables
+
+    settings = Settings.load()
+    use_redaction(settings.redaction)
+    configure(settings.log_format, settings.log_level)
+    if unknown := unknown_variables():
+        note(f"warning: Ignoring unknown settings: {', '.join(unknown)}")
+    for conflict in alias_conflicts(settings):
+        note(f"warning: {conflict}")
+    return settings
+
+
+def _run(process: "Process") -> None:
+    import structlog
+    import uvloop
+
+    from runlane.errors import RunlaneError
+
+    settings = _load()
+    os.umask(0o077)
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(_until_stopped(process, settings))
+    except (CommandError, RunlaneError):
+        raise
+    except Exception as error:
+        # Log through structlog, because the default traceback would not redact credentials.
+        structlog.get_logger(__name__).exception("process_failed")
+        raise SystemExit(ExitCode.UNEXPECTED) from error
+
+
+async def _until_stopped(process: "Process", settings: "Settings") -> None:
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    for each in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(each, stop.set)
+    if await _wait_for_schema(settings, stop):
+        await process(settings, stop)
+
+
+async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
+    """Wait for the current schema, if a database is configured. Return False if stopped first."""
+    if not settings.database_system_url:
+        return True
+    from runlane.db.schema import until_current
+
+    return await until_current(settings.database_system_url, stop)

@@ -1,0 +1,337 @@
+"""The `runlane run` commands."""
+
+from typing import Annotated
+from urllib.parse import quote
+from uuid import UUID
+
+import typer
+
+from runlane import names
+from runlane.cli.client import Json, get_field, load_profile, open_client
+from runlane.cli.errors import ExitCode
+from runlane.cli.options import (
+    Definition,
+    Groups,
+    JsonFlag,
+    Limit,
+    Options,
+    PriorityName,
+    Reason,
+    RunId,
+    Sort,
+    Tags,
+    Targets,
+    new_run,
+    selection,
+    without_none,
+)
+from runlane.cli.output import (
+    Column,
+    Listing,
+    escape_controls,
+    note,
+    parse_time,
+    print_created,
+    print_fields,
+    print_json,
+    print_list,
+    print_result,
+    print_rows,
+)
+
+app = typer.Typer(no_args_is_help=True, help="Start, watch and control scan runs.")
+
+PATH = "/v1/runs"
+COLUMNS = (
+    Column("ID", "id"), Column("RUN", "name"), Column("STATUS", "status"), Column("CREATED", "created_at"),
+    Column("CLOSED", "closed_at"), Column("BLOCKED BY", "blocked_reason"),
+)  # fmt: skip
+STEP_COLUMNS = (
+    Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
+    Column("PENDING", "jobs.pending"), Column("RUNNING", "jobs.in_progress"),
+    Column("DONE", "jobs.completed"), Column("FAILED", "jobs.failed"), Column("NEEDS", "needs"),
+)  # fmt: skip
+
+Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to watch, in seconds.")]
+PLAN_COLUMNS = (
+    Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("JOBS", "jobs"), Column("EXACT", "is_exact"),
+    Column("SKIPPED", "skipped"), Column("QUEUE", "task_queue"), Column("SLOTS", "slots"),
+    Column("MISSING", "missing"),
+)  # fmt: skip
+REASON_COLUMNS = (
+    Column("STEP", "step_id"), Column("STATUS", "status"), Column("JOBS", "jobs"),
+    Column("REASON", "reason"), Column("DETAIL", "text"),
+)  # fmt: skip
+PROGRESS_COLUMNS = (
+    Column("STEP", "step_id"), Column("STATUS", "status"), Column("ENDED", "ended"), Column("JOBS", "total"),
+    Column("FAILED", "jobs.failed"), Column("RUNNING", "jobs.in_progress"),
+    Column("PER MINUTE", "estimate.per_minute"), Column("REMAINING", "left"),
+)  # fmt: skip
+step_app = typer.Typer(no_args_is_help=True, help="Cancel or reprioritize a step of a run.")
+
+StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run show`.")]
+
+
+@app.command("start")
+def start(
+    target: Targets = None,
+    group: Groups = None,
+    tag: Tags = None,
+    definition: Definition = "domain_discovery",
+    name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
+    priority: Annotated[
+        str, typer.Option("--priority", help="One of: critical, high, normal, low, background.")
+    ] = "normal",
+    options: Options = None,
+    follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Start a scan of the selected targets, groups and tags."""
+    with open_client() as client:
+        body = new_run(definition, options) | selection(client, target, group, tag)
+        body["priority"] = priority
+        if name:
+            body["name"] = name
+        started = client.post(PATH, body, idempotent=True)
+    run_id = str(started["run_id"])
+    if not as_json and (url := _temporal_url(run_id)):
+        note(f"Temporal UI: {url}")
+    if follow:
+        watch(run_id, as_json=as_json)
+    elif as_json:
+        print_json(started)
+    else:
+        print(run_id)
+        note("Next: runlane run watch @last")
+
+
+@app.command("watch")
+def watch(run: RunId = "@last", timeout: Timeout = None, as_json: JsonFlag = False) -> None:
+    """Watch a run until it finishes. Exit codes: 0 completed, 7 failed, 9 cancelled, 124 timed out."""
+    from runlane.cli.watch import watch_run
+
+    with open_client() as client:
+        raise typer.Exit(watch_run(client, client.resolve(PATH, run), timeout_s=timeout, is_json=as_json))
+
+
+@app.command("show")
+def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
+    """Show a run and its steps."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, run)}")
+    if as_json:
+        print_json(found)
+        return
+    values = get_field(found, "target_values", list[str])
+    hidden = get_field(found, "targets_total", int) - len(values)
+    fields = [(column.heading, found[column.key]) for column in COLUMNS]
+    fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
+    if url := _temporal_url(str(found["id"])):
+        fields.append(("TEMPORAL UI", url))
+    print_fields(fields)
+    print()
+    print_rows(get_field(found, "steps", list[Json]), STEP_COLUMNS)
+
+
+@app.command("list")
+def list_runs(
+    status: Annotated[
+        list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
+    ] = None,
+    kind: Annotated[str | None, typer.Option("--kind", help="Filter by kind.")] = None,
+    name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
+    started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
+    since: Annotated[
+        str | None, typer.Option("--since", help="Start time: ISO 8601 or an age such as 24h.")
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option("--until", help="End time, in the same format as --since.")
+    ] = None,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List runs, newest first."""
+    query: dict[str, str | int | list[str]] = {"status": status or []}
+    query |= without_none(
+        kind=kind, name=name, started_by=started_by, since=parse_time(since), until=parse_time(until)
+    )
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
+
+
+@app.command("cancel")
+def cancel(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Cancel a run and its unfinished jobs. This cannot be undone."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
+    print_result(result, f"Cancelled run {result['run_id']} and {result['jobs']} jobs.", as_json=as_json)
+
+
+@app.command("pause")
+def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Pause a run. Running jobs finish, but no new jobs start."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/pause", {"reason": reason})
+    print_result(
+        result, f"Paused run {result['run_id']}. Continue it with `runlane run resume`.", as_json=as_json
+    )
+
+
+@app.command("resume")
+def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Resume a paused run, and restart its workflow if it is missing."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
+    print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
+
+
+@app.command("priority")
+def priority(run: RunId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Change the priority of a run and its unfinished and future jobs."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, run)}/priority"
+        result = client.post(path, {"priority": name, "reason": reason})
+    print_result(
+        result,
+        f"Set {result['jobs']} jobs to priority {name}; {result['moved']} are pending.",
+        as_json=as_json,
+    )
+
+
+@app.command("rerun")
+def rerun(
+    run: RunId,
+    from_step: Annotated[
+        str | None, typer.Option("--from", help="Rerun only this step and its dependents.")
+    ] = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Repeat a run with the same targets, as a new run."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve(PATH, run)}/rerun"
+        result = client.post(path, {"from_step": from_step, "reason": reason}, idempotent=True)
+    print_created(result, result["run_id"], "Next: runlane run watch @last", as_json=as_json)
+
+
+@app.command("plan")
+def plan(
+    target: Targets = None,
+    group: Groups = None,
+    tag: Tags = None,
+    definition: Definition = "domain_discovery",
+    options: Options = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Exit with code 10 if a step has no available worker.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Preview a run's jobs and worker capacity without starting it."""
+    with open_client() as client:
+        body = new_run(definition, options) | selection(client, target, group, tag)
+        found = client.post(f"{PATH}?plan=true", body)
+    if as_json:
+        print_json(found)
+    else:
+        rows: list[dict[str, object]] = []
+        for step in get_field(found, "steps", list[Json]):
+            routes = get_field(step, "routes", list[Json]) or [{"task_queue": None, "slots": None}]
+            skipped = [
+                f"{count} {reason}" for reason, count in get_field(step, "skipped", dict[str, int]).items()
+            ]
+            rows += [{**step, **route, "skipped": skipped or None} for route in routes]
+        print_rows(rows, PLAN_COLUMNS)
+        note("Job counts of dependent steps are estimated from the current inventory.")
+    if strict and found["missing"]:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+@app.command("progress")
+def progress(
+    run: RunId = "@last",
+    as_json: JsonFlag = False,
+) -> None:
+    """Show a run's progress and estimated remaining time."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/progress")
+    if as_json:
+        print_json(found)
+        return
+    print(f"Run {found['run_id']} is {found['status']}: {found['ended']} of {found['total']} jobs finished.")
+    print(f"Time remaining: {_time_remaining(found)}")
+    print_rows(
+        [step | {"left": _time_remaining(step)} for step in get_field(found, "steps", list[Json])],
+        PROGRESS_COLUMNS,
+    )
+
+
+def _time_remaining(progress: Json) -> str:
+    estimate = get_field(progress, "estimate", Json)
+    if estimate["left_s"] is None:
+        return f"unknown: {escape_controls(estimate['unknown'])}"
+    return f"about {float(str(estimate['left_s'])):.0f} s"
+
+
+@app.command("explain")
+def explain(
+    run: RunId = "@last",
+    step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Explain why a run's jobs are pending."""
+    with open_client() as client:
+        query = {"step": step} if step is not None else None
+        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/pending-reasons", query)
+    if as_json:
+        print_json(found)
+    else:
+        print_rows(
+            [row for each in get_field(found, "steps", list[Json]) for row in _reason_rows(each)],
+            REASON_COLUMNS,
+        )
+
+
+def _reason_rows(step: Json) -> list[Json]:
+    return [
+        {"step_id": step["step_id"], "status": step["status"], "jobs": group["jobs"]}
+        | {key: get_field(group, "explanation", Json)[key] for key in ("reason", "text")}
+        for group in get_field(step, "groups", list[Json])
+    ]
+
+
+@step_app.command("cancel")
+def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Cancel a step and its unfinished jobs. Dependent steps are skipped. This cannot be undone."""
+    with open_client() as client:
+        path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/cancel"
+        result = client.post(path, {"reason": reason})
+    print_result(
+        result,
+        f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs.",
+        as_json=as_json,
+    )
+
+
+@step_app.command("priority")
+def prioritize_step(
+    run: RunId, step: StepId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False
+) -> None:
+    """Change the priority of a step and its unfinished and future jobs."""
+    with open_client() as client:
+        path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/priority"
+        result = client.post(path, {"priority": name, "reason": reason})
+    print_result(
+        result,
+        f"Set {result['jobs']} jobs to priority {name}; {result['moved']} are pending.",
+        as_json=as_json,
+    )
+
+
+def _temporal_url(run_id: str) -> str | None:
+    """Return the run's page in the Temporal UI, if the UI's address is configured."""
+    profile = load_profile()
+    if not profile.temporal_ui_url:
+        return None
+    workflow_id = quote(names.run_workflow_id(UUID(run_id)), safe="")
+    base_url = profile.temporal_ui_url.rstrip("/")
+    return f"{base_url}/namespaces/{profile.temporal_namespace}/workflows/{workflow_id}"

@@ -1,0 +1,198 @@
+"""The `runlane schedule` commands."""
+
+from typing import Annotated, Final
+
+import typer
+
+from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.options import (
+    Definition,
+    Groups,
+    JsonFlag,
+    Limit,
+    Options,
+    Reason,
+    Sort,
+    Tags,
+    Targets,
+    new_run,
+    parse_options,
+    read_definition,
+    selection,
+)
+from runlane.cli.output import (
+    Column,
+    Listing,
+    print_created,
+    print_fields,
+    print_json,
+    print_list,
+    print_result,
+)
+
+app = typer.Typer(no_args_is_help=True, help="Schedule recurring scans.")
+
+PATH: Final = "/v1/schedules"
+COLUMNS = (
+    Column("ID", "id"), Column("NAME", "name"), Column("CRON", "spec.cron"),
+    Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_fires"),
+    Column("PAUSED", "paused_at"), Column("BY", "created_by"),
+)  # fmt: skip
+HISTORY_COLUMNS = (
+    Column("DUE", "due_at"), Column("OUTCOME", "outcome"), Column("RUN", "run_id"),
+    Column("BY", "requested_by"), Column("REASON", "reason"),
+)  # fmt: skip
+
+ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
+
+
+@app.command("create")
+def create(
+    name: Annotated[str, typer.Argument(help="Schedule name, unique in the workspace.")],
+    target: Targets = None,
+    group: Groups = None,
+    tag: Tags = None,
+    definition: Definition = "domain_discovery",
+    cron: Annotated[
+        str | None, typer.Option("--cron", help="Five-field cron expression, or a shortcut such as @daily.")
+    ] = None,
+    every: Annotated[int | None, typer.Option("--every", min=60, help="Interval in seconds.")] = None,
+    time_zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
+    overlap: Annotated[
+        str, typer.Option("--overlap", help="Overlap policy: skip, buffer_one, cancel_other or allow.")
+    ] = "skip",
+    jitter: Annotated[int | None, typer.Option("--jitter", help="Maximum random delay, in seconds.")] = None,
+    catch_up: Annotated[
+        int | None, typer.Option("--catch-up", help="Maximum delay for starting a missed run, in seconds.")
+    ] = None,
+    ends_at: Annotated[str | None, typer.Option("--ends-at", help="End of the schedule (ISO 8601).")] = None,
+    priority: Annotated[str, typer.Option("--priority", help="Priority of scheduled runs.")] = "normal",
+    options: Options = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create a schedule from a cron expression or an interval."""
+    changes = {"cron": cron, "every_s": every, "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at}
+    body: Json = {"name": name, "time_zone": time_zone, "overlap": overlap, "priority": priority}
+    body |= {key: value for key, value in changes.items() if value is not None}
+    with open_client() as client:
+        body |= new_run(definition, options) | selection(client, target, group, tag)
+        created = client.post(PATH, body, idempotent=True)
+    _print(created, as_json)
+
+
+@app.command("update")
+def update(
+    schedule: ScheduleId,
+    name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
+    target: Targets = None,
+    group: Groups = None,
+    tag: Tags = None,
+    definition: Annotated[
+        str | None, typer.Option("--definition", "-d", help="Definition name or @file.")
+    ] = None,
+    cron: Annotated[
+        str | None, typer.Option("--cron", help="Cron expression; replaces any interval.")
+    ] = None,
+    every: Annotated[
+        int | None, typer.Option("--every", min=60, help="Interval in seconds; replaces any cron expression.")
+    ] = None,
+    time_zone: Annotated[str | None, typer.Option("--time-zone")] = None,
+    overlap: Annotated[str | None, typer.Option("--overlap")] = None,
+    jitter: Annotated[int | None, typer.Option("--jitter")] = None,
+    catch_up: Annotated[int | None, typer.Option("--catch-up")] = None,
+    ends_at: Annotated[str | None, typer.Option("--ends-at")] = None,
+    priority: Annotated[str | None, typer.Option("--priority")] = None,
+    options: Options = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Update a schedule. Options are as for `create`; omitted ones keep their values."""
+    changes = {
+        "name": name, "cron": cron, "every_s": every, "time_zone": time_zone, "overlap": overlap,
+        "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at, "priority": priority,
+    }  # fmt: skip
+    body: Json = {key: value for key, value in changes.items() if value is not None}
+    if definition is not None:
+        body["definition"] = read_definition(definition)
+    if options:
+        body["config"] = parse_options(options)
+    with open_client() as client:
+        if target or group or tag:
+            body |= selection(client, target, group, tag)
+        result = client.patch(f"{PATH}/{client.resolve_name(PATH, schedule)}", body)
+    _print(result, as_json)
+
+
+@app.command("run")
+def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Trigger a schedule now, even if it is paused. Its overlap policy applies."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve_name(PATH, schedule)}/run"
+        fired = client.post(path, {"reason": reason}, idempotent=True)
+    message = f"{fired['outcome']}: {fired['reason']}" if fired["reason"] else str(fired["outcome"])
+    print_created(fired, fired["run_id"] or "", message, as_json=as_json)
+
+
+@app.command("list")
+def list_schedules(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+    """List schedules and their next run times."""
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
+
+
+@app.command("show")
+def show(schedule: ScheduleId = "@last", as_json: JsonFlag = False) -> None:
+    """Show a schedule and its next run times."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve_name(PATH, schedule)}")
+    _print(found, as_json)
+
+
+@app.command("history")
+def history(
+    schedule: ScheduleId = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
+) -> None:
+    """List a schedule's past firings and their outcomes, newest first."""
+    with open_client() as client:
+        path = f"{PATH}/{client.resolve_name(PATH, schedule)}/firings"
+    print_list(Listing(path, HISTORY_COLUMNS, limit, sort, as_json))
+
+
+@app.command("pause")
+def pause(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Pause a schedule. Existing runs continue."""
+    _perform(schedule, "pause", reason, as_json=as_json)
+
+
+@app.command("resume")
+def resume(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Resume a paused schedule."""
+    _perform(schedule, "resume", reason, as_json=as_json)
+
+
+@app.command("delete")
+def delete(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Delete a schedule. Existing runs continue."""
+    with open_client() as client:
+        result = client.delete(f"{PATH}/{client.resolve_name(PATH, schedule)}", reason)
+    print_result(result, f"Deleted schedule {result['name']}.", as_json=as_json)
+
+
+def _perform(schedule: str, action: str, reason: str | None, *, as_json: bool) -> None:
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve_name(PATH, schedule)}/{action}", {"reason": reason})
+    print_result(result, f"{action.capitalize()}d schedule {result['name']}.", as_json=as_json)
+
+
+def _print(found: Json, as_json: bool) -> None:
+    if as_json:
+        print_json(found)
+        return
+    spec = found["spec"] if isinstance(found["spec"], dict) else {}
+    shown = [("ID", found["id"]), ("NAME", found["name"])]
+    shown += [(key.upper(), value) for key, value in spec.items() if value is not None]
+    print_fields(
+        [
+            *shown,
+            ("PAUSED", found["paused_at"]),
+            ("NEXT", ", ".join(get_field(found, "next_fires", list[str]))),
+        ]
+    )

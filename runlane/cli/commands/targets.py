@@ -1,0 +1,137 @@
+"""The `runlane target` commands."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import Groups, JsonFlag, Limit, Reason, Sort, Targets, selection
+from runlane.cli.output import (
+    Column,
+    Listing,
+    note,
+    print_created,
+    print_json,
+    print_list,
+    print_resource,
+    print_result,
+)
+
+app = typer.Typer(no_args_is_help=True, help="Manage the domains, addresses and networks to scan.")
+
+COLUMNS = (
+    Column("ID", "id"), Column("KIND", "kind"), Column("TARGET", "value"), Column("NETWORK", "network_id"),
+    Column("TAGS", "tags"),
+    Column("CREATED", "created_at"),
+)  # fmt: skip
+
+TargetRef = Annotated[str, typer.Argument(help="Target value, ID, ID suffix or @last.")]
+Network = Annotated[str | None, typer.Option("--network", help="Internal network, by name or ID.")]
+
+
+@app.command("create")
+def create(
+    values: Annotated[list[str], typer.Argument(help="Domains, IP addresses or CIDR ranges.")],
+    network: Network = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Create targets. Stops at the first rejected value."""
+    with open_client() as client:
+        for value in values:
+            target = client.post("/v1/targets", {"value": value, "network": network})
+            print_created(
+                target, target["id"], f"Created {target['kind']} target {target['value']}.", as_json=as_json
+            )
+
+
+@app.command("import")
+def import_file(
+    path: Annotated[Path, typer.Argument(metavar="FILE", help="A CSV, .ndjson or .jsonl file.", exists=True)],
+    network: Network = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Import targets from a file. If any line is invalid, nothing is imported."""
+    file_format = "ndjson" if path.suffix in (".ndjson", ".jsonl") else "csv"
+    try:
+        text = path.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise CommandError(f"Cannot read {path}: {error}", ExitCode.USAGE) from error
+    with open_client() as client:
+        body: Json = {"format": file_format, "text": text, "network": network}
+        result = client.post("/v1/targets/import", body)
+    if as_json:
+        print_json(result)
+    problems = get_field(result, "faults", list[Json])
+    for problem in () if as_json else problems:
+        note(f"{path}:{problem['line']}: {problem['detail']} ({problem['code']})")
+    if problems:
+        raise CommandError(
+            f"Nothing was imported. Fix the {len(problems)} invalid lines and retry.", ExitCode.REFUSED
+        )
+    if not as_json:
+        note(f"Created {result['added']} targets; {result['known']} existed ({result['tagged']} retagged).")
+
+
+@app.command("tag")
+def tag(
+    tags: Annotated[list[str], typer.Argument(help="Tags to add; those with a leading ^ are removed.")],
+    target: Targets = None,
+    group: Groups = None,
+    of_tag: Annotated[
+        list[str] | None, typer.Option("--tag", help="All targets with this tag. Repeatable.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Add or remove tags on the selected targets."""
+    body: Json = {
+        "add": [each for each in tags if not each.startswith("^")],
+        "remove": [each[1:] for each in tags if each.startswith("^")],
+    }
+    with open_client() as client:
+        result = client.post("/v1/targets/tags", body | selection(client, target, group, of_tag))
+    print_result(result, f"Targets updated: {result['changed']}.", as_json=as_json)
+
+
+@app.command("list")
+def list_targets(
+    tag: Annotated[list[str] | None, typer.Option("--tag", help="Require this tag. Repeatable.")] = None,
+    network: Network = None,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List targets."""
+    query: dict[str, str | int | list[str]] = {"tag": tag} if tag else {}
+    if network:
+        query["network"] = network
+    print_list(Listing("/v1/targets", COLUMNS, limit, sort, as_json), query)
+
+
+@app.command("move")
+def move(
+    target: TargetRef,
+    network: Network = None,
+    no_network: Annotated[
+        bool, typer.Option("--no-network", help="Remove the target from its network.")
+    ] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Move a target and its pending jobs into or out of an internal network."""
+    if (network is None) != no_network:
+        raise CommandError("Specify either --network or --no-network.", ExitCode.USAGE)
+    with open_client() as client:
+        path = f"/v1/targets/{client.resolve_target(target)}/network"
+        result = client.post(path, {"network": network, "reason": reason})
+    where = f"is now in network {network}" if network else "is no longer in an internal network"
+    print_result(result, f"Target {result['value']} {where}.", as_json=as_json)
+
+
+@app.command("show")
+def show(target: TargetRef, as_json: JsonFlag = False) -> None:
+    """Show a target."""
+    with open_client() as client:
+        found = client.get(f"/v1/targets/{client.resolve_target(target)}")
+    print_resource(found, [(column.heading, found[column.key]) for column in COLUMNS], as_json=as_json)

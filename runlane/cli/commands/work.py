@@ -1,0 +1,334 @@
+"""The `runlane work` commands."""
+
+import json
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from runlane import names
+from runlane.cli.client import ApiClient, Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, confirm_cancel, without_none
+from runlane.cli.output import (
+    Column,
+    Listing,
+    note,
+    print_all,
+    print_fields,
+    print_json,
+    print_list,
+    print_result,
+    print_rows,
+)
+from runlane.work.states import WorkStatus
+
+app = typer.Typer(no_args_is_help=True, help="Enqueue and manage background work items.")
+
+PATH: Final = "/v1/work-items"
+MAX_BULK_SIZE: Final = 1_000
+"""Maximum number of items that the API changes in one bulk request."""
+
+COLUMNS = (
+    Column("ID", "id"), Column("KIND", "kind"), Column("LANE", "lane"), Column("STATUS", "status"),
+    Column("PRIORITY", "priority"), Column("ATTEMPT", "attempt"), Column("SOURCE", "source"),
+    Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
+    Column("ERROR", "last_error"),
+)  # fmt: skip
+MORE_COLUMNS = (
+    Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
+    Column("MANUAL RETRIES", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
+    Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
+)  # fmt: skip
+RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
+SECTIONS = {
+    "attempts": (
+        Column("ATTEMPT", "attempt"), Column("WORKER", "worker"), Column("CLAIMED", "claimed_at"),
+        Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("ERROR", "error"),
+    ),
+    "dead_letters": (
+        Column("EPOCH", "epoch"), Column("ATTEMPT", "attempt"), Column("REASON", "reason"),
+        Column("FAILED", "created_at"), Column("ERROR", "error"),
+    ),
+    "blocked_by": (*RELATED_COLUMNS, Column("REASON", "reason")),
+    "dependencies": (*RELATED_COLUMNS, Column("DONE", "satisfied_at")),
+    "dependents": RELATED_COLUMNS,
+}  # fmt: skip
+ENQUEUED = (Column("ID", "id"), Column("STATUS", "status"), Column("NEW", "is_new"))
+COUNTS = (
+    Column("LANE", "lane"), Column("KIND", "kind"), Column("STATUS", "status"), Column("ITEMS", "items"),
+    Column("DUE", "due"),
+)  # fmt: skip
+KINDS = (
+    Column("KIND", "name"), Column("LANE", "lane"), Column("PRIORITY", "priority"),
+    Column("LEASE (s)", "lease_s"), Column("LIMIT (s)", "timeout_s"), Column("ATTEMPTS", "max_attempts"),
+    Column("HAS HANDLER", "has_handler"),
+)  # fmt: skip
+DEAD_LETTER_COLUMNS = (
+    Column("ITEM", "item_id"), Column("KIND", "kind"), Column("EPOCH", "epoch"), Column("REASON", "reason"),
+    Column("OPEN", "is_open"), Column("FAILED", "created_at"), Column("ERROR", "error"),
+)  # fmt: skip
+
+ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
+KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
+LaneName = Annotated[str | None, typer.Option("--lane", help="One of: extraction or general.")]
+Source = Annotated[str | None, typer.Option("--source", help="Filter by source.")]
+POLL_INTERVAL_S: Final = 0.5
+
+_EXIT_CODES: Final[Mapping[object, ExitCode]] = {
+    WorkStatus.DONE: ExitCode.OK,
+    WorkStatus.FAILED: ExitCode.RUN_FAILED,
+    WorkStatus.CANCELLED: ExitCode.RUN_CANCELLED,
+}
+
+
+@app.command("list")
+def list_items(
+    status: Annotated[
+        str | None,
+        typer.Option("--status", help="One of: pending, runnable, running, done, failed or cancelled."),
+    ] = None,
+    kind: KindName = None,
+    lane: LaneName = None,
+    source: Source = None,
+    key: Annotated[str | None, typer.Option("--key", help="Filter by deduplication key.")] = None,
+    since: Annotated[str | None, typer.Option("--since", help="Earliest enqueue time (ISO 8601).")] = None,
+    until: Annotated[str | None, typer.Option("--until", help="Latest enqueue time (exclusive).")] = None,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List work items, newest first."""
+    query = without_none(
+        status=status, kind=kind, lane=lane, source=source, key=key, since=since, until=until
+    )
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
+
+
+@app.command("show")
+def show(item: ItemId, as_json: JsonFlag = False) -> None:
+    """Show a work item with its attempts and dependencies."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{_resolve(client, item)}")
+    if as_json:
+        print_json(found)
+        return
+    fields = [(column.heading, found[column.key]) for column in (*COLUMNS, *MORE_COLUMNS)]
+    print_fields([*fields, *((name.upper(), json.dumps(found[name])) for name in ("payload", "usage"))])
+    for title, columns in SECTIONS.items():
+        if rows := get_field(found, title, list[Json]):
+            print(f"\n{title.replace('_', ' ')}")
+            print_rows(rows, columns)
+
+
+@app.command("wait")
+def wait(
+    item: ItemId,
+    timeout: Annotated[float | None, typer.Option("--timeout", min=0, help="Timeout in seconds.")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Wait for a work item. Exit codes: 0 done, 7 it or a dependency failed, 9 cancelled, 124 timed out."""
+    with open_client() as client:
+        path = f"{PATH}/{_resolve(client, item)}"
+        outcome = wait_for_item(lambda: client.get(path), timeout)
+    print_result(outcome.item, outcome.message, as_json=as_json)
+    raise typer.Exit(outcome.exit_code)
+
+
+@app.command("enqueue")
+def enqueue(
+    kind_or_file: Annotated[
+        str, typer.Argument(metavar="KIND|@FILE", help="A kind, or @file with a list of items (JSON).")
+    ],
+    payload: Annotated[str | None, typer.Option("--payload", help="Handler input, as JSON.")] = None,
+    after: Annotated[
+        list[str] | None, typer.Option("--after", help="Item that must finish first. Repeatable.")
+    ] = None,
+    key: Annotated[str | None, typer.Option("--key", help="Deduplication key.")] = None,
+    source: Annotated[str | None, typer.Option("--source", help="Source label, for filtering.")] = None,
+    priority: Annotated[int | None, typer.Option("--priority", help="Overrides the kind's priority.")] = None,
+    delay_s: Annotated[float | None, typer.Option("--delay", min=0, help="Start delay in seconds.")] = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Enqueue one work item, or all items in a file atomically."""
+    values = {"key": key, "source": source, "priority": priority, "delay_s": delay_s}
+    options: Json = {name: value for name, value in values.items() if value is not None}
+    with open_client() as client:
+        if after:
+            options["after"] = [_resolve(client, each) for each in after]
+        body: Json = {"items": read_items(kind_or_file, payload, options), "reason": reason}
+        result = client.post(PATH, body, idempotent=True)
+    if as_json:
+        print_json(result)
+        return
+    print_rows(get_field(result, "items", list[Json]), ENQUEUED)
+
+
+@app.command("retry")
+def retry(
+    items: Ids = None,
+    kind: KindName = None,
+    lane: LaneName = None,
+    source: Source = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Retry failed items by ID or filter. Retries at most 1,000, oldest first."""
+    filters = without_none(kind=kind, lane=lane, source=source)
+    _require_selection(items, filters)
+    with open_client() as client:
+        if items is not None and len(items) == 1 and not filters:
+            result = client.post(f"{PATH}/{_resolve(client, items[0])}/retry", {"reason": reason})
+            print_result(result, f"Requeued item {result['id']}.", as_json=as_json)
+            return
+        result = client.post(f"{PATH}/retry", _selection(client, items, filters, reason))
+    _print_changed(result, "Requeued", as_json)
+
+
+@app.command("cancel")
+def cancel(
+    items: Ids = None,
+    kind: KindName = None,
+    lane: LaneName = None,
+    source: Source = None,
+    status: Annotated[
+        str | None, typer.Option("--status", help="One of: pending, runnable or running.")
+    ] = None,
+    reason: Reason = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Cancel unfinished items by ID or filter. Permanently cancels at most 1,000, oldest first."""
+    filters = without_none(kind=kind, lane=lane, source=source, status=status)
+    _require_selection(items, filters)
+    with open_client() as client:
+        if items is not None and len(items) == 1 and not filters:
+            result = client.post(f"{PATH}/{_resolve(client, items[0])}/cancel", {"reason": reason})
+            message = (
+                f"Cancelled item {result['id']}." if result["changed"] else "The item was already cancelled."
+            )
+            print_result(result, message, as_json=as_json)
+            return
+        if not items:
+            confirm_cancel("item", filters, yes=yes)
+        result = client.post(f"{PATH}/cancel", _selection(client, items, filters, reason))
+    _print_changed(result, "Cancelled", as_json)
+
+
+@app.command("counts")
+def counts(as_json: JsonFlag = False) -> None:
+    """Count items by lane, kind and status. DUE counts items that can be claimed now."""
+    print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
+
+
+@app.command("kinds")
+def kinds(as_json: JsonFlag = False) -> None:
+    """List work kinds. Use --json to include their payload schemas."""
+    print_all(f"{PATH}/kinds", KINDS, as_json=as_json)
+
+
+@app.command("dead-letters")
+def dead_letters(
+    kind: KindName = None,
+    reason: Annotated[str | None, typer.Option("--reason", help="Filter by failure reason.")] = None,
+    is_open: Annotated[
+        bool | None,
+        typer.Option("--open/--closed", help="Filter by state; retrying an item closes its dead letter."),
+    ] = None,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List permanent failures, newest first. Redrive them with `runlane work retry`."""
+    query = without_none(kind=kind, reason=reason, open=None if is_open is None else str(is_open).lower())
+    print_list(Listing(f"{PATH}/dead-letters", DEAD_LETTER_COLUMNS, limit, sort, as_json), query)
+
+
+def _resolve(client: ApiClient, text: str) -> str:
+    return client.resolve(PATH, text.removeprefix(names.WORK_ID_PREFIX))
+
+
+def _require_selection(items: list[str] | None, filters: Mapping[str, str]) -> None:
+    if not items and not filters:
+        raise CommandError("Specify item IDs or a filter such as --kind.", ExitCode.USAGE)
+
+
+def _selection(
+    client: ApiClient, items: list[str] | None, filters: Mapping[str, str], reason: str | None
+) -> Json:
+    ids = [_resolve(client, each) for each in items] if items else None
+    return {**filters, "ids": ids, "reason": reason}
+
+
+def _print_changed(result: Json, message: str, as_json: bool) -> None:
+    changed = get_field(result, "items", int)
+    print_result(result, f"{message} {changed} {'item' if changed == 1 else 'items'}.", as_json=as_json)
+    if changed == MAX_BULK_SIZE:
+        note("More items may match. Run the command again.")
+
+
+def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, object]) -> list[object]:
+    """Load items from `@file`, or build one item from a kind, payload and options.
+
+    Raises:
+        CommandError: The input is unreadable or invalid JSON, or a file was combined with options.
+    """
+    if not kind_or_file.startswith("@"):
+        return [{**options, "kind": kind_or_file, "payload": _parse_json(payload or "{}", "--payload")}]
+    if payload is not None or options:
+        raise CommandError(
+            "Item options cannot be combined with @FILE. Set them in the file.", ExitCode.USAGE
+        )
+    try:
+        text = Path(kind_or_file[1:]).read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        raise CommandError(f"Cannot read {kind_or_file[1:]}: {error}", ExitCode.USAGE) from error
+    items = _parse_json(text, kind_or_file[1:])
+    if not isinstance(items, list):
+        raise CommandError(f"{kind_or_file[1:]} must contain a JSON list of items.", ExitCode.USAGE)
+    return items
+
+
+def _parse_json(text: str, where: str) -> object:
+    try:
+        return json.loads(text, parse_constant=_reject_constant)
+    except (ValueError, RecursionError) as error:
+        raise CommandError(f"{where} is not valid JSON: {error}", ExitCode.USAGE) from error
+
+
+def _reject_constant(constant: str) -> object:
+    """Reject NaN and Infinity, which Python accepts but JSON does not allow."""
+    raise ValueError(f"{constant} is not a valid number.")
+
+
+@dataclass(frozen=True, slots=True)
+class WaitResult:
+    """An item's last observed state, with the message and exit code to report."""
+
+    item: Json
+    message: str
+    exit_code: ExitCode
+
+
+def wait_for_item(read: Callable[[], Json], timeout_s: float | None) -> WaitResult:
+    """Poll until the item finishes, a failed or cancelled dependency blocks it, or the timeout expires."""
+    deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    while (outcome := _wait_result(read())).exit_code is ExitCode.TIMED_OUT and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+    return outcome
+
+
+def _wait_result(item: Json) -> WaitResult:
+    status = item["status"]
+    barriers = [each for each in get_field(item, "blocked_by", list[Json]) if _EXIT_CODES.get(each["status"])]
+    if status == WorkStatus.PENDING and barriers:
+        first = barriers[0]
+        message = f"Item {item['id']} is blocked by {first['kind']} {first['id']}: {first['status']}"
+        return WaitResult(item, message, _EXIT_CODES[first["status"]])
+    return WaitResult(item, f"Item {item['id']}: {status}", _EXIT_CODES.get(status, ExitCode.TIMED_OUT))

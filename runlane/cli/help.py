@@ -1,0 +1,133 @@
+"""Sections of the top-level help, and the usage examples of all commands."""
+
+from typing import TYPE_CHECKING, Final
+
+from typer.core import TyperGroup
+
+if TYPE_CHECKING:
+    from typer._click import Command, Context, HelpFormatter
+
+SECTIONS: Final = {
+    "Getting started": ("demo", "up", "down", "doctor"),
+    "Targets": ("target", "group", "network", "project"),
+    "Scans": ("run", "step", "job", "operation", "schedule"),
+    "Results": ("finding", "asset", "service", "url", "screenshot", "summary", "stats"),
+    "Scan configuration": ("definition", "config-profile", "connector", "secret"),
+    "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
+    "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
+    "Administration": ("workspace", "key", "migrate", "sweep", "docs"),
+    "Server processes": ("api", "gateway", "lanes", "worker"),
+}
+
+EXAMPLES: Final = """\
+demo
+up --allow 127.0.0.0/8
+target create lab.test
+run start --target lab.test --watch
+finding list --target lab.test --severity high
+api
+asset list --target lab.test
+blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
+blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
+config-profile save dnsprobe slow --set timeout_s=10
+connector validate manifest.yaml
+connector create manifest.yaml
+definition show domain_discovery
+definition save @discovery.yaml
+dlq list --status open
+dlq redrive --lane integrations
+docs --check
+doctor --invariants
+down
+event list --type job.failed
+event tail --severity high
+exclusion create --host printer.lab.test --reason 'Fragile device'
+finding triage false_positive FINDING_ID --reason 'Test page'
+gateway
+group create production --tag prod
+group add production lab.test
+integration create webhook siem --set url=https://siem.example.test/hook
+integration test siem
+integration replay siem --since 2026-12-01T00:00Z --state failed
+job list --run @last --retried
+job show @last
+job explain @last
+job result @last --output result.ndjson
+job cancel --run @last --step ports --yes
+key create dashboard --scope runs:read --days 90
+lane status
+lane pause integrations --reason Maintenance
+lanes
+limit set --toolset probe --in-progress 20
+migrate --check
+network create office 10.1.0.0/16
+notification list --unread
+notification mute --target lab.test --minutes 30
+notification rule set urgent --severity high
+operation show @last --wait
+pause create --toolset probe --reason Maintenance
+pause delete --toolset probe
+project create shop --rule domain=shop.lab.test
+rate set 100 --target lab.test
+run start --tag prod --set ports.ports=80,443
+run list --status failed --since 24h
+run show @last
+run cancel @last --reason 'Wrong target'
+run plan --group production
+run rerun @last --from ports
+run watch @last --timeout 600
+schedule create nightly --target lab.test --cron '0 2 * * *'
+schedule history nightly
+screenshot download @last page.png
+secret set site-password --file password.txt
+service list --target lab.test
+stats jobs.failed --days 90 --by week
+step cancel @last ports
+summary lab.test
+sweep list
+target create 10.1.2.0/24 --network office
+target import targets.csv
+target tag prod --target lab.test
+url list --target lab.test --json
+work enqueue @items.json
+work list --status failed
+work retry @last
+worker scan
+worker list
+worker drain WORKER_ID
+workspace create acme
+workspace update default --allow 192.168.1.0/24
+""".splitlines()
+"""Each help page shows the first `MAX_EXAMPLES` lines that start with its command."""
+
+MAX_EXAMPLES: Final = 5
+_MAX_SUMMARY_LENGTH: Final = 120
+
+
+class RootGroup(TyperGroup):
+    """The top-level command: lists commands by section and adds examples to every help page."""
+
+    def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
+        """Complete the help pages before --help is handled."""
+        _complete_help(self, "")
+        return super().parse_args(ctx, args)
+
+    def format_commands(self, ctx: "Context", formatter: "HelpFormatter") -> None:
+        """List the commands under their section headings."""
+        width = max(map(len, self.commands))
+        for title, names in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl(
+                    [(name.ljust(width), self.commands[name].get_short_help_str()) for name in names]
+                )
+
+
+def _complete_help(command: "Command", prefix: str) -> None:
+    # An explicit summary is wrapped in command lists instead of being truncated.
+    command.short_help = command.get_short_help_str(_MAX_SUMMARY_LENGTH)
+    if examples := [f"  runlane {line}" for line in EXAMPLES if f"{line} ".startswith(prefix)]:
+        # A leading \b stops the formatter from rewrapping the paragraph.
+        command.epilog = "\n".join(["\b", "Examples:", *examples[:MAX_EXAMPLES]])
+    if isinstance(command, TyperGroup):
+        for name, subcommand in command.commands.items():
+            _complete_help(subcommand, f"{prefix}{name} ")
