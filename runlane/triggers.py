@@ -1,105 +1,104 @@
-"""What starts runs of a saved definition: events, each perhaps with a filter. Pure.
+"""Event triggers: the `on` section of a workflow definition.
 
-Form of an entry of `on`: the name of an event, or an object with it as `event` and with filters:
-`severity`, `tags`, `groups`, `tools`, `definitions`, `projects`.
-An event fits an entry when each filter that is given has what the event is about. Events of another workspace
-never fit.
+An entry is an event name, or an object with `event` and filters. An event matches an entry if it belongs to
+the same workspace and matches at least one value of every filter.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Final
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from runlane.tools.vulnerabilities import Severity
+from runlane.validation import StrictModel
 
 REQUEST: Final = "request"
-"""What may start a run of any definition: whoever asks."""
+"""A manual start. Every definition allows it, so the entry is accepted but not stored."""
 
 MAX_TRIGGERS: Final = 20
-"""Entries of one definition, and values of one filter."""
+"""The maximum number of entries per definition, and of values per filter."""
 
-_MAX_VALUE: Final = 100
-
-_ABOUT: Final = ("tags", "groups")
-_FOUND: Final = (*_ABOUT, "tools")
-_RUN: Final = (*_ABOUT, "definitions")
+_TARGET_FILTERS: Final = ("tags", "groups")
+_ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
+_RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
 
 EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
-        "target.created": _ABOUT,
-        "asset.discovered": _FOUND,
-        "asset.service.discovered": _FOUND,
-        "asset.port.opened": _FOUND,
-        "asset.url.discovered": _FOUND,
-        "asset.technology.detected": _FOUND,
-        "vulnerability.detected": (*_FOUND, "severity", "projects"),
-        "project.assets.added": (*_ABOUT, "projects"),
-        "workflow.run.completed": _RUN,
-        "workflow.run.failed": _RUN,
+        "target.created": _TARGET_FILTERS,
+        "asset.discovered": _ASSET_FILTERS,
+        "asset.service.discovered": _ASSET_FILTERS,
+        "asset.port.opened": _ASSET_FILTERS,
+        "asset.url.discovered": _ASSET_FILTERS,
+        "asset.technology.detected": _ASSET_FILTERS,
+        "vulnerability.detected": (*_ASSET_FILTERS, "severity", "projects"),
+        "project.assets.added": (*_TARGET_FILTERS, "projects"),
+        "workflow.run.completed": _RUN_FILTERS,
+        "workflow.run.failed": _RUN_FILTERS,
     }
 )
-"""Events that may start runs, each with its filters. All are about targets, and the run is about these."""
+"""The filters of each event that can start a run. The run scans the targets of the event."""
 
 
-@dataclass(frozen=True, slots=True)
-class Trigger:
-    """One entry. `filters`: by name, what the event must be about one of."""
+def _as_list(value: object) -> object:
+    return value if isinstance(value, list) else [value]
+
+
+def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
+    event = info.data.get("event")
+    supported = EVENTS.get(event or "", ())
+    if event and info.field_name not in supported:
+        raise ValueError(f"{event!r} does not have this filter; it has: {', '.join(supported) or 'none'}")
+    if info.field_name == "severity" and not set(values) <= set(Severity):
+        raise ValueError(f"Use one or more of: {', '.join(Severity)}")
+    return values
+
+
+_Filter = Annotated[
+    list[Annotated[str, Field(min_length=1, max_length=100)]],
+    Field(min_length=1, max_length=MAX_TRIGGERS),
+    BeforeValidator(_as_list),
+    AfterValidator(_check_filter),
+]
+
+
+class Trigger(StrictModel):
+    """An event that starts a run, with optional filters."""
 
     event: str
-    filters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    tags: _Filter = Field([])
+    groups: _Filter = Field([])
+    tools: _Filter = Field([])
+    severity: _Filter = Field([])
+    definitions: _Filter = Field([])
+    projects: _Filter = Field([])
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_name(cls, raw: object) -> object:
+        return {"event": raw} if isinstance(raw, str) else raw
+
+    @field_validator("event")
+    @classmethod
+    def _check_event(cls, event: str) -> str:
+        if event != REQUEST and event not in EVENTS:
+            raise ValueError(f"Use one of: {', '.join((REQUEST, *EVENTS))}")
+        return event
+
+    @property
+    def filters(self) -> dict[str, list[str]]:
+        """The values of each filter that is set."""
+        return self.model_dump(exclude={"event"}, exclude_unset=True)
 
     def as_json(self) -> object:
-        """The form that is saved."""
-        if not self.filters:
-            return self.event
-        return {"event": self.event, **{name: list(values) for name, values in self.filters.items()}}
+        """Return the stored form, which is only the event name if there are no filters."""
+        return {"event": self.event, **self.filters} if self.filters else self.event
 
 
-def parse_triggers(raw: object, faults: dict[str, str]) -> tuple[Trigger, ...]:
-    """Reads `on`; what is wrong with it goes into `faults`, by its path."""
-    entries = raw if isinstance(raw, list) else [raw]
-    if len(entries) > MAX_TRIGGERS:
-        faults["on"] = f"at most {MAX_TRIGGERS} entries are possible"
-        return ()
-    found = [_entry(entry, number, faults) for number, entry in enumerate(entries)]
-    kept = (each for each in found if each is not None and each.event != REQUEST)
-    return tuple({repr(each.as_json()): each for each in kept}.values())
+def _distinct_events(triggers: list[Trigger]) -> list[Trigger]:
+    return list({repr(trigger): trigger for trigger in triggers if trigger.event != REQUEST}.values())
 
 
-def _entry(raw: object, number: int, faults: dict[str, str]) -> Trigger | None:
-    said = {"event": raw} if isinstance(raw, str) else raw
-    if not isinstance(said, Mapping):
-        faults[f"on.{number}"] = "the name of an event, or an object with its name as `event`, is required"
-        return None
-    event = said.get("event")
-    if event == REQUEST and len(said) == 1:
-        return Trigger(REQUEST)
-    if not isinstance(event, str) or event not in EVENTS:
-        faults["on" if isinstance(raw, str) else f"on.{number}.event"] = (
-            f"one or several of {', '.join((REQUEST, *EVENTS))} are possible"
-        )
-        return None
-    filters: dict[str, tuple[str, ...]] = {}
-    for key, values in said.items():
-        if key == "event":
-            continue
-        fault = _filter_fault(event, str(key), values)
-        if fault:
-            faults[f"on.{number}.{str(key)[:64]}"] = fault
-        else:
-            filters[str(key)] = tuple([values] if isinstance(values, str) else values)
-    return Trigger(event, filters)
-
-
-def _filter_fault(event: str, key: str, values: object) -> str | None:
-    if key not in EVENTS[event]:
-        return f"no filter of {event}; there are {', '.join(EVENTS[event])}"
-    texts = [values] if isinstance(values, str) else values
-    if not isinstance(texts, list) or not 1 <= len(texts) <= MAX_TRIGGERS:
-        return f"a text or a list of up to {MAX_TRIGGERS} is required"
-    if not all(isinstance(text, str) and 1 <= len(text) <= _MAX_VALUE for text in texts):
-        return f"texts of 1 to {_MAX_VALUE} characters are required"
-    if key == "severity" and not set(texts) <= set(Severity):
-        return f"one or several of {', '.join(Severity)} are possible"
-    return None
+Triggers = Annotated[
+    list[Trigger], Field(max_length=MAX_TRIGGERS), BeforeValidator(_as_list), AfterValidator(_distinct_events)
+]

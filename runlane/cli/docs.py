@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from api.app import create_app
-from runlane.connectors.schema import manifest_schema
+from runlane.connectors.manifest import manifest_schema
 from runlane.events.docs import render_events
 from runlane.events.schemas import asyncapi_document, event_schemas
 from runlane.settings import Settings, example_environment

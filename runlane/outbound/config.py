@@ -8,6 +8,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, V
 from runlane.errors import Invalid
 from runlane.outbound.reach import Reach
 from runlane.outbound.transport import Rejected
+from runlane.validation import field_errors
 
 CONFIG_FAULT: Final = "integration.config"
 
@@ -80,10 +81,5 @@ def _faults(place: str, model: type[BaseModel], values: Mapping[str, object], re
     try:
         model.model_validate(dict(values), context=reach)
     except ValidationError as error:
-        told = error.errors(include_url=False, include_input=False, include_context=False)
-        return {_path(place, fault["loc"]): fault["msg"].removeprefix("Value error, ") for fault in told}
+        return field_errors(error, place, show_values=False)
     return {}
-
-
-def _path(place: str, parts: tuple[int | str, ...]) -> str:
-    return ".".join(str(part) for part in (place, *parts) if part not in {"", "[key]"})

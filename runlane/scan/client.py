@@ -94,7 +94,7 @@ class WorkerApi:
             "incarnation": request.incarnation,
         }
         self.use_token(credential)
-        joined = wire.read_joined(await self._post("/join", body))
+        joined = wire.parse_response(wire.Joined, await self._post("/join", body))
         self.use_token(joined.token or credential)
         self._http.headers[names.WORKER_INCARNATION_HEADER] = request.incarnation
         return joined
@@ -103,11 +103,11 @@ class WorkerApi:
         """Says what runs here; returns what is no longer this worker's, and whether a new token is due."""
         running = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in beat.running]
         body = {"slots_free": beat.slots_free, "draining": beat.is_draining, "running": running}
-        return wire.read_beat_answer(await self._post("/heartbeat", body))
+        return wire.parse_response(wire.BeatAnswer, await self._post("/heartbeat", body))
 
     async def new_credential(self) -> str:
         """Gets a new token; the old one is good until this one is used."""
-        return wire.read_credential(await self._post("/credential", {}))
+        return wire.parse_response(wire.Credential, await self._post("/credential", {})).token
 
     def use_token(self, token: str) -> None:
         """Makes later calls with this token."""
@@ -121,13 +121,15 @@ class WorkerApi:
     async def results(self, header: Mapping[str, object], body: bytes | None) -> wire.StageAnswer:
         """Delivers results; `header` has all but the body."""
         encoded = base64.b64encode(body).decode() if body is not None else None
-        return wire.read_stage_answer(await self._post("/results", {**header, "body": encoded}))
+        return wire.parse_response(
+            wire.StageAnswer, await self._post("/results", {**header, "body": encoded})
+        )
 
     async def upload(self, dispatch_id: str, body: bytes) -> wire.StagedObject:
         """Uploads a result to the bucket, at a key that the API names for this one call."""
         sha256 = hashlib.sha256(body).hexdigest()
         request = {"dispatch_id": dispatch_id, "size": len(body), "sha256": sha256}
-        slot = wire.read_upload_slot(await self._post("/uploads", request))
+        slot = wire.parse_response(wire.UploadSlot, await self._post("/uploads", request))
         try:
             answer = await self._bucket.put(slot.url, content=body)
         except httpx2.TransportError as error:

@@ -71,8 +71,8 @@ class Control:
         free = max(0, self.slots - self.board.batches)
         beat = Beat(free, self.drain.is_set(), self.board.running())
         answer = await self.api.heartbeat(beat)
-        for job_id, attempt in answer.cancels:
-            self.board.cancel_job(job_id, attempt)
+        for job in answer.cancels:
+            self.board.cancel_job(job.job_id, job.attempt)
         if answer.must_rotate:
             await self.rotation.renew()
 

@@ -39,12 +39,8 @@ def read_headers(value: object) -> dict[str, str]:
     return dict(value)
 
 
-def headers_fault(value: object) -> str | None:
-    """What is wrong with headers that may still refer to secrets; None if nothing is."""
+def validate_headers(value: object) -> None:
+    """Raise `MalformedHeaders` unless the headers are valid. Values may be references to secrets."""
     if isinstance(value, Mapping):
         value = {name: "" if is_reference(each) else each for name, each in value.items()}
-    try:
-        read_headers(value)
-    except MalformedHeaders as error:
-        return str(error)
-    return None
+    read_headers(value)

@@ -3,7 +3,6 @@
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Final
 
 from runlane.secret_refs import is_reference
@@ -17,20 +16,15 @@ _KEY: Final = re.compile(r"[\x21-\x7e]{1,1000}")
 """One word: what reads the file puts variables of the environment in place of words that look like them."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProviderKeys:
-    """Type of the option: a key, or a list of them, by the name of a provider."""
-
-    def fault(self, value: object) -> str | None:
-        """See `Kind`. Names none of the keys."""
-        if not isinstance(value, Mapping) or not 1 <= len(value) <= MAX_PROVIDERS:
-            return f"an object of 1 to {MAX_PROVIDERS} providers expected"
-        for provider, keys in value.items():
-            if not isinstance(provider, str) or not _PROVIDER.fullmatch(provider):
-                return "names of providers: lower-case letters, digits and _.- expected"
-            if not 1 <= len(_listed(keys)) <= MAX_KEYS or not all(map(_is_key, _listed(keys))):
-                return f"{provider}: 1 to {MAX_KEYS} keys without blanks expected"
-        return None
+def validate_provider_keys(value: object) -> None:
+    """Raise `ValueError`, without quoting a key, unless the value maps provider names to keys."""
+    if not isinstance(value, Mapping) or not 1 <= len(value) <= MAX_PROVIDERS:
+        raise ValueError(f"Use an object with 1 to {MAX_PROVIDERS} providers")
+    for provider, keys in value.items():
+        if not isinstance(provider, str) or not _PROVIDER.fullmatch(provider):
+            raise ValueError("Use only lower-case letters, digits and _.- in provider names")
+        if not 1 <= len(_listed(keys)) <= MAX_KEYS or not all(map(_is_key, _listed(keys))):
+            raise ValueError(f"Give provider {provider!r} 1 to {MAX_KEYS} keys without whitespace")
 
 
 def has_written_out(value: object) -> bool:

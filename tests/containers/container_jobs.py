@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 from uuid import uuid4
@@ -56,7 +56,7 @@ def script(image: str, text: str, *, reads_job: bool = False, **limits: float) -
             "limits": {"memory_mb": 16, "cpus": 0.5, "pids": 16, "tmpfs_mb": 1, "parallelism": 8, **limits},
         }
     )
-    return replace(manifest, entrypoint=("/bin/sh", "-c", text))
+    return manifest.model_copy(update={"entrypoint": ["/bin/sh", "-c", text]})
 
 
 @dataclass(slots=True)

@@ -41,7 +41,7 @@ async def test_image_is_fetched_by_its_digest_in_the_background(
     """The first job is sent back meanwhile; a later one finds the image."""
     with registry(BUSYBOX, is_answering=True) as remote:
         host = host_on(engine, client, remote.digest, may_pull=True)
-        manifest = replace(script(remote.digest, f"echo '{DONE}'"), image=remote.image)
+        manifest = script(remote.digest, f"echo '{DONE}'").model_copy(update={"image": remote.image})
         first = await run(host.batch(manifest))
         reference = f"{remote.image}@{remote.digest}"
         await until(lambda: engine.image(reference))
@@ -60,7 +60,7 @@ async def test_fetch_that_hangs_holds_up_no_cancel_and_no_other_job(
     """The fetch of an image held a lock, and cancels waited for minutes."""
     with registry(BUSYBOX, is_answering=False) as remote:
         host = host_on(engine, client, remote.digest, busybox, may_pull=True)
-        await run(host.batch(replace(script(remote.digest, ""), image=remote.image)))
+        await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
         await asyncio.to_thread(remote.asked.wait)
 
         other = host.batch(script(busybox, "sleep 600"), "j0", "j1")
@@ -70,7 +70,7 @@ async def test_fetch_that_hangs_holds_up_no_cancel_and_no_other_job(
         await until(lambda: len(host.containers_now()) == 1, 10)
         other.stop()
         await running
-        again = await run(host.batch(replace(script(remote.digest, ""), image=remote.image)))
+        again = await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
 
     assert "it is being fetched" in str(again["j0"].error)
     await host.containers.close()
@@ -94,7 +94,7 @@ async def test_absent_network_sends_the_job_back(
     engine: Engine, client: docker.APIClient, busybox: str
 ) -> None:
     host = host_on(engine, client, busybox, network="runlane-nowhere")
-    manifest = replace(script(busybox, f"echo '{DONE}'"), network=Network.TARGETS)
+    manifest = script(busybox, f"echo '{DONE}'").model_copy(update={"network": Network.TARGETS})
 
     members = await run(host.batch(manifest, target={"host": "127.0.0.1"}, allow=["127.0.0.0/8"]))
 

@@ -143,7 +143,7 @@ async def test_exit_code_and_last_words_are_told(host: Host, busybox: str) -> No
 
 
 async def test_entry_point_that_is_not_in_the_image_fails_with_the_reason(host: Host, busybox: str) -> None:
-    absent = replace(script(busybox, ""), entrypoint=("/nothing/here",))
+    absent = script(busybox, "").model_copy(update={"entrypoint": ["/nothing/here"]})
     members = await run(host.batch(absent))
 
     assert members["j0"].outcome is Outcome.TOOL_FAILED

@@ -214,7 +214,7 @@ class TestHeartbeat:
             mine, other = claimed.jobs
             running = [(mine.job_id, mine.attempt), (other.job_id, other.attempt + 1), (str(uuid4()), 1)]
             answer = await host.api.heartbeat(Beat(1, is_draining=False, running=running))
-        assert set(answer.cancels) == set(running[1:])
+        assert {(job.job_id, job.attempt) for job in answer.cancels} == set(running[1:])
 
     async def test_draining_worker_is_given_nothing_more(self, deployment: World) -> None:
         async with joined_host(deployment) as host:

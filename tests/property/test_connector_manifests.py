@@ -65,7 +65,7 @@ def test_no_document_is_an_error_of_ours(value: object) -> None:
 def argv_of(manifest: Manifest, job: ToolJob) -> tuple[str, ...]:
     way = manifest.adapter().way
     assert isinstance(way, Each)
-    command, _ = way.stages[0](job, read_options(manifest.schema(), {}), Workplace("/nowhere"))
+    command, _ = way.stages[0](job, read_options(manifest.option_schema(), {}), Workplace("/nowhere"))
     return command.argv
 
 

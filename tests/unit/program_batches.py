@@ -30,7 +30,7 @@ from runlane.tools.adapters.adapter import (
     Workplace,
 )
 from runlane.tools.adapters.jsonl import read_object
-from runlane.tools.adapters.options import Options, Whole
+from runlane.tools.adapters.options import Options, integer
 from tests.waiting import WAIT_S
 
 
@@ -61,7 +61,7 @@ def each(*scripts: str, output: str | None = None, silence_s: float = 60) -> Ada
         return build
 
     way = Each(tuple(stage(script) for script in scripts))
-    return Adapter((), {"level": Whole(1, 5)}, way, silence_s=silence_s, needs_address=False)
+    return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
 
 
 def many(script: str, *, silence_s: float = 60) -> Adapter:
@@ -76,7 +76,7 @@ def many(script: str, *, silence_s: float = 60) -> Adapter:
         return Conclusion(complete=True, reachable=bool(records), coverage={"all": True})
 
     way = Many(command, lambda job: job.host, read, conclude)
-    return Adapter((), {"level": Whole(1, 5)}, way, silence_s=silence_s, needs_address=False)
+    return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
 
 
 def batch_of(

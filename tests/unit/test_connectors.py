@@ -7,13 +7,12 @@ import orjson
 import pytest
 
 from runlane.connectors import Limits, Manifest, load_manifest, read_manifest
-from runlane.connectors.limits import NUMBERS, WHOLES
-from runlane.connectors.schema import manifest_schema
+from runlane.connectors.manifest import manifest_schema
 from runlane.errors import Invalid
 from runlane.tools import FansOut, MalformedRecord, Shape, Toolset
 from runlane.tools.adapters.adapter import Command, Each, Ended, Reader, ToolJob, Workplace
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import faults, read_options
+from runlane.tools.adapters.options import read_options, schema_errors
 from tests.support.manifests import DIGEST, MANIFEST
 from tests.support.paths import ROOT
 
@@ -43,7 +42,7 @@ def faults_of(**changes: object) -> dict[str, str]:
 def start(manifest: Manifest, job: ToolJob, **config: object) -> tuple[Command, Reader]:
     way = manifest.adapter().way
     assert isinstance(way, Each)
-    return way.stages[0](job, read_options(manifest.schema(), config), Workplace("/nowhere"))
+    return way.stages[0](job, read_options(manifest.option_schema(), config), Workplace("/nowhere"))
 
 
 def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
@@ -92,9 +91,9 @@ def test_value_that_looks_like_an_option_is_never_an_argument() -> None:
 
 
 def test_options_of_a_step_are_checked_by_the_manifest() -> None:
-    schema = read_manifest(MANIFEST).schema()
+    schema = read_manifest(MANIFEST).option_schema()
 
-    found = faults(
+    found = schema_errors(
         schema, {"timing": 9, "order": "sideways", "banners": "yes", "script": "evil", "ports": "1-2"}
     )
 
@@ -177,7 +176,7 @@ def test_batch_that_could_take_days_is_refused() -> None:
         ({"argv": ["{port}"]}, "argv.0"),
         ({"argv": ["{option:missing}"]}, "argv.0"),
         ({"argv": ["--x={option:banners}"]}, "argv.0"),
-        ({"argv": ["a\nb"]}, "argv"),
+        ({"argv": ["a\nb"]}, "argv.0"),
         ({"argv": "-n {host}"}, "argv"),
         ({"argv": ["x"] * 65}, "argv"),
         ({"options": {"ports": {"type": "ports"}, "allow": {"type": "flag"}}}, "options.allow"),
@@ -188,7 +187,7 @@ def test_batch_that_could_take_days_is_refused() -> None:
         ({"options": {"ports": {"type": "ports"}, "a": {"type": "text"}}}, "options.a.type"),
         (
             {"options": {"ports": {"type": "ports"}, "a": {"type": "choice", "of": ["-x"], "default": "-x"}}},
-            "options.a.of",
+            "options.a.of.0",
         ),
         ({"options": []}, "options"),
         ({"category": "http_probe"}, "output"),
@@ -288,11 +287,43 @@ def test_connectors_are_shipped() -> None:
     assert {path.parent.name for path in SHIPPED} == {"nmap", "echo"}
 
 
-def test_every_limit_has_bounds_and_its_default_is_inside() -> None:
-    bounds = {**WHOLES, **NUMBERS}
+def limit_bounds() -> dict[str, tuple[float, float]]:
+    fields = Limits.model_json_schema()["properties"]
+    return {name: (field["minimum"], field["maximum"]) for name, field in fields.items()}
 
-    assert set(bounds) == set(Limits().as_json())
-    for name, value in Limits().as_json().items():
+
+def test_errors_quote_the_offending_value() -> None:
+    errors = faults_of(limits={"pids": -5, "memory_mb": "512Mi"})
+
+    assert errors["limits.pids"].endswith("(got -5)")
+    assert errors["limits.memory_mb"].endswith("(got '512Mi')")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"password": "hunter2"},
+        {"image": "me:hunter2@a.test/x"},
+        {"digest": "hunter2" * 3},
+        {"name": ["hunter2"]},
+    ],
+)
+def test_errors_do_not_quote_possible_secrets(change: dict[str, object]) -> None:
+    assert "hunter2" not in str(faults_of(**change))
+
+
+def test_error_list_is_capped_and_reports_the_total() -> None:
+    with pytest.raises(Invalid, match="first 50 of 500 errors") as refused:
+        read_manifest(MANIFEST | {f"key{number}": 1 for number in range(500)})
+
+    assert len(refused.value.fields) == 50
+
+
+def test_every_limit_has_bounds_and_its_default_is_inside() -> None:
+    bounds = limit_bounds()
+
+    assert set(bounds) == set(Limits().model_dump())
+    for name, value in Limits().model_dump().items():
         low, high = bounds[name]
         assert low <= float(str(value)) <= high
 
@@ -302,11 +333,9 @@ def test_schema_for_editors_has_the_keys_that_are_read() -> None:
     told = read_manifest(MANIFEST).as_json()
 
     assert set(schema["properties"]) == set(told)
-    assert set(schema["properties"]["limits"]["properties"]) == set(Limits().as_json())
-    kinds = {
-        each["properties"]["type"]["const"]
-        for each in schema["properties"]["options"]["additionalProperties"]["oneOf"]
-    }
+    assert set(schema["$defs"]["Limits"]["properties"]) == set(Limits().model_dump())
+    (option,) = schema["properties"]["options"]["patternProperties"].values()
+    kinds = set(option["discriminator"]["mapping"])
     assert kinds == {"whole", "flag", "choice", "ports"}
     with pytest.raises(Invalid) as refused:
         read_manifest({})
@@ -321,5 +350,5 @@ def test_page_about_connectors_tells_every_key_and_every_limit_as_it_is() -> Non
     told = {name: row for row in rows for name in re.findall(r"`([a-z0-9_-]+)`", row[0])}
 
     assert set(read_manifest(MANIFEST).as_json()) <= set(told)
-    for name, (low, high) in {**WHOLES, **NUMBERS}.items():
-        assert [float(cell) for cell in told[name][1:]] == [Limits().as_json()[name], low, high]
+    for name, (low, high) in limit_bounds().items():
+        assert [float(cell) for cell in told[name][1:]] == [Limits().model_dump()[name], low, high]

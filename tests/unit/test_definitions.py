@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.definitions import BUILTIN, MAX_OPTIONS_BYTES, MAX_SOURCE_BYTES, parse_definition
+from runlane.definitions import BUILTIN, MAX_OPTIONS_BYTES, MAX_SOURCE_BYTES, foreign_tools, parse_definition
 from runlane.errors import Invalid
 
 
@@ -199,3 +199,14 @@ def test_dates_in_yaml_are_texts_and_keys_are_too() -> None:
     definition = parse_definition("name: 2026-12-01\njobs:\n  1: {run: noop}\n")
 
     assert (definition.name, definition.steps[0].step_id) == ("2026-12-01", "1")
+
+
+@pytest.mark.parametrize("key", ["name", "run", "needs", "config", "config_profile", "tolerance"])
+@pytest.mark.parametrize("value", [None, True, 1.5, [[]]])
+def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: object) -> None:
+    document: dict[str, object] = {"name": "n", "jobs": {"a": {"run": "noop", key: value}}}
+
+    (path,) = faults(document)
+
+    assert path.startswith(f"jobs.a.{key}")
+    assert not foreign_tools(document)

@@ -1,6 +1,7 @@
 """The worker's client before servers that hang up, answer nonsense or without end, or stand behind a path."""
 
 import asyncio
+import traceback
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -8,7 +9,7 @@ from dataclasses import dataclass, field
 import orjson
 import pytest
 
-from runlane.errors import Refused, Unavailable
+from runlane.errors import Defect, Refused, Unavailable
 from runlane.scan import wire
 from runlane.scan.client import WorkerApi, until_answered
 
@@ -200,3 +201,16 @@ class TestAnswer:
             was_heard.set()
             with pytest.raises(Unavailable, match="the control stream broke"):
                 await anext(messages)
+
+
+def test_response_may_contain_fields_of_a_newer_protocol() -> None:
+    raw = {"cancel": [{"job_id": "j", "attempt": 1, "new": 1}], "new": 1}
+
+    assert wire.parse_response(wire.BeatAnswer, raw) == wire.BeatAnswer((wire.JobAttempt("j", 1),))
+
+
+def test_invalid_response_does_not_leak_the_token() -> None:
+    with pytest.raises(Defect, match="worker_id") as caught:
+        wire.parse_response(wire.Joined, {"token": TOKEN})
+
+    assert TOKEN not in "".join(traceback.format_exception(caught.value))

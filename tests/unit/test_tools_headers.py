@@ -7,7 +7,7 @@ import pytest
 
 from runlane.tools.adapters import httpx, katana, nuclei
 from runlane.tools.adapters.adapter import ToolJob, Workplace
-from runlane.tools.adapters.options import BadOption, Options, faults, read_options
+from runlane.tools.adapters.options import BadOption, Options, read_options, schema_errors
 
 JOB = ToolJob("job", "127.0.0.1", "127.0.0.1", 80, "http://127.0.0.1:80/")
 HEADERS = {"Authorization": "Bearer q7Zw", "X-Scan": 'a "b"'}
@@ -28,7 +28,7 @@ def test_headers_are_in_a_private_file_and_not_among_the_arguments(tool: ModuleT
 def test_headers_may_refer_to_secrets_until_a_host_reads_them() -> None:
     referring = {"headers": {"Authorization": {"secret_ref": "shop"}}}
 
-    assert faults(nuclei.ADAPTER.schema, referring) == {}
-    assert "headers" in faults(nuclei.ADAPTER.schema, {"headers": {"Host": "x"}})
+    assert schema_errors(nuclei.ADAPTER.schema, referring) == {}
+    assert "headers" in schema_errors(nuclei.ADAPTER.schema, {"headers": {"Host": "x"}})
     with pytest.raises(BadOption, match="headers"):
         read_options(nuclei.ADAPTER.schema, {"headers": {"X": "a\nb"}})

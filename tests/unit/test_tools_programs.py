@@ -16,7 +16,7 @@ from runlane.tools import TOOLS, Shape
 from runlane.tools.adapters import ADAPTERS, config_faults
 from runlane.tools.adapters.adapter import Each, ToolJob
 from runlane.tools.adapters.jobs import BadTarget, read_job
-from runlane.tools.adapters.options import BadOption, Ports, faults, read_options
+from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
 from tests.unit.program_jobs import APP, SIX, first_command
 
 
@@ -93,7 +93,7 @@ def test_whatever_a_host_is_called_no_argument_begins_with_it_unless_it_is_a_nam
 def test_options_are_an_allow_list(name: str) -> None:
     schema = ADAPTERS[name].schema
 
-    assert faults(schema, {"allow": ["127.0.0.0/8"], "timeout_s": 5, "resolver": "127.0.0.1:53"}) == {}
+    assert schema_errors(schema, {"allow": ["127.0.0.0/8"], "timeout_s": 5, "resolver": "127.0.0.1:53"}) == {}
     for option in ("script", "-oX", "templates", "proxy", "args", "headers"):
         assert option in config_faults(name, {option: "x"})
 
@@ -155,7 +155,7 @@ def test_dns_server_that_may_not_be_contacted_is_refused() -> None:
 
 
 def test_excluded_ports_are_not_told_to_a_program() -> None:
-    options = read_options({"ports": Ports()}, {"ports": "21-23", "deny": [":22", ".test"]})
+    options = read_options({"ports": PORTS}, {"ports": "21-23", "deny": [":22", ".test"]})
 
     assert options.ports("ports") == [21, 23]
     with pytest.raises(BadOption, match="option deny"):

@@ -39,7 +39,7 @@ def test_entry_is_kept_in_one_form_and_reads_as_itself(said: object, kept: objec
 @pytest.mark.parametrize(
     ("said", "fields"),
     [
-        ("job.completed", {"on"}),
+        ("job.completed", {"on.0.event"}),
         (["target.created", {"event": "nothing"}], {"on.1.event"}),
         ([7], {"on.0"}),
         ({"event": "target.created", "severity": "high"}, {"on.0.severity"}),
@@ -47,8 +47,8 @@ def test_entry_is_kept_in_one_form_and_reads_as_itself(said: object, kept: objec
             {"event": "vulnerability.detected", "severity": "grave", "tags": []},
             {"on.0.severity", "on.0.tags"},
         ),
-        ({"event": "asset.discovered", "tools": [1], "groups": "x" * 101}, {"on.0.tools", "on.0.groups"}),
-        ({"event": "request", "tags": ["x"]}, {"on.0.event"}),
+        ({"event": "asset.discovered", "tools": [1], "groups": "x" * 101}, {"on.0.tools.0", "on.0.groups.0"}),
+        ({"event": "request", "tags": ["x"]}, {"on.0.tags"}),
         (["target.created"] * 21, {"on"}),
     ],
 )

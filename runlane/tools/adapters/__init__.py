@@ -7,8 +7,8 @@ from typing import Final
 from runlane.tools import TOOLS
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nuclei, subfinder
 from runlane.tools.adapters.adapter import Adapter, Program
-from runlane.tools.adapters.options import faults
-from runlane.tools.providers import ProviderKeys, has_written_out
+from runlane.tools.adapters.options import PROVIDER_KEYS, schema_errors
+from runlane.tools.providers import has_written_out
 
 ADAPTERS: Final[Mapping[str, Adapter]] = MappingProxyType(
     {
@@ -38,9 +38,9 @@ def config_faults(tool_id: str, config: Mapping[str, object]) -> dict[str, str]:
     written = {
         name: "references to secrets expected, not keys"
         for name, kind in adapter.schema.items()
-        if isinstance(kind, ProviderKeys) and has_written_out(config.get(name))
+        if kind is PROVIDER_KEYS and has_written_out(config.get(name))
     }
-    return {**faults(adapter.schema, config), **written}
+    return {**schema_errors(adapter.schema, config), **written}
 
 
 __all__ = ["ADAPTERS", "config_faults", "programs_of"]

@@ -23,7 +23,7 @@ from runlane.tools.adapters.adapter import (
     Workplace,
 )
 from runlane.tools.adapters.jobs import BadTarget, web_url
-from runlane.tools.adapters.options import Options, Whole
+from runlane.tools.adapters.options import Options, integer
 from runlane.tools.screenshot import MAX_PNG_BYTES
 
 _PICTURE: Final = "page.png"
@@ -103,7 +103,7 @@ ADAPTER: Final = Adapter(
             others=("chromium-headless-shell", "chromium-browser", "google-chrome"),
         ),
     ),
-    schema={"width": Whole(200, 4_000), "height": Whole(200, 4_000), "page_s": Whole(1, 60)},
+    schema={"width": integer(200, 4_000), "height": integer(200, 4_000), "page_s": integer(1, 60)},
     way=Each((take_picture,)),
     silence_s=60,
     address_space_bytes=None,

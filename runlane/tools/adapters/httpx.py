@@ -10,7 +10,7 @@ from typing import Final
 from runlane.tools.adapters.adapter import Adapter, Command, Conclusion, Found, Many, Raw, ToolJob, Workplace
 from runlane.tools.adapters.jobs import web_port
 from runlane.tools.adapters.jsonl import read_object, text_or_none, texts_of, whole_or_none
-from runlane.tools.adapters.options import Headers, Options, Whole
+from runlane.tools.adapters.options import HEADERS, Options, integer
 from runlane.tools.adapters.projectdiscovery import (
     FORBIDDEN,
     GO_ADDRESS_SPACE,
@@ -145,10 +145,10 @@ def _milliseconds(text: str) -> int | None:
 ADAPTER: Final = Adapter(
     programs=(program("httpx"),),
     schema={
-        "headers": Headers(),
-        "threads": Whole(1, 500),
-        "rate": Whole(1, 10_000),
-        "request_s": Whole(1, 60),
+        "headers": HEADERS,
+        "threads": integer(1, 500),
+        "rate": integer(1, 10_000),
+        "request_s": integer(1, 60),
     },
     way=Many(command, _line_of, read, conclude),
     silence_s=120,

@@ -9,7 +9,7 @@ from typing import Final
 from runlane.tools.adapters.adapter import Adapter, Command, Conclusion, Found, Many, Raw, ToolJob, Workplace
 from runlane.tools.adapters.jobs import web_url
 from runlane.tools.adapters.jsonl import read_object, text_or_none, whole_or_none
-from runlane.tools.adapters.options import Headers, Options, Whole
+from runlane.tools.adapters.options import HEADERS, Options, integer
 from runlane.tools.adapters.origins import origin_of, origin_of_job
 from runlane.tools.adapters.projectdiscovery import (
     FORBIDDEN,
@@ -101,11 +101,11 @@ def _source(request: Fields) -> str:
 ADAPTER: Final = Adapter(
     programs=(program("katana"),),
     schema={
-        "headers": Headers(),
-        "depth": Whole(1, 10),
-        "crawl_s": Whole(1, 600),
-        "rate": Whole(1, 1_000),
-        "request_s": Whole(1, 60),
+        "headers": HEADERS,
+        "depth": integer(1, 10),
+        "crawl_s": integer(1, 600),
+        "rate": integer(1, 1_000),
+        "request_s": integer(1, 60),
     },
     way=Many(command, origin_of_job, read, conclude),
     silence_s=150,

@@ -18,7 +18,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.jsonl import read_object
-from runlane.tools.adapters.options import Options, Ports, Whole
+from runlane.tools.adapters.options import PORTS, Options, integer
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program
 from runlane.tools.portlists import format_ports
 from runlane.tools.workloads import NAABU_TRIES
@@ -74,7 +74,7 @@ def conclude(job: ToolJob, options: Options, records: Sequence[Raw]) -> Conclusi
 
 ADAPTER: Final = Adapter(
     programs=(program("naabu"),),
-    schema={"ports": Ports(), "rate": Whole(1, 100_000), "retries": Whole(1, 10)},
+    schema={"ports": PORTS, "rate": integer(1, 100_000), "retries": integer(1, 10)},
     way=Many(command, _address_of, read, conclude),
     silence_s=120,
     needs_home=True,

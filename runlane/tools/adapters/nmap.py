@@ -23,7 +23,7 @@ from runlane.tools.adapters.adapter import (
     Workplace,
 )
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import Flag, Options, Ports, Whole
+from runlane.tools.adapters.options import FLAG, PORTS, Options, integer
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import normalise_host
 from runlane.tools.portlists import format_ports
@@ -191,12 +191,12 @@ def _describe(port: _Port, element: str, attributes: Mapping[str, str]) -> None:
 ADAPTER: Final = Adapter(
     programs=(Program("nmap", ("nmap", "--version"), r"Nmap version (\S+)"),),
     schema={
-        "ports": Ports(),
-        "timing": Whole(1, 5),
-        "retries": Whole(0, 10),
-        "host_s": Whole(10, 3_600),
-        "banners": Flag(),
-        "services": Flag(),
+        "ports": PORTS,
+        "timing": integer(1, 5),
+        "retries": integer(0, 10),
+        "host_s": integer(10, 3_600),
+        "banners": FLAG,
+        "services": FLAG,
     },
     way=Each((scan,)),
     silence_s=30,

@@ -11,7 +11,7 @@ from typing import Final
 from runlane.tools.adapters.adapter import Adapter, Command, Conclusion, Found, Many, Raw, ToolJob, Workplace
 from runlane.tools.adapters.jobs import web_url
 from runlane.tools.adapters.jsonl import read_object, text_or_none, texts_of
-from runlane.tools.adapters.options import Headers, Options, Whole, Words
+from runlane.tools.adapters.options import HEADERS, Options, integer, word_list
 from runlane.tools.adapters.origins import origin_of, origin_of_job
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, header_files, program
 from runlane.tools.records import Fields, MalformedRecord
@@ -96,13 +96,13 @@ def _weaknesses(info: Fields) -> list[str]:
 ADAPTER: Final = Adapter(
     programs=(program("nuclei"),),
     schema={
-        "headers": Headers(),
-        "tags": Words(),
-        "exclude_tags": Words(),
-        "severity": Words(_SEVERITIES),
-        "rate": Whole(1, 1_000),
-        "concurrency": Whole(1, 100),
-        "request_s": Whole(1, 60),
+        "headers": HEADERS,
+        "tags": word_list(),
+        "exclude_tags": word_list(),
+        "severity": word_list(*_SEVERITIES),
+        "rate": integer(1, 1_000),
+        "concurrency": integer(1, 100),
+        "request_s": integer(1, 60),
     },
     way=Many(command, origin_of_job, read, conclude),
     silence_s=180,

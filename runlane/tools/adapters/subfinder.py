@@ -19,10 +19,10 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.jsonl import read_object, texts_of
-from runlane.tools.adapters.options import Options, Whole, Words
+from runlane.tools.adapters.options import PROVIDER_KEYS, Options, integer, word_list
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program
 from runlane.tools.hosts import MalformedHost, is_under, normalise_name
-from runlane.tools.providers import ProviderKeys, provider_file
+from runlane.tools.providers import provider_file
 from runlane.tools.records import Fields, MalformedRecord
 from runlane.tools.subdomains import RECORD_TYPES
 
@@ -119,11 +119,11 @@ def _start_of_authority(fields: Fields) -> str:
 ADAPTER: Final = Adapter(
     programs=(program("subfinder"), program("dnsx")),
     schema={
-        "sources": Words(),
-        "providers": ProviderKeys(),
-        "request_s": Whole(1, 120),
-        "search_min": Whole(1, 30),
-        "rate": Whole(1, 10_000),
+        "sources": word_list(),
+        "providers": PROVIDER_KEYS,
+        "request_s": integer(1, 120),
+        "search_min": integer(1, 30),
+        "rate": integer(1, 10_000),
     },
     way=Each((find_names, resolve_names)),
     silence_s=600,
