@@ -1,140 +1,82 @@
-"""Serves the figures of this process and of the bus to a scraper, on an address of its own."""
+"""The Prometheus endpoint of the lanes process."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Final
+from wsgiref.simple_server import WSGIRequestHandler
+from wsgiref.types import StartResponse, WSGIEnvironment
 
 import asyncpg
 import structlog
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, start_http_server
+from prometheus_client.core import GaugeMetricFamily
 from redis.exceptions import RedisError
 
-from lanes.pacing import Hold
-from lanes.tally import Tallies
 from runlane import stream
 from runlane.db import lane_status
-from runlane.db.bus_figures import figures_of
-from runlane.db.pool import open_pool
-from runlane.db.publish_figures import publish_figures
-from runlane.exposition import CONTENT_TYPE, Family, Kind, Sample, render
+from runlane.db.bus_figures import bus_metrics, render_metrics
+from runlane.db.pool import Pool, open_pool
 from runlane.overlook import Overlook
 from runlane.settings import Settings
 
 log = structlog.get_logger(__name__)
 
-PATIENCE_S: Final = 5.0
-"""A scraper that says nothing for so long is cut off; so is one whose answer takes as long."""
-
-_MOST_LINES: Final = 64
+SCRAPE_TIMEOUT_S: Final = 5.0
 
 
-async def run_figures(settings: Settings, tallies: Tallies, stop: asyncio.Event) -> None:
-    """Serves `GET /metrics` until `stop` is set; not at all when no port is set.
+class _RequestHandler(WSGIRequestHandler):
+    """Disconnects idle clients, which the library's default handler does not."""
+
+    timeout = SCRAPE_TIMEOUT_S
+
+    def handle(self) -> None:
+        with suppress(OSError):
+            super().handle()
+
+    def log_message(self, *_args: object, **_kwargs: object) -> None:
+        """Keep plain-text access lines out of the JSON log."""
+
+
+async def serve_metrics(settings: Settings, stop: asyncio.Event) -> None:
+    """Serve `GET /metrics` until `stop` is set, if a port is configured.
 
     Raises:
-        OSError: the port is taken, or the database away; the supervisor starts it again.
+        OSError: The port is in use or the database is unreachable. The supervisor restarts the task.
     """
     if not settings.lanes_metrics_port:
         await stop.wait()
         return
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-figures")
-    redis = stream.connect(settings.redis_url)
-    overlook = Overlook(redis)
+    loop = asyncio.get_running_loop()
+    async with AsyncExitStack() as stack:
+        pool = await open_pool(settings.database_system_url, size=1, name="runlane-metrics")
+        stack.push_async_callback(pool.close)
+        redis = stream.connect(settings.redis_url)
+        stack.push_async_callback(redis.aclose)
 
-    async def text() -> str:
-        async with pool.acquire() as conn:
-            bus = await lane_status.read_bus(conn)
-        own = [*own_figures(tallies), *publish_figures(), await _reach(overlook)]
-        return render([*figures_of(bus), *own])
+        def app(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
+            status, body = "404 Not Found", b""
+            if (environ["REQUEST_METHOD"], environ["PATH_INFO"]) == ("GET", "/metrics"):
+                status, body = asyncio.run_coroutine_threadsafe(_scrape(pool, Overlook(redis)), loop).result()
+            start_response(status, [("Content-Type", CONTENT_TYPE_PLAIN_0_0_4)])
+            return [body]
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, TimeoutError):
-            async with asyncio.timeout(PATIENCE_S):
-                await _answer(reader, writer, text)
-        writer.close()
+        server, _ = start_http_server(settings.lanes_metrics_port, settings.lanes_metrics_host)
+        server.RequestHandlerClass = _RequestHandler
+        server.set_app(app)
+        stack.callback(server.server_close)
+        stack.push_async_callback(asyncio.to_thread, server.shutdown)
+        log.info("metrics_server_started", port=settings.lanes_metrics_port)
+        await stop.wait()
 
+
+async def _scrape(pool: Pool, overlook: Overlook) -> tuple[str, bytes]:
+    retention_s = None
     try:
-        server = await asyncio.start_server(answer, settings.lanes_metrics_host, settings.lanes_metrics_port)
-        async with server:
-            log.info("figures_served", port=settings.lanes_metrics_port)
-            await stop.wait()
-    finally:
-        await pool.close()
-        await redis.aclose()
-
-
-def own_figures(tallies: Tallies) -> list[Family]:
-    """What this process has counted since it began."""
-    lanes = tallies.lanes.items()
-    return [
-        Family(
-            "bridge_handler_seconds_sum",
-            Kind.COUNTER,
-            "time in the sinks of this process",
-            [Sample(tally.handled_s, {"lane": lane}) for lane, tally in lanes],
-        ),
-        Family(
-            "bridge_handler_seconds_count",
-            Kind.COUNTER,
-            "calls of the sinks of this process",
-            [Sample(tally.handled_times, {"lane": lane}) for lane, tally in lanes],
-        ),
-        Family(
-            "bridge_dlq_refused_copies_total",
-            Kind.COUNTER,
-            "dead letters of which Redis takes no copy",
-            [Sample(tally.refused_copies, {"lane": lane}) for lane, tally in lanes],
-        ),
-        Family(
-            "bridge_publish_seconds_sum",
-            Kind.COUNTER,
-            "time in calls to the stream",
-            [Sample(tallies.publish_s)],
-        ),
-        Family(
-            "bridge_publish_seconds_count",
-            Kind.COUNTER,
-            "calls to the stream",
-            [Sample(tallies.publish_times)],
-        ),
-        Family(
-            "bridge_published_total",
-            Kind.COUNTER,
-            "events that this process has published",
-            [Sample(tallies.published)],
-        ),
-        Family(
-            "bridge_relay_held_seconds_total",
-            Kind.COUNTER,
-            "time in which events waited in the outbox until lanes came nearer",
-            [Sample(tallies.held_s[hold], {"by": hold}) for hold in Hold],
-        ),
-    ]
-
-
-async def _reach(overlook: Overlook) -> Family:
-    reach = None
-    with suppress(RedisError, OSError):
-        reach = await overlook.reach_s()
-    samples = [] if reach is None else [Sample(reach)]
-    return Family("bridge_retention_seconds", Kind.GAUGE, "how far back the stream reaches", samples)
-
-
-async def _answer(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    text: Callable[[], Awaitable[str]],
-) -> None:
-    request = (await reader.readline()).split()
-    for _ in range(_MOST_LINES):
-        if not (await reader.readline()).strip():
-            break
-    status, body = "404 Not Found", ""
-    if request[:2] == [b"GET", b"/metrics"]:
-        try:
-            status, body = "200 OK", await text()
-        except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
-            status, body = "503 Service Unavailable", f"{type(error).__name__}\n"
-    head = f"HTTP/1.1 {status}\r\nContent-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body.encode())}\r\n"
-    writer.write(f"{head}Connection: close\r\n\r\n{body}".encode())
-    await writer.drain()
+        async with asyncio.timeout(SCRAPE_TIMEOUT_S), pool.acquire() as conn:
+            bus = await lane_status.read_bus(conn)
+            with suppress(RedisError, OSError):
+                retention_s = await overlook.reach_s()
+    except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+        return "503 Service Unavailable", f"{type(error).__name__}\n".encode()
+    retention = GaugeMetricFamily("bridge_retention_seconds", "Age of the oldest stream entry.", retention_s)
+    return "200 OK", render_metrics([*bus_metrics(bus), retention])

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 import structlog
+from prometheus_client import Counter
 
 from lanes.arrivals import Arrival
 from lanes.tally import Tally
@@ -28,6 +29,10 @@ MAX_FIELDS: Final = 50
 MAX_FIELD_BYTES: Final = 4_096
 """What is kept of an entry that somebody else has put on the stream."""
 
+_REFUSED_COPIES: Final = Counter(
+    "bridge_dlq_refused_copies_total", "Dead letters that could not be copied to Redis.", ["lane"]
+)
+
 
 class Letters:
     """Gives events up in the name of a lane."""
@@ -37,6 +42,7 @@ class Letters:
         self._reader = reader
         self._lane = lane
         self._tally = tally
+        self._refused_copies = _REFUSED_COPIES.labels(lane)
 
     async def give_up(self, event: BusEvent, entry_id: str | None, story: Story, attempts: int) -> None:
         """Sets an event aside that failed for good."""
@@ -71,7 +77,7 @@ class Letters:
 
     async def _copy(self, letter: Letter) -> None:
         if not await self._reader.dead_letter(letter):
-            self._tally.refused_copies += 1
+            self._refused_copies.inc()
 
 
 def key_of(lane: str, event_id: object) -> str:

@@ -10,8 +10,8 @@ from enum import StrEnum
 from typing import Final
 
 import structlog
+from prometheus_client import Counter
 
-from lanes.tally import Tallies
 from runlane.db.outbox import Bus, Reach
 
 log = structlog.get_logger(__name__)
@@ -40,6 +40,10 @@ TELL_EVERY: Final = timedelta(minutes=1)
 HELD_SHARE: Final = 0.5
 """Part of that time from which on it is worth saying."""
 
+HELD_SECONDS: Final = Counter(
+    "bridge_relay_held_seconds_total", "Time that publishing was delayed for lagging lanes.", ["by"]
+)
+
 
 class Hold(StrEnum):
     """Why events wait in the outbox."""
@@ -53,13 +57,13 @@ class Hold(StrEnum):
 class Pacer:
     """Judges each turn of a relay. `reach`: which lanes its looks at the bus are to ask for."""
 
-    def __init__(self, cap: int, tallies: Tallies) -> None:
+    def __init__(self, cap: int) -> None:
         self._behind = int(cap * BRAKE)
         self._ahead = min(AHEAD, self._behind)
         self.reach = Reach(live=self._behind, at_work=min(FAR, self._behind))
         self.hold: Hold | None = None
         """Why events wait since the last turn."""
-        self._tallies = tallies
+        self._held_seconds = {hold: HELD_SECONDS.labels(hold) for hold in Hold}
         self._looked_at = 0.0
         self._braked_since: float | None = None
         self._paced_since: float | None = None
@@ -107,7 +111,7 @@ class Pacer:
     def _count(self, now: float) -> None:
         if self.hold:
             self._held_s += now - self._looked_at
-            self._tallies.held_s[self.hold] += now - self._looked_at
+            self._held_seconds[self.hold].inc(now - self._looked_at)
         self._looked_at = now
 
     def _tell(self, last: int, bus: Bus, now: float) -> None:

@@ -9,16 +9,16 @@ all of it, is noticed and filled again from the outbox.
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
 from time import perf_counter
 from typing import Final
 
 import asyncpg
 import structlog
+from prometheus_client import Counter, Histogram
 
 from lanes.pacing import Hold, Pacer
-from lanes.tally import Tallies
 from runlane import names, stream
 from runlane.backoff import pause
 from runlane.db import dead_letters, lanes, outbox
@@ -66,6 +66,9 @@ _KEEPALIVE: Final = {
 # With fresh partitions the planner would sort the whole backlog each turn instead of reading its first rows.
 PLANNER: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
 
+_PUBLISHED: Final = Counter("bridge_published_total", "Events published to the stream.")
+_PUBLISH_SECONDS: Final = Histogram("bridge_publish_seconds", "Duration of writes to the stream.")
+
 
 @dataclass(frozen=True, slots=True)
 class RelayConfig:
@@ -74,7 +77,6 @@ class RelayConfig:
     database_url: str
     redis_url: str
     cap: int
-    tallies: Tallies = field(default_factory=Tallies)
 
 
 async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
@@ -88,7 +90,7 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
         await stream.examine_server(redis)
         async with _connection(config.database_url) as conn:
             publisher = stream.Publisher(redis, cap=config.cap)
-            await Relay(conn, publisher, cap=config.cap, tallies=config.tallies).run(stop)
+            await Relay(conn, publisher, cap=config.cap).run(stop)
     finally:
         await redis.aclose()
 
@@ -116,11 +118,10 @@ class _Place:
 class Relay:
     """One relay on one database connection, which holds the leadership and hears the calls."""
 
-    def __init__(self, conn: Connection, publisher: stream.Publisher, *, cap: int, tallies: Tallies) -> None:
+    def __init__(self, conn: Connection, publisher: stream.Publisher, *, cap: int) -> None:
         self._conn = conn
         self._publisher = publisher
-        self._tallies = tallies
-        self._pacer = Pacer(cap, tallies)
+        self._pacer = Pacer(cap)
         self._wake = asyncio.Event()
         self._place: _Place | None = None
         """None: unknown, look before the next publish."""
@@ -191,7 +192,8 @@ class Relay:
             entries = [(e.sequence, _fields(e)) for e in chunk]
             began = perf_counter()
             answer = await self._publisher.publish(entries, place.base)
-            self._tallies.note_published(answer.accepted, perf_counter() - began)
+            _PUBLISHED.inc(answer.accepted)
+            _PUBLISH_SECONDS.observe(perf_counter() - began)
             if answer.begun:
                 await self._note_epoch(chunk[0].sequence)
             if answer.accepted < len(chunk):

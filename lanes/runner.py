@@ -10,7 +10,7 @@ from lanes.audit import AuditSink
 from lanes.blackouts import run_blackouts
 from lanes.commands import run_command_relay
 from lanes.evaluations import run_evaluations
-from lanes.figures import run_figures
+from lanes.figures import serve_metrics
 from lanes.integrations import IntegrationsSink
 from lanes.loop import LaneConfig, run_lane
 from lanes.notifications import NotificationSink
@@ -59,7 +59,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     tallies = Tallies()
     lane_config = LaneConfig(settings.database_system_url, settings.redis_url, tallies)
     relay_config = RelayConfig(
-        settings.database_system_url, settings.redis_url, cap=settings.stream_max_length, tallies=tallies
+        settings.database_system_url, settings.redis_url, cap=settings.stream_max_length
     )
     parts: dict[str, Part] = {
         "relay": lambda event: run_relay(relay_config, event),
@@ -72,7 +72,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "target_scans": lambda event: run_target_scans(settings, event),
         "summaries": lambda event: run_summaries(settings, event),
         "reports": lambda event: run_reports(settings, tallies, event),
-        "figures": lambda event: run_figures(settings, tallies, event),
+        "metrics": lambda event: serve_metrics(settings, event),
         **{f"lane_{sink.lane}": _lane(sink, lane_config) for sink in SINKS},
     }
     async with asyncio.TaskGroup() as group:

@@ -1,53 +1,33 @@
-"""What a process counts of its lanes: outcomes, the time of their sinks, the last failure."""
+"""Per-lane outcome counts that the process periodically writes to the database."""
 
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
 class Tally:
-    """Counts of one lane since the process began.
+    """The counts of one lane since the process started.
 
-    `acked` were handled or given up, `skipped` the sink does not want, `unknown` nobody could read. `failed`
-    are attempts, `dead` are events that were given up, `lost` those that were nowhere any more.
+    Keys: `acked` (handled or dead-lettered), `skipped` (not subscribed), `unknown` (undecodable), `failed`
+    (attempts), `dead` (dead-lettered) and `lost` (deleted before delivery).
     """
 
     counts: Counter[str] = field(default_factory=Counter)
-    handled_s: float = 0.0
-    handled_times: int = 0
-    refused_copies: int = 0
-    """Dead letters of which the stream's server takes no copy."""
     last_error: str | None = None
-    """Of the time since it was last reported."""
+    """The latest error since the previous report."""
 
     def note_failure(self, error: str) -> None:
-        """Counts an attempt that failed by the sink's fault."""
+        """Count a failed handler attempt."""
         self.counts["failed"] += 1
         self.last_error = error
-
-    def note_handled(self, seconds: float) -> None:
-        """Counts one call of the sink."""
-        self.handled_s += seconds
-        self.handled_times += 1
 
 
 @dataclass(slots=True)
 class Tallies:
-    """Those of all lanes of a process, and of its relay."""
+    """The counts of all lanes in the process."""
 
     lanes: dict[str, Tally] = field(default_factory=dict)
-    published: int = 0
-    publish_s: float = 0.0
-    publish_times: int = 0
-    held_s: dict[str, float] = field(default_factory=lambda: defaultdict(float))
-    """Seconds in which events waited in the outbox for lanes, by why."""
 
     def of(self, lane: str) -> Tally:
-        """That of one lane."""
+        """Return the counts of a lane, creating them on first use."""
         return self.lanes.setdefault(lane, Tally())
-
-    def note_published(self, events: int, seconds: float) -> None:
-        """Counts one call to the stream."""
-        self.published += events
-        self.publish_s += seconds
-        self.publish_times += 1

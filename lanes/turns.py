@@ -17,6 +17,7 @@ from time import perf_counter
 from typing import Final
 
 import structlog
+from prometheus_client import Histogram
 from redis.asyncio import Redis
 
 from lanes.arrivals import Arrival, arrive, unbroken, without_place
@@ -54,6 +55,8 @@ STANDBY: Final = timedelta(seconds=1)
 
 PAUSED: Final = timedelta(seconds=30)
 """An instance that stands still for so long in the middle of a turn loses it: its host may be frozen."""
+
+_HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handler calls.", ["lane"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,7 @@ class LaneLoop(ABC):
         self._attempts = bus.attempts
         self._lane: str = sink.lane
         self._tally = tally
+        self._handler_seconds = _HANDLER_SECONDS.labels(sink.lane)
         self._letters = Letters(conn, bus.reader, sink.lane, tally)
         self._redriver = Redriver(sink, conn, bus.reader, bus.redrives)
         self._tried = Tried()
@@ -259,7 +263,7 @@ class LaneLoop(ABC):
         if fresh:
             began = perf_counter()
             await self._sink.handle(self._conn, fresh)
-            self._tally.note_handled(perf_counter() - began)
+            self._handler_seconds.observe(perf_counter() - began)
 
     async def _give_up(self, arrival: Arrival) -> None:
         """Sets an event aside that failed for good, unless it was handled after all: from now on it was."""

@@ -1,91 +1,64 @@
-"""The figures of the bus that are in rows, computed when somebody asks."""
+"""Prometheus metrics of the event bus that are read from the database on each scrape."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from prometheus_client import REGISTRY, Metric, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from runlane.db.lane_status import COUNTED, TURNS, BusStatus, LaneStatus
-from runlane.exposition import Family, Kind, Sample
+
+_LANE_GAUGES: Final[Mapping[str, tuple[str, Callable[[LaneStatus], float | None]]]] = {
+    "bridge_lane_up": ("1 if the lane is running.", lambda lane: lane.health != "down"),
+    "bridge_lane_paused": ("1 if the lane is paused.", lambda lane: lane.paused_at is not None),
+    "bridge_lane_lag_events": ("Events that the lane has not handled.", lambda lane: lane.lag_events),
+    "bridge_lane_lag_seconds": ("Age of the oldest unhandled event.", lambda lane: lane.lag_s),
+    "bridge_pending": ("Entries delivered but not acknowledged.", lambda lane: lane.pending),
+    "bridge_oldest_pending_seconds": ("Age of the oldest pending entry.", lambda lane: lane.oldest_pending_s),
+    "bridge_dlq_depth": ("Unresolved dead letters.", lambda lane: lane.dead_letters),
+}
 
 
-def figures_of(bus: BusStatus) -> list[Family]:
-    """The figures of the bus and of each lane."""
-    return [*_of_bus(bus), *_of_lanes(bus), *_counted(bus)]
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    metrics: Sequence[Metric]
+
+    def collect(self) -> Sequence[Metric]:
+        return self.metrics
 
 
-def _of_bus(bus: BusStatus) -> list[Family]:
-    return [
-        Family(
-            "bridge_outbox_unpublished",
-            Kind.GAUGE,
-            "events that are not on the stream yet",
-            [Sample(bus.unpublished)],
-        ),
-        Family(
-            "bridge_outbox_oldest_seconds",
-            Kind.GAUGE,
-            "age of the oldest of them",
-            [Sample(bus.oldest_unpublished_s)],
-        ),
-        Family("bridge_epoch", Kind.COUNTER, "how often the stream was begun anew", [Sample(bus.epoch)]),
-        Family(
-            "runlane_commands_aside",
-            Kind.GAUGE,
-            "commands that fail in a way that nobody foresaw, and are tried from time to time",
-            [Sample(bus.commands_aside)],
-        ),
-    ]
+def render_metrics(metrics: Sequence[Metric]) -> bytes:
+    """Render these metrics and those of the current process in the Prometheus text format."""
+    return generate_latest(_Snapshot([*metrics, *REGISTRY.collect()]))
 
 
-def _of_lanes(bus: BusStatus) -> list[Family]:
-    return [
-        _gauge(bus, "bridge_lane_up", "1: the lane shows that it lives", lambda a: a.health != "down"),
-        _gauge(bus, "bridge_lane_paused", "1: somebody has paused it", lambda a: a.paused_at is not None),
-        _gauge(bus, "bridge_lane_lag_events", "events that the lane has not handled", lambda a: a.lag_events),
-        _gauge(bus, "bridge_lane_lag_seconds", "age of the oldest of them", lambda a: a.lag_s),
-        _gauge(bus, "bridge_pending", "entries delivered and not acknowledged", lambda a: a.pending),
-        _gauge(
-            bus,
-            "bridge_oldest_pending_seconds",
-            "how long the oldest of them has been on the stream",
-            lambda a: a.oldest_pending_s,
-        ),
-        _gauge(bus, "bridge_dlq_depth", "dead letters that wait for somebody", lambda a: a.dead_letters),
-    ]
+def bus_metrics(bus: BusStatus) -> Iterator[Metric]:
+    """Yield the metrics of the outbox and of each lane, which cover all processes."""
+    yield GaugeMetricFamily("bridge_outbox_unpublished", "Events not yet on the stream.", bus.unpublished)
+    yield GaugeMetricFamily(
+        "bridge_outbox_oldest_seconds", "Age of the oldest unpublished event.", bus.oldest_unpublished_s
+    )
+    yield GaugeMetricFamily("bridge_epoch", "Stream generation; rises when it is recreated.", bus.epoch)
+    yield GaugeMetricFamily(
+        "runlane_commands_aside", "Commands awaiting a retry after an unexpected error.", bus.commands_aside
+    )
+    for name, (description, read) in _LANE_GAUGES.items():
+        gauge = GaugeMetricFamily(name, description, labels=["lane"])
+        for lane in bus.lanes:
+            if (value := read(lane)) is not None:
+                gauge.add_metric([lane.lane], value)
+        yield gauge
 
-
-def _counted(bus: BusStatus) -> list[Family]:
-    lost = [(lane.lane, lane.lost) for lane in bus.lanes]
-    return [
-        Family(
-            "bridge_lost_events_total",
-            Kind.COUNTER,
-            "events that neither stream nor outbox had any more",
-            [Sample(events, {"lane": name}) for name, events in lost],
-        ),
-        Family(
-            "bridge_outcome_total",
-            Kind.COUNTER,
-            "what became of events, as all processes have reported",
-            [
-                Sample(getattr(lane, name), {"lane": lane.lane, "outcome": name})
-                for lane in bus.lanes
-                for name in COUNTED
-            ]
-            + [Sample(events, {"lane": name, "outcome": "lost"}) for name, events in lost],
-        ),
-        Family(
-            "bridge_fence_rejected_total",
-            Kind.COUNTER,
-            "turns refused, as another instance drove the lane, or lost in the middle",
-            [
-                Sample(getattr(lane, name), {"lane": lane.lane, "reason": name.removeprefix("turns_")})
-                for lane in bus.lanes
-                for name in TURNS
-            ],
-        ),
-    ]
-
-
-def _gauge(bus: BusStatus, name: str, text: str, pick: Callable[[LaneStatus], float | None]) -> Family:
-    values = [(lane.lane, pick(lane)) for lane in bus.lanes]
-    samples = [Sample(float(value), {"lane": lane}) for lane, value in values if value is not None]
-    return Family(name, Kind.GAUGE, text, samples)
+    lost = CounterMetricFamily("bridge_lost_events_total", "Events deleted before delivery.", labels=["lane"])
+    outcomes = CounterMetricFamily("bridge_outcome_total", "Events by outcome.", labels=["lane", "outcome"])
+    fenced = CounterMetricFamily(
+        "bridge_fence_rejected_total", "Batches refused or aborted by fencing.", labels=["lane", "reason"]
+    )
+    for lane in bus.lanes:
+        lost.add_metric([lane.lane], lane.lost)
+        for outcome in (*COUNTED, "lost"):
+            outcomes.add_metric([lane.lane, outcome], getattr(lane, outcome))
+        for column in TURNS:
+            fenced.add_metric([lane.lane, column.removeprefix("turns_")], getattr(lane, column))
+    yield from (lost, outcomes, fenced)

@@ -13,7 +13,7 @@ from uuid import UUID
 from runlane import names
 from runlane.db.locks import RELAY_TURN, try_lock
 from runlane.db.pool import Connection, Record, encode_json
-from runlane.db.publish_counts import COUNTS
+from runlane.db.publish_counts import OVERSIZED_EVENTS, UNKNOWN_EVENTS
 from runlane.errors import TooLarge, UnknownEvent
 from runlane.events import BusEvent, Envelope, require_publishable
 from runlane.events.sizes import MAX_DATA, is_too_large
@@ -72,14 +72,14 @@ def _require_publishable(name: str) -> None:
     try:
         require_publishable(name)
     except UnknownEvent as error:
-        COUNTS.note_refused(name, error.detail)
+        UNKNOWN_EVENTS.record(name, why=error.detail)
         raise
 
 
 def _encode(sent: Envelope) -> str:
     text = encode_json(sent.data)
     if is_too_large(text):
-        COUNTS.note_oversized(sent.type)
+        OVERSIZED_EVENTS.record(sent.type)
         raise TooLarge(f"the data of {sent.type} has more than {MAX_DATA} bytes", code="event.too_large")
     return text
 

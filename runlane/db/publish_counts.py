@@ -1,71 +1,45 @@
-"""What this process could not publish, counted since its start; a metric reads it."""
+"""Prometheus counters and rate-limited logs for events that could not be published."""
 
 import time
-from collections import Counter
-from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
+from prometheus_client import Counter
 
 log = structlog.get_logger(__name__)
 
-MAX_NAMES: Final = 100
-"""Names that are counted apart; the rest is counted together."""
+MAX_EVENT_TYPES: Final = 100
+"""Bounds label cardinality. Further event types share the label `others`."""
 
-OTHERS: Final = "others"
-
-LOG_EVERY_S: Final = 60.0
-"""How often the same name is logged at most: a producer's bug may sit in a hot path."""
+LOG_INTERVAL_S: Final = 60.0
 
 
-@dataclass(slots=True)
-class PublishCounts:
-    """By name: `refused` are events that the catalog does not let pass, `oversized` those with too much data,
-    `swallowed` are lost, as nobody waited for them.
-    """
+class PublishFailureCounter:
+    """Counts one kind of failure by event type and logs each type at most once per `LOG_INTERVAL_S`."""
 
-    refused: Counter[str] = field(default_factory=Counter)
-    oversized: Counter[str] = field(default_factory=Counter)
-    swallowed: Counter[str] = field(default_factory=Counter)
-    _logged_at: dict[str, float] = field(default_factory=dict)
+    def __init__(self, log_event: str, counter: Counter) -> None:
+        self._log_event = log_event
+        self._counter = counter
+        self._next_log_at: dict[str, float] = {}
+        self._times: dict[str, int] = {}
 
-    def note_refused(self, name: str, why: str) -> None:
-        """Counts an event whose type a producer should not have used, and says so now and then."""
-        known = _count(self.refused, name)
-        if self._is_due(f"refused {known}"):
-            log.error("event_refused", event_type=name[:100], why=why, times=self.refused[known])
-
-    def note_oversized(self, name: str) -> None:
-        """Counts an event that was refused for its size, and says so now and then."""
-        known = _count(self.oversized, name)
-        if self._is_due(f"oversized {known}"):
-            log.error("event_oversized", event_type=name[:100], times=self.oversized[known])
-
-    def note_swallowed(self, name: str, error: BaseException) -> None:
-        """Counts an event that is lost because its producer does not wait for it."""
-        known = _count(self.swallowed, name)
-        if self._is_due(f"swallowed {known}"):
-            log.error(
-                "event_not_published",
-                event_type=name[:100],
-                error=str(error),
-                error_type=type(error).__name__,
-                times=self.swallowed[known],
-            )
-
-    def _is_due(self, what: str) -> bool:
-        now = time.monotonic()
-        if now - self._logged_at.get(what, -LOG_EVERY_S) < LOG_EVERY_S:
-            return False
-        self._logged_at[what] = now
-        return True
+    def record(self, event_type: str, **details: str) -> None:
+        """Count a failure. `details` are added to the log entry."""
+        label = event_type if event_type in self._times or len(self._times) < MAX_EVENT_TYPES else "others"
+        self._counter.labels(label).inc()
+        # Not every process is scraped, so the log carries the total as well.
+        self._times[label] = self._times.get(label, 0) + 1
+        if (now := time.monotonic()) >= self._next_log_at.get(label, 0):
+            self._next_log_at[label] = now + LOG_INTERVAL_S
+            log.error(self._log_event, event_type=event_type[:100], times=self._times[label], **details)
 
 
-def _count(counter: Counter[str], name: str) -> str:
-    known = name if name in counter or len(counter) < MAX_NAMES else OTHERS
-    counter[known] += 1
-    return known
-
-
-COUNTS: Final = PublishCounts()
-"""Those of this process."""
+UNKNOWN_EVENTS: Final = PublishFailureCounter(
+    "event_refused", Counter("bridge_unknown_event_total", "Events rejected by the catalog.", ["type"])
+)
+OVERSIZED_EVENTS: Final = PublishFailureCounter(
+    "event_oversized", Counter("bridge_oversized_events_total", "Events rejected as too large.", ["type"])
+)
+SWALLOWED_EVENTS: Final = PublishFailureCounter(
+    "event_not_published", Counter("bridge_swallowed_events_total", "Best-effort events lost.", ["type"])
+)

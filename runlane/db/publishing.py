@@ -13,7 +13,7 @@ import asyncpg
 
 from runlane.db import outbox
 from runlane.db.pool import Connection
-from runlane.db.publish_counts import COUNTS
+from runlane.db.publish_counts import SWALLOWED_EVENTS
 from runlane.errors import TooLarge, UnknownEvent
 from runlane.events import Envelope
 
@@ -32,6 +32,6 @@ async def publish_quietly(conn: Connection, envelopes: Sequence[Envelope]) -> bo
             await outbox.insert(conn, envelopes)
     except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, UnknownEvent, TooLarge) as error:
         for each in envelopes:
-            COUNTS.note_swallowed(each.type, error)
+            SWALLOWED_EVENTS.record(each.type, error=str(error), error_type=type(error).__name__)
         return False
     return True

@@ -1,37 +1,27 @@
-"""What redaction took away in this process, by door; a metric reads it."""
+"""The Prometheus counter of redacted fields and values."""
 
-from collections import Counter
 from enum import StrEnum
+from itertools import product
 from typing import Final
+
+from prometheus_client import Counter
 
 
 class Door(StrEnum):
-    """Where something is redacted."""
+    """The stage at which data is redacted."""
 
-    EVENT = "event"
-    """Data of an event, on its way into the outbox."""
-    AUDIT = "audit"
-    """The same once more, on its way into the trail: nothing, unless something else wrote to the stream."""
+    EVENT = "event"  # before an event enters the outbox
+    AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event
     LOG = "log"
-    """A line of the log."""
 
 
-class Kind(StrEnum):
-    """What was done."""
-
-    DROPPED = "dropped"
-    """A field was, for its name."""
-    MASKED = "masked"
-    """A value was, or a part of one, for what it looks like."""
-
-
-REDACTED: Final[Counter[tuple[Door, Kind]]] = Counter()
-"""Fields and values since the process began."""
+_REDACTED: Final = Counter("bridge_redacted_total", "Credentials dropped or masked.", ["door", "kind"])
+_SERIES: Final = {labels: _REDACTED.labels(*labels) for labels in product(Door, ("dropped", "masked"))}
 
 
 def note_redacted(door: Door, *, dropped: int, masked: int) -> None:
-    """Counts what one pass took away."""
+    """Count fields dropped because of their name and values masked because of their format."""
     if dropped:
-        REDACTED[door, Kind.DROPPED] += dropped
+        _SERIES[door, "dropped"].inc(dropped)
     if masked:
-        REDACTED[door, Kind.MASKED] += masked
+        _SERIES[door, "masked"].inc(masked)

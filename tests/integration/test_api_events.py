@@ -216,6 +216,10 @@ async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
         assert 'bridge_outcome_total{lane="audit",outcome="lost"} 0' in text
         assert 'bridge_fence_rejected_total{lane="audit",reason="refused"} 0' in text
         assert "runlane_commands_aside 0" in text
+        assert "# TYPE bridge_epoch gauge" in text
+        assert 'bridge_redacted_total{door="event",kind="dropped"} ' in text
+    assert "# TYPE bridge_handler_seconds histogram" in theirs.text
+    assert "# TYPE bridge_publish_seconds histogram" in theirs.text
     assert 'bridge_handler_seconds_count{lane="audit"} ' in theirs.text
     assert "bridge_retention_seconds " in theirs.text
     assert missing.status_code == 404

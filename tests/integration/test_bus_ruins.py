@@ -29,6 +29,7 @@ from tests.integration.event_bus import (
     running,
     sequences,
 )
+from tests.metrics import metric_value
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
@@ -71,6 +72,7 @@ async def test_dead_letter_key_of_another_type_holds_up_no_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing, prefix: str
 ) -> None:
     """The row is the truth: the copy is given up, and counted."""
+    before = metric_value("bridge_dlq_refused_copies_total", lane="audit")
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
     await redis.set(f"{prefix}{workspace_id}", "of somebody else")
     config = LaneConfig(settings.database_system_url, settings.redis_url)
@@ -79,7 +81,7 @@ async def test_dead_letter_key_of_another_type_holds_up_no_lane(
         await reaches(pool, 5)
 
     assert await letters(pool) == [(3, MAX_ATTEMPTS)]
-    assert config.tallies.of("audit").refused_copies == 1
+    assert metric_value("bridge_dlq_refused_copies_total", lane="audit") == before + 1
 
 
 async def test_entry_with_thousands_of_attributes_holds_up_no_lane(

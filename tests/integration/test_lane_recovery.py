@@ -8,7 +8,7 @@ from redis.asyncio import Redis
 from lanes.ordered import OrderedLoop
 from lanes.relay import Relay
 from lanes.sink import Sink
-from lanes.tally import Tallies, Tally
+from lanes.tally import Tally
 from lanes.turns import open_bus
 from lanes.unordered import UnorderedLoop
 from runlane import names, stream
@@ -112,7 +112,7 @@ async def test_lane_goes_on_two_turns_after_each_kind_of_loss_and_repeats_nothin
     events = []
 
     async with pool.acquire() as conn:
-        relay = Relay(conn, stream.Publisher(redis, cap=CAP), cap=CAP, tallies=Tallies())
+        relay = Relay(conn, stream.Publisher(redis, cap=CAP), cap=CAP)
         kind = OrderedLoop if sink.is_ordered else UnorderedLoop
         loop = kind(sink, conn, open_bus(redis, sink.lane), Tally())
         for loss, epoch in epoch_after.items():

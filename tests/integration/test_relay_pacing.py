@@ -12,7 +12,6 @@ from redis.asyncio import Redis
 from lanes import pacing
 from lanes.pacing import AHEAD, READ_LIMIT
 from lanes.relay import CALL_LIMIT, Relay
-from lanes.tally import Tallies
 from runlane import stream
 from runlane.db import outbox, workspaces
 from runlane.db.pool import Connection, Pool
@@ -42,7 +41,7 @@ class Paced:
 
     def __init__(self, conn: Connection, redis: Redis, cap: int = CAP) -> None:
         self._conn = conn
-        self._relay = Relay(conn, stream.Publisher(redis, cap=cap), cap=cap, tallies=Tallies())
+        self._relay = Relay(conn, stream.Publisher(redis, cap=cap), cap=cap)
 
     async def lane_is_at(self, last_seq: int, *, seconds_ago: float = 0, read_seq: int | None = None) -> None:
         await self._conn.execute(

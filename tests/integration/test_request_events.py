@@ -9,6 +9,8 @@ from uuid import UUID, uuid4
 
 import asyncpg
 import pytest
+from prometheus_client import CollectorRegistry, Counter
+from tests.metrics import metric_value
 
 from api.deps import Access
 from api.emitting import Mirror, emits
@@ -17,18 +19,15 @@ from api.schemas import Answer
 from runlane import names
 from runlane.db import outbox
 from runlane.db.pool import Pool
-from runlane.db.publish_counts import COUNTS, MAX_NAMES, OTHERS, PublishCounts
-from runlane.db.publish_figures import publish_figures
+from runlane.db.publish_counts import MAX_EVENT_TYPES, PublishFailureCounter
 from runlane.db.publishing import publish_quietly
 from runlane.db.runs import Owner, load
 from runlane.errors import Defect, TooLarge
 from runlane.events import Envelope, envelope, sizes
 from runlane.events.catalog import EVENT_CATALOG
 from runlane.events.payloads import WorkerRejected
-from runlane.events.redaction_counts import REDACTED, Door, Kind
 from runlane.events.sizes import MAX_DATA
 from runlane.events.trail_payloads import AssetGroupPayload
-from runlane.exposition import render
 from tests.integration.api_world import ApiWorld, Caller
 from tests.support.databases import Database
 
@@ -140,7 +139,7 @@ async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_r
 ) -> None:
     event = rejected(workspace_id)
     foreign = Envelope(uuid4(), "worker.abolished", workspace_id, "worker/x", {})
-    before = COUNTS.swallowed["worker.rejected"]
+    before = metric_value("bridge_swallowed_events_total", type="worker.rejected")
 
     async with pool.acquire() as conn:
         async with refusing(database, "runlane_system"):
@@ -149,11 +148,8 @@ async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_r
         written = await publish_quietly(conn, [event])
 
     assert (refused, unknown, written) == (False, False, True)
-    assert COUNTS.swallowed["worker.rejected"] == before + 1
-    assert COUNTS.refused["worker.abolished"] == 1
-    figures = render(publish_figures())
-    assert 'bridge_unknown_event_total{type="worker.abolished"} 1' in figures
-    assert 'bridge_swallowed_events_total{type="worker.rejected"}' in figures
+    assert metric_value("bridge_swallowed_events_total", type="worker.rejected") == before + 1
+    assert metric_value("bridge_unknown_event_total", type="worker.abolished") == 1
     assert await pool.fetchval("SELECT array_agg(type) FROM outbox") == ["worker.rejected"]
 
 
@@ -163,7 +159,7 @@ async def test_event_with_too_much_data_is_refused_before_any_is_written_and_los
     small = rejected(workspace_id)
     large = replace(small, data={"reason": "x" * MAX_DATA})
     exact = replace(small, id=uuid4(), data={"reason": "x" * (MAX_DATA - len('{"reason":""}'))})
-    before = COUNTS.oversized["worker.rejected"]
+    before = metric_value("bridge_oversized_events_total", type="worker.rejected")
 
     async with pool.acquire() as conn:
         async with conn.transaction():
@@ -174,8 +170,7 @@ async def test_event_with_too_much_data_is_refused_before_any_is_written_and_los
         await outbox.insert(conn, [exact])
 
     assert (refused.value.code, is_kept) == ("event.too_large", False)
-    assert COUNTS.oversized["worker.rejected"] == before + 2
-    assert 'bridge_oversized_events_total{type="worker.rejected"}' in render(publish_figures())
+    assert metric_value("bridge_oversized_events_total", type="worker.rejected") == before + 2
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
 
 
@@ -196,10 +191,10 @@ async def test_request_that_says_more_than_an_event_may_is_told_shortened(
 
 
 def test_what_was_redacted_is_counted_by_door_and_kind(workspace_id: UUID) -> None:
-    def counted(kind: Kind) -> int:
-        return REDACTED[Door.EVENT, kind]
+    def counted(kind: str) -> float:
+        return metric_value("bridge_redacted_total", door="event", kind=kind)
 
-    before = {kind: counted(kind) for kind in Kind}
+    before = {kind: counted(kind) for kind in ("dropped", "masked")}
     payload = AssetGroupPayload(
         resource_id=workspace_id,
         reason=None,
@@ -209,10 +204,10 @@ def test_what_was_redacted_is_counted_by_door_and_kind(workspace_id: UUID) -> No
 
     envelope(EVENT_CATALOG.asset_group.created, payload, workspace_id=workspace_id, subject="group/a")
 
-    assert {kind: counted(kind) - before[kind] for kind in Kind} == {Kind.DROPPED: 1, Kind.MASKED: 2}
-    assert f'bridge_redacted_total{{door="event",kind="dropped"}} {counted(Kind.DROPPED)}' in render(
-        publish_figures()
-    )
+    assert {kind: counted(kind) - before[kind] for kind in ("dropped", "masked")} == {
+        "dropped": 1,
+        "masked": 2,
+    }
 
 
 async def test_what_is_published_quietly_on_a_lost_connection_raises_nothing(
@@ -225,13 +220,15 @@ async def test_what_is_published_quietly_on_a_lost_connection_raises_nothing(
 
 
 def test_names_without_end_are_counted_together() -> None:
-    counts = PublishCounts()
+    registry = CollectorRegistry()
+    counts = PublishFailureCounter("event_refused", Counter("refused_total", "", ["type"], registry=registry))
 
-    for number in range(MAX_NAMES + 5):
-        counts.note_refused(f"job.invented{number}", "no such event")
+    for number in range(MAX_EVENT_TYPES + 5):
+        counts.record(f"job.invented{number}")
 
-    assert len(counts.refused) == MAX_NAMES + 1
-    assert counts.refused[OTHERS] == 5
+    (metric,) = registry.collect()
+    assert len({sample.labels["type"] for sample in metric.samples}) == MAX_EVENT_TYPES + 1
+    assert registry.get_sample_value("refused_total", {"type": "others"}) == 5
 
 
 def test_an_emitting_route_keeps_its_signature() -> None:

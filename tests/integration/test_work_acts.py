@@ -10,19 +10,19 @@ import pytest_asyncio
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from runlane.db.acts import Act
+from runlane.db.bus_figures import render_metrics
 from runlane.db.engine import driver, open_engine, workspace_transaction
 from runlane.db.paging import PageRequest
 from runlane.db.pool import Pool
 from runlane.db.work import lists
 from runlane.db.work.cancelling import cancel
 from runlane.db.work.enqueueing import enqueue
-from runlane.db.work.figures import work_figures
+from runlane.db.work.figures import work_metrics
 from runlane.db.work.lists import ItemFilter
 from runlane.db.work.retrying import retry, retry_many
 from runlane.db.work.rows import Refusal, Settled, Which
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import Actor
-from runlane.exposition import render
 from runlane.settings import Settings
 from runlane.work.states import WorkStatus
 from tests.integration.work_scene import OTHER, Queue, another_workspace, ids_of, item
@@ -281,17 +281,17 @@ async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Po
 
     async with pool.acquire() as conn:
         ours = await lists.count_items(conn, queue.workspace_id)
-        everywhere = render(await work_figures(conn)).splitlines()
+        everywhere = render_metrics(await work_metrics(conn)).decode().splitlines()
 
     assert [(row["lane"], row["items"], row["due"]) for row in ours if row["status"] == "runnable"] == [
         ("extraction", 1, 1), ("general", 22, 21),
     ]  # fmt: skip
     assert set(everywhere) >= {
-        'runlane_work_due{lane="general"} 21',
-        'runlane_work_due{lane="extraction"} 1',
-        'runlane_work_delayed{lane="general"} 1',
-        'runlane_work_running{lane="general"} 10',
-        'runlane_work_aged{lane="general"} 0',
+        'runlane_work_due{lane="general"} 21.0',
+        'runlane_work_due{lane="extraction"} 1.0',
+        'runlane_work_delayed{lane="general"} 1.0',
+        'runlane_work_running{lane="general"} 10.0',
+        'runlane_work_aged{lane="general"} 0.0',
     }
 
 

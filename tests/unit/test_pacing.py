@@ -1,17 +1,21 @@
 """How long lanes are waited for, whatever their speed."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 import structlog.testing
 
-from lanes.pacing import AHEAD, FAR, LONGEST_BRAKE, LONGEST_PACE, READ_LIMIT, Hold, Pacer
-from lanes.tally import Tallies
+from lanes.pacing import AHEAD, FAR, HELD_SECONDS, LONGEST_BRAKE, LONGEST_PACE, READ_LIMIT, Hold, Pacer
 from runlane.db.outbox import Bus
+from tests.metrics import metric_value
 
 CAP = 100_000
 STEP_S = 0.05
 """A turn of the relay."""
+
+
+def held_seconds(hold: Hold) -> float:
+    return metric_value("bridge_relay_held_seconds_total", by=hold)
 
 
 @dataclass
@@ -20,12 +24,12 @@ class Bench:
 
     per_s: float
     behind: float = 0
-    tallies: Tallies = field(default_factory=Tallies)
     now: float = 0.0
     last: int = 0
 
     def __post_init__(self) -> None:
-        self.pacer = Pacer(CAP, self.tallies)
+        HELD_SECONDS.clear()
+        self.pacer = Pacer(CAP)
         self.last = int(self.behind)
         self.lane = 0.0
 
@@ -72,7 +76,7 @@ def test_lane_that_is_near_the_cap_of_the_stream_is_left_behind_in_the_end(per_s
         "relay_brakes",
         "relay_leaves_lane_behind",
     ]
-    assert bench.tallies.held_s[Hold.BRAKE] <= LONGEST_BRAKE.total_seconds() + STEP_S
+    assert held_seconds(Hold.BRAKE) <= LONGEST_BRAKE.total_seconds() + STEP_S
     assert bench.run(1) >= READ_LIMIT / STEP_S
 
 
@@ -100,8 +104,8 @@ def test_log_says_each_minute_that_a_lane_holds_up_the_others() -> None:
     told = [each for each in logs if each["event"] == "relay_held"]
     assert 9 <= len(told) <= 10
     assert all(each["seconds"] > each["of"] / 2 for each in told)
-    assert bench.tallies.held_s[Hold.PACE] > 300
-    assert bench.tallies.held_s[Hold.BRAKE] == 0
+    assert held_seconds(Hold.PACE) > 300
+    assert held_seconds(Hold.BRAKE) == 0
 
 
 def test_log_says_nothing_of_lanes_that_are_quick() -> None:
@@ -111,4 +115,4 @@ def test_log_says_nothing_of_lanes_that_are_quick() -> None:
         bench.run(600)
 
     assert logs == []
-    assert sum(bench.tallies.held_s.values()) == 0
+    assert sum(map(held_seconds, Hold)) == 0

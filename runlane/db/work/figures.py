@@ -1,18 +1,19 @@
-"""The figures of the work queue, of all workspaces: exact counts of what waits and what runs."""
+"""Prometheus metrics of the work queue, across all workspaces."""
 
 from typing import Final
 
+from prometheus_client.core import GaugeMetricFamily
+
 from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
 from runlane.db.pool import Connection
-from runlane.exposition import Family, Kind, Sample
 from runlane.work.kinds import Lane
 
 _HELP: Final = {
-    "due": "work items that a worker may claim now",
-    "delayed": "work items whose time has not come",
-    "running": "work items under a lease",
-    "aged": "work items that wait or run with a priority that ageing has raised",
-    "oldest_due_seconds": "how long ago the time of the oldest work item came that waits for a worker",
+    "due": "Work items that are ready to be claimed.",
+    "delayed": "Work items scheduled for later.",
+    "running": "Work items under a lease.",
+    "aged": "Unfinished work items whose priority was raised by ageing.",
+    "oldest_due_seconds": "Time that the oldest due work item has been waiting.",
 }
 
 # Indexes: work_items_runnable, work_items_leases.
@@ -30,15 +31,13 @@ FROM live GROUP BY lane
 """
 
 
-async def work_figures(conn: Connection) -> list[Family]:
-    """Gauges `runlane_work_…`, each with a value for every lane. Reads nothing that has ended."""
+async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
+    """Return the `runlane_work_*` gauges for every lane. Finished items are not read."""
     rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
-    return [
-        Family(
-            f"runlane_work_{name}",
-            Kind.GAUGE,
-            sentence,
-            [Sample(rows[lane][name] if lane in rows else 0, {"lane": lane}) for lane in Lane],
-        )
-        for name, sentence in _HELP.items()
-    ]
+    gauges = []
+    for name, description in _HELP.items():
+        gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["lane"])
+        for lane in Lane:
+            gauge.add_metric([lane], rows[lane][name] if lane in rows else 0)
+        gauges.append(gauge)
+    return gauges
