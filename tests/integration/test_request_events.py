@@ -10,7 +10,6 @@ from uuid import UUID, uuid4
 import asyncpg
 import pytest
 from prometheus_client import CollectorRegistry, Counter
-from tests.metrics import metric_value
 
 from api.deps import Access
 from api.emitting import Mirror, emits
@@ -29,6 +28,7 @@ from runlane.events.payloads import WorkerRejected
 from runlane.events.sizes import MAX_DATA
 from runlane.events.trail_payloads import AssetGroupPayload
 from tests.integration.api_world import ApiWorld, Caller
+from tests.metrics import metric_value
 from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration

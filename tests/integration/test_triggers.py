@@ -302,5 +302,5 @@ async def test_definition_saved_again_is_a_new_version_and_faults_are_said_at_on
     builtin = {"definition": {"name": "domain_discovery", "jobs": STEP}}
 
     assert (listed["version"], listed["body"]["on"]) == (2, ["target.created"])
-    assert refused["fields"].keys() == {"on", "jobs.a.run"}  # type: ignore[attr-defined]
+    assert refused["fields"].keys() == {"on.0.event", "jobs.a.run"}  # type: ignore[attr-defined]
     assert_problem(await caller.http.put("/v1/definitions", json=builtin), 409, "definition.builtin")
