@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client import REGISTRY, Metric, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from runlane.db.lane_status import COUNTED, TURNS, BusStatus, LaneStatus
+from runlane.db.lane_status import COUNTED, BusStatus, LaneStatus
 
 _LANE_GAUGES: Final[Mapping[str, tuple[str, Callable[[LaneStatus], float | None]]]] = {
     "bridge_lane_up": ("1 if the lane is running.", lambda lane: lane.health != "down"),
@@ -59,6 +59,6 @@ def bus_metrics(bus: BusStatus) -> Iterator[Metric]:
         lost.add_metric([lane.lane], lane.lost)
         for outcome in (*COUNTED, "lost"):
             outcomes.add_metric([lane.lane, outcome], getattr(lane, outcome))
-        for column in TURNS:
-            fenced.add_metric([lane.lane, column.removeprefix("turns_")], getattr(lane, column))
+        fenced.add_metric([lane.lane, "refused"], lane.lock_conflicts)
+        fenced.add_metric([lane.lane, "lost"], lane.locks_lost)
     yield from (lost, outcomes, fenced)
