@@ -1,8 +1,9 @@
-# Every target does its own set-up (see ./dev, which needs no make). ARGS passes options on:
-#   make test ARGS="-k stack"
+# Each target installs what it needs through ./dev, which also works without make.
+# `make help` lists the targets. Pass options in ARGS:
+#   make test ARGS="-k relay -x"
 ARGS ?=
 
-.PHONY: demo test check bench chaos up down doctor setup lock record-histories record-events
+.PHONY: help demo test test-slow test-all coverage check bench chaos up down doctor setup lock record-histories record-events
 
-demo test check bench chaos up down doctor setup lock record-histories record-events:
+help demo test test-slow test-all coverage check bench chaos up down doctor setup lock record-histories record-events:
 	@./dev $@ $(ARGS)

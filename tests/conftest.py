@@ -16,6 +16,8 @@ import structlog
 from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.db.migrate import seed_tools, upgrade
 from runlane.db.pool import Pool, open_pool
@@ -39,6 +41,12 @@ def pytest_configure() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False
     gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start the long end-to-end files first, so that short unit tests even out the workers at the end."""
+    items.sort(key=lambda item: (item.get_closest_marker("e2e") is None, item.path))
 
 
 def pytest_collection_finish() -> None:
@@ -123,7 +131,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Tests with the mark `each_redis` run on the embedded server, and again on that of the system."""
     if "redis_server" in metafunc.fixturenames:
         is_marked = metafunc.definition.get_closest_marker("each_redis") is not None
-        servers = [EMBEDDED, INSTALLED] if is_marked else [EMBEDDED]
+        servers = [EMBEDDED, pytest.param(INSTALLED, marks=pytest.mark.slow)] if is_marked else [EMBEDDED]
         metafunc.parametrize("redis_server", servers, indirect=True, scope="session")
 
 
@@ -151,8 +159,26 @@ async def redis(redis_server: str) -> AsyncIterator[Redis]:
     await client.aclose()
 
 
+@pytest_asyncio.fixture(scope="session")
+async def temporal_client(stack: Stack) -> Client:
+    return await Client.connect(stack.urls.temporal_address)
+
+
+@pytest_asyncio.fixture
+async def idle_temporal(temporal_client: Client) -> None:
+    """Terminate workflows left by earlier tests, whose retries would occupy this test's workers."""
+    async for workflow in temporal_client.list_workflows("ExecutionStatus = 'Running'"):
+        try:
+            await temporal_client.get_workflow_handle(workflow.id, run_id=workflow.run_id).terminate()
+        except RPCError as error:
+            if error.status is not RPCStatusCode.NOT_FOUND:  # The list can include finished workflows.
+                raise
+
+
 @pytest.fixture
-def settings(stack: Stack, database: Database, redis: Redis, redis_server: str, tmp_path: Path) -> Settings:
+def settings(
+    stack: Stack, idle_temporal: None, database: Database, redis: Redis, redis_server: str, tmp_path: Path
+) -> Settings:
     """Settings of a process on the test's database and Redis database."""
     values = {k.removeprefix("RUNLANE_").lower(): v for k, v in stack.environment().items()}
     values |= {

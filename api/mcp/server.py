@@ -6,6 +6,7 @@ another replica, or to end when the process stops.
 
 import inspect
 from collections.abc import Mapping
+from functools import cache
 from importlib.metadata import version
 from typing import Any, Final, cast
 
@@ -87,10 +88,12 @@ def _require_no_page(request: Request) -> None:
 
 
 async def _list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams | None) -> ListToolsResult:
-    return ListToolsResult(tools=[_described(name, tool) for name, tool in TOOLS.items()])
+    return ListToolsResult(tools=[_described(name) for name in TOOLS])
 
 
-def _described(name: str, tool: AgentTool[Any]) -> Tool:
+@cache  # The SDK lists all tools on every call, and generating their schemas is expensive.
+def _described(name: str) -> Tool:
+    tool = TOOLS[name]
     return Tool(
         name=name,
         title=tool.title,

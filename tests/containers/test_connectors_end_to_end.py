@@ -30,7 +30,7 @@ from tests.containers.container_jobs import CONNECTORS, LabHost
 from tests.integration.worker_world import World, core_of, world_of
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 NMAP = "ports_scanner/nmap"
 ECHO = "bench/echo"

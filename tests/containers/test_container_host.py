@@ -23,7 +23,7 @@ from tests.containers.door import door_to
 from tests.containers.registry import registry
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ABSENT = f"sha256:{'0' * 64}"
 

@@ -14,7 +14,7 @@ from runlane.jobs import Outcome
 from tests.containers.container_jobs import DONE, RECORD, Host, host_on, run, script
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest_asyncio.fixture

@@ -9,7 +9,7 @@ import pytest
 from runlane import names
 from tests.e2e.leftovers import containers
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_container_of_a_worker_is_a_leftover_of_its_state_folder_and_of_no_other(

@@ -7,7 +7,7 @@ import pytest
 
 from tests.chaos.bus_storm import BusPlan, open_storm
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SEED = 2_028
 EVENTS = 3_000

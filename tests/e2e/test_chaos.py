@@ -11,7 +11,7 @@ from tests.chaos.storm import Plan, Storm
 from tests.chaos.times import measure_times
 from tests.e2e.installation import open_installation
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SEED = 2_026
 BLOWS = 30

@@ -16,7 +16,7 @@ import pytest
 from runlane.cli.errors import ExitCode
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 BASE = "127.21.0.0/24"
 DEMO_KEYS = [

@@ -11,7 +11,7 @@ import pytest
 
 from tests.kind_packages import EXAMPLE, Install, install_example, installing
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 install = pytest.fixture(installing)
 

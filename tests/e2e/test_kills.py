@@ -8,7 +8,7 @@ import pytest_asyncio
 
 from tests.e2e.installation import Installation, open_installation, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 EVERY = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
 LISTENERS = {"runlane-api-system", "runlane-commands", "runlane-gateway"}

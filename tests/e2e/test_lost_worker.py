@@ -12,7 +12,7 @@ import pytest_asyncio
 from runlane.db.pool import Record
 from tests.e2e.installation import Installation, open_installation, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HEARTBEAT_S = 300
 MISSED_WITHIN_S = 45.0

@@ -10,7 +10,7 @@ import pytest_asyncio
 from runlane import names
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 DEAD_WITHIN_S = 60.0
 """How soon it is on a quiet machine is measured by `./dev chaos --times`."""

@@ -19,7 +19,7 @@ from tests.e2e.rolling import UP_S, Callers, Upgrade, balanced
 from tests.integration.worker_world import free_port
 from tests.support.factories import insert_target
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HOST = "host"
 """The scan worker, which reaches the API and the gateway by the addresses that stay."""

@@ -6,7 +6,7 @@ import pytest
 
 from tests.chaos.work_storm import WorkPlan, run_work_storm
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 async def test_graph_is_done_once_and_in_order_though_every_worker_is_killed(tmp_path: Path) -> None:

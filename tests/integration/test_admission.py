@@ -72,6 +72,7 @@ async def test_target_that_came_after_the_step_had_opened_is_not_in_its_scope(
     assert await admit_next(pool, run_id) == 0
 
 
+@pytest.mark.slow
 async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     pool: Pool, workspace_id: UUID
 ) -> None:

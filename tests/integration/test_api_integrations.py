@@ -327,6 +327,7 @@ async def test_a_test_is_no_event_and_is_attempted_once(api: ApiWorld, caller: C
 
 
 @pytest.mark.each_redis
+@pytest.mark.slow
 async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
     settings: Settings, pool: Pool, tmp_path: Path
 ) -> None:

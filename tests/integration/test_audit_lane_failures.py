@@ -156,6 +156,7 @@ async def test_an_event_whose_handling_takes_too_long_is_dead_lettered_and_the_o
 
 
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
+@pytest.mark.slow
 async def test_an_event_at_which_its_process_stands_still_each_time_is_dead_lettered(
     pool: Pool,
     redis: Redis,

@@ -56,6 +56,7 @@ async def bound_worker(deployment: World, key: str, name: str = "bound") -> Asyn
         await worker
 
 
+@pytest.mark.slow
 async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment: World) -> None:
     site = await network(deployment)
     key = await key_of(deployment, site)

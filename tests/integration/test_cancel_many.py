@@ -69,6 +69,7 @@ async def begin(pool: Pool, workspace_id: UUID, which: Which) -> dict[str, objec
         return await begin_cancel(conn, workspace_id, which, act)
 
 
+@pytest.mark.slow
 async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches_each_row_once(
     pool: Pool, workspace_id: UUID, database: Database
 ) -> None:

@@ -15,7 +15,7 @@ from runlane.db.dispatch import NextBatches, next_batches
 from runlane.db.pool import Pool
 from tests.integration.claim_scene import SCENES, Scene, ScenePlan, limit_room, live_networks, shared_room
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ON_DATABASE = settings(
     max_examples=25,

@@ -57,9 +57,9 @@ async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(ru
     async with run_harness.host(tool):
         run_id = await start(run_harness, assets=20)
         await run_harness.until(MANY_DONE)
-        is_long_done = over.is_set()
+        long_job = await run_harness.row("SELECT status, attempt FROM jobs WHERE step_id = 'long'")
         over.set()
         status = await run_harness.end_of(run_id)
 
-    assert not is_long_done
+    assert long_job == ("in_progress", 1)
     assert status == "completed"

@@ -240,6 +240,7 @@ class TestTasks:
             while True:
                 await host.beat(token)
 
+    @pytest.mark.slow
     async def test_forged_answer_completes_no_job_and_stops_no_run(self, running: World) -> None:
         """The answer has no payload, which no workflow could read."""
         run_id = await running.start_run(2)

@@ -18,7 +18,7 @@ from tests.integration.tls_front import tls_in_front_of
 from tests.integration.worker_world import World, core_of
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_scan_worker_makes_no_call_that_is_refused(deployment: World) -> None:

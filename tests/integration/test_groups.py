@@ -269,6 +269,7 @@ async def test_group_is_not_deleted_while_a_schedule_or_window_about_it_is_made(
     assert_problem(await making, 404, "group.not_found")
 
 
+@pytest.mark.slow
 async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:

@@ -13,6 +13,7 @@ from runlane.db.pool import Pool
 from tests.support.databases import Database
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.integration,
     pytest.mark.breaks_invariants,  # rows are written without their events
 ]

@@ -117,6 +117,7 @@ async def _audit_has_all(pool: Pool) -> bool:
     return await checkpoint(pool) == await last_seq(pool)
 
 
+@pytest.mark.slow
 async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:

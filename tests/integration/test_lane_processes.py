@@ -31,7 +31,7 @@ from tests.integration.event_bus import (
 from tests.integration.lane_process import IN_THE_MIDDLE, Deed, lane_process
 from tests.waiting import WAIT_S, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

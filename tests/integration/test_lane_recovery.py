@@ -67,6 +67,7 @@ async def catch_up(pool: Pool, redis: Redis, settings: Settings, sink: Sink) -> 
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.slow
 async def test_lanes_killed_between_commit_and_acknowledgement_write_and_send_nothing_twice(
     pool: Pool,
     redis: Redis,

@@ -23,7 +23,7 @@ from tests.integration.scan_host import Done
 from tests.waiting import until
 from workflows.dispatching import Limits
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CHUNK: Final = 20
 FIRST: Final = 2 * CHUNK

@@ -25,7 +25,7 @@ from tests.integration.run_world import RunWorld, graph
 from tests.integration.scan_host import Done, enrol
 from workflows.dispatching import Limits
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SHARE: Final = 10
 BATCH: Final = 5

@@ -43,6 +43,7 @@ async def _follow(client: httpx2.AsyncClient, job_id: UUID, seen: list[Event]) -
                 seen.append((name, orjson.loads(value)))
 
 
+@pytest.mark.slow
 async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(full_deployment: World) -> None:
     async with (
         full_deployment.scan_worker(),

@@ -109,6 +109,7 @@ class Turns:
 
 
 @pytest.mark.breaks_invariants  # the live rows are written without their events
+@pytest.mark.slow
 async def test_claims_settles_and_the_relay_cost_no_more_beside_an_open_snapshot(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:

@@ -244,6 +244,7 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
     assert await inside(pool, project_id) == set()
 
 
+@pytest.mark.slow
 async def test_lane_that_is_killed_again_and_again_takes_each_asset_in_once(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:

@@ -12,7 +12,7 @@ from runlane.tools.records import digest
 from runlane.tools.url_discovery import UrlRecord
 from tests.integration.merge_world import World
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 URLS = Category.URL_DISCOVERY
 MANY = 30_000

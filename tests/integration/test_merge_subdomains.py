@@ -220,8 +220,9 @@ async def test_result_that_did_not_look_everywhere_closes_nothing(
 ) -> None:
     for minute in (1, 2, 3):
         await merge_harness.merge(
-            NAMES, merge_harness.job(NAMES, **({"minute": minute, "coverage": ZONE} | changes))
-        )  # type: ignore[arg-type]
+            NAMES,
+            merge_harness.job(NAMES, **({"minute": minute, "coverage": ZONE} | changes)),  # type: ignore[arg-type]
+        )
 
     row = await merge_harness.row(ASSET, "old.lab.test")
     assert (row["missed"], row["gone_at"]) == (0, None)

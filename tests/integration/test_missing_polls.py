@@ -166,6 +166,7 @@ async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_onl
     assert not re.search("Seq Scan on (dispatches|jobs|workers|worker_polls)", found)
 
 
+@pytest.mark.slow
 async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
     deployment: World, sweeps: SweepWorld
 ) -> None:
@@ -187,6 +188,7 @@ async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
     assert await loss_reasons(deployment) == []
 
 
+@pytest.mark.slow
 async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_polls(
     deployment: World, sweeps: SweepWorld
 ) -> None:

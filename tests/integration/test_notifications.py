@@ -63,6 +63,7 @@ async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is
     assert told == 240
 
 
+@pytest.mark.slow
 async def test_cancel_of_a_large_run_makes_one_digest_for_each_recipient(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -116,6 +117,7 @@ class Counting(NotificationSink):
 
 
 @pytest.mark.parametrize("is_healing", [False, True])
+@pytest.mark.slow
 async def test_turn_of_the_lane_writes_no_more_than_one_portion_however_many_are_told(
     pool: Pool,
     redis: Redis,

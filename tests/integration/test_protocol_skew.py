@@ -27,6 +27,7 @@ async def join(deployment: World, protocol: int, **more: object) -> httpx2.Respo
 
 
 @pytest.mark.usefixtures("newer_api")
+@pytest.mark.slow
 async def test_worker_of_the_version_before_works_and_is_told(deployment: World) -> None:
     async with core_of(deployment.settings):
         worker = await deployment.spawn_scan_worker()

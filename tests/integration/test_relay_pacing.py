@@ -86,6 +86,7 @@ async def test_stream_stays_near_the_lanes_at_work(
     assert neighbour in {event.envelope.workspace_id for event in events[:2]}
 
 
+@pytest.mark.slow
 async def test_lane_that_does_not_move_is_not_waited_for(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
@@ -98,6 +99,7 @@ async def test_lane_that_does_not_move_is_not_waited_for(
     assert await sequences(redis) == list(range(1, 2 * AHEAD + 1))
 
 
+@pytest.mark.slow
 async def test_lane_that_crawls_is_waited_for_no_longer_than_the_longest_pause(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -190,6 +190,7 @@ async def add_workspaces(conn: Connection, count: int) -> list[UUID]:
     return [row["id"] for row in rows]
 
 
+@pytest.mark.slow
 async def test_a_turn_reads_no_more_beside_a_large_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
@@ -205,6 +206,7 @@ async def test_a_turn_reads_no_more_beside_a_large_backlog(
     assert touched[1] <= 1.2 * touched[0]
 
 
+@pytest.mark.slow
 async def test_a_turn_reads_little_more_beside_thousands_of_workspaces(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
@@ -219,6 +221,7 @@ async def test_a_turn_reads_little_more_beside_thousands_of_workspaces(
     assert touched[1] <= 1.2 * touched[0], touched
 
 
+@pytest.mark.slow
 async def test_a_turn_reads_no_more_of_many_backlogs_than_it_may_number(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
@@ -233,6 +236,7 @@ async def test_a_turn_reads_no_more_of_many_backlogs_than_it_may_number(
     assert seen["Actual Rows"] <= 2 * READ_LIMIT + len(others)
 
 
+@pytest.mark.slow
 async def test_a_turn_passes_no_backlog_though_statistics_know_of_no_other_workspace(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:

@@ -14,7 +14,7 @@ from tests.integration.run_world import Gate, RunWorld, graph
 from tests.integration.scan_host import Done
 from tests.support.factories import insert_workspace
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ACT = Act(name="ops", reason="the constraint is gone")
 FAILED = "SELECT id FROM jobs WHERE status = 'failed' AND reason = 'merge' ORDER BY id LIMIT 1"

@@ -17,7 +17,7 @@ from tests.integration.run_world import RunWorld
 from tests.replay.shapes import SHAPES, Shape
 from tests.support.databases import Database
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.histories[0])

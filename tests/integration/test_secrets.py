@@ -257,6 +257,7 @@ async def running(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterat
         yield opened
 
 
+@pytest.mark.slow
 async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_afterwards(
     running: World, settings: Settings
 ) -> None:

@@ -189,6 +189,7 @@ async def test_bodies_that_do_not_fit_one_settle_are_left_to_the_next(
     assert await settler.pool.fetchval(NAMES) == ["own.b.test", "true.a.test"]
 
 
+@pytest.mark.slow
 async def test_large_body_is_read_while_the_heart_beats(
     settler: Settler, monkeypatch: pytest.MonkeyPatch
 ) -> None:

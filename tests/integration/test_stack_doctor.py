@@ -145,6 +145,7 @@ async def test_a_misspelt_setting_is_reported(configure: Configure) -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 4])
+@pytest.mark.slow
 async def test_a_temporal_server_with_default_settings_shows_what_they_cost(
     stack: Stack, configure: Configure, partitions: int
 ) -> None:

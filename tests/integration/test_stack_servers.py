@@ -30,7 +30,7 @@ from runlane.stack.takedown import down
 from runlane.stack.urls import StackUrls, running_environment
 from tests.waiting import WAIT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SLEEPER = ProcessSpec("sleeper", (sys.executable, "-c", "import signal; signal.pause()"))
 PRINTER = """

@@ -258,6 +258,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
     assert (len(other.ids()), len(events.ids())) == (1, 1)
 
 
+@pytest.mark.slow
 async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,6 +102,7 @@ async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
     return result.code, result.out
 
 
+@pytest.mark.slow
 async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings: Settings) -> None:
     unknown, _ = await command(settings, "run", "floor")
     unmade, _ = await command(settings, "run", "rows")

@@ -63,6 +63,7 @@ async def test_repeated_import_changes_nothing_and_adds_tags(api: ApiWorld, pool
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'target.created'") == 3
 
 
+@pytest.mark.slow
 async def test_ten_thousand_lines_from_the_command_line(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
     file = tmp_path / "targets.csv"
     file.write_text("\n".join(f"host-{n}.example.com,big" for n in range(10_000)), encoding="utf-8")

@@ -297,6 +297,7 @@ async def test_trimmed_tail_is_read_from_the_outbox_though_nothing_follows(
     assert sorted(await audited(pool)) == list(range(1, 31))
 
 
+@pytest.mark.slow
 async def test_a_lane_that_is_killed_again_and_again_handles_each_event_once(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:

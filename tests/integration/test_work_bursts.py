@@ -16,7 +16,10 @@ from runlane.work.states import LEASE
 from tests.integration.work_scene import LEASES, Queue, item
 from tests.support.databases import Database
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows without events
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.breaks_invariants,
+]  # rows without events, pytest.mark.slow]
 
 BURST = 4_000
 

@@ -17,7 +17,7 @@ from tests.integration.kinds_at_mischief import GARBAGE
 from tests.integration.work_world import WorkWorld, installed_kinds
 from tests.waiting import lives, until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from tests.integration.work_overlaps import Word, explanations, overlap, words_a
 from tests.integration.work_scene import KIND, OTHER, Queue
 from tests.support.databases import Database
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from tests.integration.work_world import WorkWorld
 from tests.support.databases import Database
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CUT = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
          WHERE datname = current_database() AND application_name = 'apart'"""

@@ -29,7 +29,10 @@ from runlane.work.states import WorkStatus
 from tests.integration.work_scene import KIND
 from tests.support.databases import Database
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows without events
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.breaks_invariants,
+]  # rows without events, pytest.mark.slow]
 
 DONE = 20_000
 BACKLOG = 5_000

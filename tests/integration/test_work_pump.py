@@ -116,6 +116,7 @@ async def test_idle_lane_sleeps_and_what_is_enqueued_wakes_it_alone(
     assert claims == 5, "nothing but what was due, and can be done here, was claimed"
 
 
+@pytest.mark.slow
 async def test_items_of_a_killed_worker_are_done_by_another_and_its_processes_are_gone(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:
@@ -133,6 +134,7 @@ async def test_items_of_a_killed_worker_are_done_by_another_and_its_processes_ar
     assert await works.queue.outcomes(item) == ["expired", "done"]
 
 
+@pytest.mark.slow
 async def test_worker_that_is_stopped_gives_back_what_it_has_and_ends_orderly(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:

@@ -14,6 +14,7 @@ import pytest
 from runlane.db.pool import Pool
 from runlane.db.work.claiming import claim
 from runlane.db.work.rows import Held, Offer, Settled
+from runlane.events.catalog import EVENT_CATALOG
 from runlane.work.states import LEASE
 from tests.integration.work_model import ModelItem
 from tests.integration.work_overlaps import overlap, words_about
@@ -93,6 +94,7 @@ class Storm:
             await self.queue.archive(limit=5)
 
 
+@pytest.mark.slow
 async def test_storm_of_words_loses_nothing_and_does_nothing_twice(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,7 +110,12 @@ async def test_storm_of_words_loses_nothing_and_does_nothing_twice(
     rows = await pool.fetch("SELECT id, status FROM work_items")
     done = {row["id"] for row in rows if row["status"] == "done"}
     assert {row["status"] for row in rows} <= {"done", "failed", "cancelled", "pending"}
-    assert set(storm.done) == done
+    events = await pool.fetch(
+        "SELECT (data->>'item_id')::uuid FROM outbox WHERE type = $1", EVENT_CATALOG.work_item.done.name
+    )
+    assert done
+    assert storm.done == Counter(done)
+    assert Counter(row[0] for row in events) == Counter(done)
     assert await _stuck(pool) == 0
 
 

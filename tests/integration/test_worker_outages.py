@@ -16,7 +16,7 @@ from tests.integration.worker_world import World, is_false, is_true
 from tests.support.databases import Database
 from tests.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest_asyncio.fixture

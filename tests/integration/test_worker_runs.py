@@ -132,6 +132,7 @@ async def test_worker_told_to_stop_gives_its_jobs_to_another_at_once_and_uncharg
                 await cancel_run(conn, full_deployment.workspace_id, run_id)
 
 
+@pytest.mark.slow
 async def test_killed_worker_takes_its_tools_with_it_and_another_does_the_jobs(
     full_deployment: World,
 ) -> None:
@@ -152,6 +153,7 @@ async def test_killed_worker_takes_its_tools_with_it_and_another_does_the_jobs(
     assert set(outcomes) <= {"lost", "released"}
 
 
+@pytest.mark.slow
 async def test_killed_worker_that_comes_back_goes_on(full_deployment: World) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})

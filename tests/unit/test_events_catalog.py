@@ -140,6 +140,7 @@ audited("job.abolished", severity=Severity.NONE)
 """
 
 
+@pytest.mark.slow
 def test_a_misspelt_leaf_a_wrong_payload_or_none_and_no_policy_are_type_errors(tmp_path: Path) -> None:
     program = tmp_path / "misspelt.py"
     program.write_text(MISSPELT)

@@ -98,6 +98,7 @@ def run(root: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_an_event_with_a_sink_is_added_as_the_page_says_in_less_than_sixty_lines(copy: Path) -> None:
     lines = [line for step in steps() for line in step.text.splitlines() if line.strip()]
 

@@ -126,6 +126,7 @@ async def test_frozen_child_is_killed_after_half_the_heartbeat(launcher: Launche
     assert members[0].error == "the tool gave no life sign"
 
 
+@pytest.mark.slow
 async def test_freeze_of_the_worker_itself_is_not_blamed_on_the_child(launcher: Launcher) -> None:
     batch_spec = spec(1, {"sleep_ms": 7_000}, kind=tool(heartbeat_s=8.0))
     batch = StreamBatch(launcher, batch_spec, lambda: None)
