@@ -1,45 +1,15 @@
 """Servers that go away while the real scan worker is at work: nothing is lost, nothing is done twice."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
-from urllib.parse import urlsplit
-from uuid import uuid4
 
-import asyncpg
 import pytest
-import pytest_asyncio
 
-from runlane.db import invariants
 from runlane.stack.supervisor import Stack
 from tests.integration.worker_world import World, is_false, is_true
-from tests.support.databases import Database
 from tests.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-
-
-@pytest_asyncio.fixture
-async def database(stack: Stack, template: str) -> AsyncIterator[Database]:
-    """As everywhere, but no connection of it is kept: the server is killed in between."""
-    assert stack.database_admin is not None
-    name = f"t_{uuid4().hex[:12]}"
-    await _administer(stack.database_admin, f"CREATE DATABASE {name} TEMPLATE {template} OWNER runlane")
-    urls = stack.urls
-    roles = (urls.database_owner, urls.database_api, urls.database_system)
-    made = Database(*(urlsplit(url)._replace(path=f"/{name}").geturl() for url in roles))
-    yield made
-    conn = await asyncpg.connect(made.system)
-    violations = await invariants.check(conn, None, at_rest=False)
-    await conn.close()
-    await _administer(stack.database_admin, f"DROP DATABASE {name} WITH (FORCE)")
-    assert not violations
-
-
-async def _administer(url: str, statement: str) -> None:
-    admin = await asyncpg.connect(url)
-    await admin.execute(statement)
-    await admin.close()
 
 
 async def test_api_restart_is_not_noticed_by_what_runs(full_deployment: World) -> None:
