@@ -29,15 +29,16 @@ SELECT (SELECT count(*) FROM workspaces), (SELECT count(*) FROM tools), nextval(
 async def test_change_does_not_reach_the_next_test(
     database_recycler: DatabaseRecycler, change: str, is_reused: bool
 ) -> None:
+    role = "owner" if change.startswith(("ALTER", "REVOKE")) else "system"
     first = await database_recycler.acquire()
-    leaked = await asyncpg.connect(first.owner if change.startswith(("ALTER", "REVOKE")) else first.system)
+    leaked = await asyncpg.connect(getattr(first, role))
     before = await leaked.fetchrow(STATE)
     await leaked.execute(change)
     await database_recycler.release()
     await leaked.close()
 
     second = await database_recycler.acquire()
-    conn = await asyncpg.connect(second.system)
+    conn = await asyncpg.connect(getattr(second, role))
     after = await conn.fetchrow(STATE)
     await conn.close()
     await database_recycler.release()

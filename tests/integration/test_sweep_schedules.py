@@ -125,6 +125,7 @@ async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings
     assert rows["jobs"]["parts"] is None
 
 
+@pytest.mark.slow
 async def test_part_that_cannot_be_done_keeps_no_other_from_its_turn_and_fails_the_sweep(
     sweeps: SweepWorld, settings: Settings
 ) -> None:

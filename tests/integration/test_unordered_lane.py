@@ -315,6 +315,7 @@ async def test_a_lane_that_is_killed_again_and_again_handles_each_event_once(
     assert await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}") == []
 
 
+@pytest.mark.slow
 async def test_many_that_fail_do_not_starve_what_is_new(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

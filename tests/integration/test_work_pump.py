@@ -96,6 +96,7 @@ async def test_what_is_enqueued_is_done_in_both_lanes_also_when_its_time_has_com
     assert len(works.notes("end")) == 7
 
 
+@pytest.mark.slow
 async def test_idle_lane_sleeps_and_what_is_enqueued_wakes_it_alone(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:

@@ -59,6 +59,7 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
     assert [row["action"] for row in await live.pool.fetch(ACTS)] == ["worker.drain", "worker.undrain"]
 
 
+@pytest.mark.slow
 async def test_batch_that_waits_for_a_revoked_worker_is_dispatched_where_another_is(live: World) -> None:
     await live.pool.execute("UPDATE workspaces SET allow_shared = true")
     async with core_of(live.settings), operator(live) as http:

@@ -45,6 +45,7 @@ async def rotated(deployment: World, host: Host) -> str:
     return token
 
 
+@pytest.mark.slow
 async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: World) -> None:
     folder = deployment.scan_settings().state_dir
     async with core_of(deployment.settings), deployment.scan_worker():

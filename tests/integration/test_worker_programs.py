@@ -89,6 +89,7 @@ async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
     return started.run_id
 
 
+@pytest.mark.slow
 async def test_what_a_foreign_program_finds_reaches_the_inventory(
     full_deployment: World, programs: Path
 ) -> None:

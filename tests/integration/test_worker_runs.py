@@ -47,6 +47,7 @@ async def test_run_completes_through_the_worker(full_deployment: World) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_batch_beats_while_its_child_lives(full_deployment: World, stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
 
@@ -76,6 +77,7 @@ async def test_cancelled_run_kills_its_tools_at_once(full_deployment: World) -> 
         assert await full_deployment.statuses(run_id) == {"cancelled": 3}
 
 
+@pytest.mark.slow
 async def test_cancelled_job_is_dropped_and_its_siblings_complete_in_their_first_attempt(
     full_deployment: World,
 ) -> None:
@@ -94,6 +96,7 @@ async def test_cancelled_job_is_dropped_and_its_siblings_complete_in_their_first
     assert await full_deployment.attempts(run_id) == {"cancelled": 1, "completed": 7}
 
 
+@pytest.mark.slow
 async def test_drained_worker_gives_back_what_it_cannot_finish(full_deployment: World) -> None:
     async with full_deployment.scan_worker() as stop:
         run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})

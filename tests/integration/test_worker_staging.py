@@ -69,6 +69,7 @@ async def scan(world: World, port: int) -> UUID:
 @pytest.mark.parametrize(
     ("inline_bytes", "is_object"), [(65_536, False), (0, True)], ids=["inline", "object"]
 )
+@pytest.mark.slow
 async def test_result_is_merged_from_where_the_setting_puts_it(
     settings: Settings, pool: Pool, tmp_path: Path, inline_bytes: int, is_object: bool
 ) -> None:
