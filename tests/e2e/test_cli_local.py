@@ -62,10 +62,12 @@ async def _run(folder: Path, *arguments: str) -> Done:
 
 async def _wait_for(process: asyncio.subprocess.Process, text: str) -> None:
     assert process.stderr is not None
+    output = ""
     async for line in process.stderr:
-        if text in line.decode():
+        output += line.decode()
+        if text in output:
             return
-    pytest.fail(f"ended without saying {text!r}")
+    pytest.fail(f"The command exited without printing {text!r}. Its output was:\n{output}")
 
 
 def _processes_of(folder: Path) -> list[str]:
