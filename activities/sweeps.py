@@ -23,7 +23,7 @@ from activities.results import EndedBatch, ResultActivities, SettleInput
 from runlane import names
 from runlane.archive import ARCHIVE_EVENTS, archive_of
 from runlane.db import calling, fires, slow_batches, uploads
-from runlane.db.engine import is_lost
+from runlane.db.outages import is_unavailable
 from runlane.db.pool import Connection, Pool
 from runlane.db.settle import Ending
 from runlane.db.sweeps import (
@@ -371,4 +371,4 @@ def _said(error: Exception) -> str:
 
 def _is_away(error: Exception) -> bool:
     """Whether the server is to blame and not a row."""
-    return isinstance(error, Unavailable) or is_lost(error)
+    return isinstance(error, Unavailable) or is_unavailable(error)

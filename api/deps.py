@@ -12,16 +12,14 @@ from fastapi import Depends, Header, Query, Request, Security, params
 from fastapi.dependencies.utils import get_flat_params
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from pydantic import BaseModel, ConfigDict, Field
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from api.gate import principal_of
 from api.resources import Resources
 from runlane.db.acts import Act
-from runlane.db.engine import workspace_transaction
 from runlane.db.idempotency import IdempotentRequest, hash_body
 from runlane.db.keys import Principal, Scope
 from runlane.db.paging import MAX_LIMIT, PageRequest
-from runlane.db.pool import Connection
+from runlane.db.pool import Connection, workspace_transaction
 from runlane.errors import Forbidden, Invalid
 from runlane.events import Actor
 
@@ -39,7 +37,7 @@ class Access:
     It commits when the route has returned and before anything is answered; an error rolls it back.
     """
 
-    conn: AsyncConnection
+    conn: Connection
     workspace_id: UUID
     principal: Principal
     traceparent: str | None = None
@@ -111,7 +109,7 @@ async def open_access(request: Request, principal: Principal, scope: Scope) -> A
         Forbidden: as `workspace_of`.
     """
     workspace_id = workspace_of(principal, scope)
-    async with workspace_transaction(resources_of(request).engine, workspace_id) as conn:
+    async with workspace_transaction(resources_of(request).api_pool, workspace_id) as conn:
         yield Access(conn, workspace_id, principal, traceparent_of(request))
 
 

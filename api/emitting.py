@@ -20,7 +20,6 @@ from pydantic import BaseModel, JsonValue
 
 from api.deps import Access
 from runlane.db import outbox
-from runlane.db.engine import driver
 from runlane.errors import Defect
 from runlane.events import Leaf, envelope, scrub_text
 from runlane.events.sizes import fit
@@ -151,7 +150,7 @@ async def _publish(leaf: Leaf[RequestT], mirror: Mirror, call: Call) -> None:
         ordinal=str(answer["version"]),
         actor=access.actor,
     )
-    await outbox.insert(driver(access.conn), [event])
+    await outbox.insert(access.conn, [event])
 
 
 def _short(value: JsonValue) -> JsonValue:

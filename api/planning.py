@@ -3,7 +3,6 @@
 from api.deps import Access
 from api.resources import Resources
 from api.view_schemas import RunPlan
-from runlane.db.engine import driver
 from runlane.db.routes import routes_of
 from runlane.db.run_requests import RunRequest
 from runlane.db.views.plan import draft_run, plan_of
@@ -15,7 +14,7 @@ async def plan_run(access: Access, opened: Resources, request: RunRequest) -> Ru
     Raises:
         Refused: for the same reasons as a start.
     """
-    draft = await draft_run(driver(access.conn), request)
+    draft = await draft_run(access.conn, request)
     # shared workers belong to no workspace, so only the system role sees how many there are
     async with opened.system_pool.acquire() as conn:
         routes = [

@@ -20,8 +20,8 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 
 from api.middleware import request_id_of
 from runlane import names
-from runlane.db.engine import DRIVER_ERRORS, is_gone, is_lost
 from runlane.db.idempotency import InFlight
+from runlane.db.outages import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.errors import Conflict, Invalid, Refused, RunlaneError, Unavailable
 from runlane.events import scrub_text
 
@@ -92,10 +92,10 @@ def problem_of(error: Exception, path: str) -> Problem:
             code = _HTTP_CODES.get(error.status_code, "refused")
             detail = _HTTP_DETAILS.get(error.status_code, HTTPStatus(error.status_code).description)
             return Problem(error.status_code, code, detail, headers=error.headers or {})
-    if isinstance(error, DRIVER_ERRORS) and is_lost(error):
+    if isinstance(error, DRIVER_ERRORS) and is_unavailable(error):
         log.warning("database_away", path=path, error=type(error).__name__)
         return _refusal(Unavailable("the database does not answer"))
-    if is_gone(error):
+    if is_missing_reference(error):
         # Who writes a reference holds what it refers to; if one does not, the foreign key has the last word.
         log.info("reference_gone", path=path)
         return _refusal(Conflict("what it refers to was deleted", code="reference.gone"))

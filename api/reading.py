@@ -6,12 +6,11 @@ from typing import Annotated
 from uuid import UUID
 
 from fastapi import Depends
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from api.deps import Opened, caller_with, workspace_of
 from api.resources import Resources
-from runlane.db.engine import workspace_transaction
 from runlane.db.keys import Principal, Scope
+from runlane.db.pool import Connection, workspace_transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,9 +20,9 @@ class JobReader:
     resources: Resources
     workspace_id: UUID
 
-    def transaction(self) -> AbstractAsyncContextManager[AsyncConnection]:
+    def transaction(self) -> AbstractAsyncContextManager[Connection]:
         """One transaction that sees the rows of the caller's workspace."""
-        return workspace_transaction(self.resources.engine, self.workspace_id)
+        return workspace_transaction(self.resources.api_pool, self.workspace_id)
 
 
 def _job_reader(principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], opened: Opened) -> JobReader:

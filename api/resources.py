@@ -6,7 +6,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from sqlalchemy.ext.asyncio import AsyncEngine
 from temporalio.client import Client
 
 from api.control import ControlHub
@@ -14,7 +13,6 @@ from api.feeds import FeedHub
 from api.schema_gate import SchemaGate
 from api.starter import Starter
 from api.tails import TailHub
-from runlane.db.engine import open_engine
 from runlane.db.feeds import BusFeed, NotificationFeed
 from runlane.db.keys import check_pepper
 from runlane.db.pool import Pool, open_pool
@@ -30,7 +28,7 @@ from runlane.work import Registry
 from runlane.work.packages import load_registry
 from workflows.dispatching import Limits
 
-ENGINE_SIZE: Final = 10
+API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10
 DOWNLOADS: Final = 1
 """Results at once: each is that of a whole batch, in memory."""
@@ -41,7 +39,7 @@ class Resources:
     """Connections of the process, shared by all requests."""
 
     settings: Settings
-    engine: AsyncEngine
+    api_pool: Pool
     """Role runlane_api: every request of a workspace."""
     system_pool: Pool
     """Role runlane_system: keys, and the worker endpoints."""
@@ -77,8 +75,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     keyring = Keyring.of(settings.secret_key_texts)
     registry = load_registry()
     async with AsyncExitStack() as stack:
-        engine = open_engine(settings.database_api_url, size=ENGINE_SIZE)
-        stack.push_async_callback(engine.dispose)
+        api_pool = await open_pool(
+            settings.database_api_url, size=API_POOL_SIZE, name="runlane-api", at_once=0
+        )
+        stack.push_async_callback(api_pool.close)
         pool = await open_pool(
             settings.database_system_url, size=SYSTEM_POOL_SIZE, name="runlane-api-system", at_once=0
         )
@@ -101,7 +101,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         storage = Storage(StorageConfig(**settings.bucket))
         yield Resources(
             settings,
-            engine,
+            api_pool,
             pool,
             schema,
             storage,

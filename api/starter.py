@@ -13,7 +13,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from runlane.db import commands
-from runlane.db.engine import DRIVER_ERRORS
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Pool
 from workflows.dispatching import Limits
 from workflows.starting import RunToStart, start_run_workflow

@@ -12,9 +12,10 @@ from fastapi.sse import format_sse_event
 from api.feeds import CHUNK, Farewell, FeedHub, Follower
 from api.resources import Resources
 from runlane.db import keys
-from runlane.db.engine import DRIVER_ERRORS, driver, is_lost, workspace_transaction
 from runlane.db.feeds import FeedItem, Wanted
 from runlane.db.keys import Principal
+from runlane.db.outages import DRIVER_ERRORS, is_unavailable
+from runlane.db.pool import workspace_transaction
 from runlane.errors import Unavailable
 
 log = structlog.get_logger(__name__)
@@ -60,7 +61,7 @@ class FeedStream:
         except Unavailable:
             log.info("stream_interrupted", feed=self.hub.feed.name)
         except DRIVER_ERRORS as error:
-            if not is_lost(error):
+            if not is_unavailable(error):
                 raise
             log.info("stream_interrupted", feed=self.hub.feed.name)
 
@@ -85,8 +86,8 @@ class FeedStream:
     async def _missed(self, resume: int, until: int) -> AsyncIterator[bytes]:
         for first in range(resume + 1, until + 1, CHUNK):
             last = min(until, first + CHUNK - 1)
-            async with workspace_transaction(self.resources.engine, self.wanted.workspace_id) as conn:
-                items = await self.hub.feed.read(driver(conn), first, last, self.wanted)
+            async with workspace_transaction(self.resources.api_pool, self.wanted.workspace_id) as conn:
+                items = await self.hub.feed.read(conn, first, last, self.wanted)
             wanted = [self._event(item) for item in items if self.wanted.takes(item)]
             if wanted:
                 yield b"".join(wanted)

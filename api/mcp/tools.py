@@ -19,7 +19,6 @@ from api.mcp.schemas import (
 )
 from api.schemas import Answer
 from api.work_schemas import WorkItemDetail
-from runlane.db.engine import driver
 from runlane.db.keys import Scope
 from runlane.db.work import lists, retrying
 from runlane.work.states import WorkStatus
@@ -80,7 +79,7 @@ async def retry_work_item(access: Access, asked: RetryAsked) -> ItemQueued:
     read it in the audit trail.
     """
     act = access.act(asked.reason)
-    await retrying.retry(driver(access.conn), access.workspace_id, asked.id, act)
+    await retrying.retry(access.conn, access.workspace_id, asked.id, act)
     return ItemQueued(id=asked.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 
 

@@ -14,7 +14,6 @@ from api.schemas import Answer, GroupRef, NetworkRef, Printable, Request, TagNam
 from api.view_schemas import Moment
 from runlane.blackouts import Once, Policy, Weekly
 from runlane.db import blackouts
-from runlane.db.engine import driver
 from runlane.errors import Conflict, Invalid, NotFound
 
 router = APIRouter(prefix="/blackouts", tags=["blackouts"])
@@ -75,7 +74,7 @@ class Windows(Answer):
 @router.get("")
 async def list_blackouts(access: ReadRuns) -> Windows:
     """Lists the blackout windows of the workspace."""
-    found = await blackouts.list_windows(driver(access.conn), access.workspace_id)
+    found = await blackouts.list_windows(access.conn, access.workspace_id)
     return Windows.model_validate({"items": found})
 
 
@@ -84,7 +83,7 @@ async def create_blackout(access: WriteRuns, body: NewWindow) -> Window:
     """Adds a window. While it is open, jobs that it covers wait; what runs is finished or given back."""
     about = (body.target_id, body.group, body.tag)
     wanted = blackouts.NewWindow(access.workspace_id, _when(body), *about, body.policy, body.network)
-    row = await blackouts.add_window(driver(access.conn), wanted, access.act(body.reason))
+    row = await blackouts.add_window(access.conn, wanted, access.act(body.reason))
     return Window.model_validate(row)
 
 
@@ -92,7 +91,7 @@ async def create_blackout(access: WriteRuns, body: NewWindow) -> Window:
 async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
     """Removes a window; jobs that it held go on at once."""
     act = access.act(reason)
-    row = await blackouts.remove_window(driver(access.conn), access.workspace_id, window_id, act)
+    row = await blackouts.remove_window(access.conn, access.workspace_id, window_id, act)
     return Window.model_validate(row)
 
 

@@ -12,7 +12,6 @@ from api.deps import Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer, JsonObject, PageOf, Printable
 from runlane.db import config_profiles
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/config-profiles", tags=["definitions"])
@@ -43,7 +42,7 @@ class Profile(Answer):
 async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
     """Saves options under a tool and a name; runs that have begun keep what they began with."""
     wanted = config_profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
-    row = await config_profiles.save_profile(driver(access.conn), wanted, access.act(body.reason))
+    row = await config_profiles.save_profile(access.conn, wanted, access.act(body.reason))
     return Profile.model_validate(row)
 
 
@@ -60,5 +59,5 @@ async def delete_config_profile(
 ) -> Profile:
     """Deletes a profile; a later start that names it is refused."""
     act = access.act(reason)
-    row = await config_profiles.delete_profile(driver(access.conn), access.workspace_id, profile_id, act)
+    row = await config_profiles.delete_profile(access.conn, access.workspace_id, profile_id, act)
     return Profile.model_validate(row)

@@ -10,7 +10,6 @@ from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.problems import problems
 from runlane.connectors import Manifest, load_manifest, read_manifest
 from runlane.db import connectors
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(tags=["connectors"])
@@ -23,7 +22,7 @@ Slug = Annotated[
 @router.get("/connectors")
 async def list_connectors(access: ReadRuns) -> Connectors:
     """Lists the connectors that steps of the workspace may name, those of the platform included."""
-    found = await connectors.list_connectors(driver(access.conn), access.workspace_id)
+    found = await connectors.list_connectors(access.conn, access.workspace_id)
     return Connectors.model_validate({"items": found})
 
 
@@ -35,14 +34,14 @@ async def save_connector(access: WriteRuns, body: NewConnector) -> ConnectorChan
     operator has allowed its digest.
     """
     wanted = connectors.NewConnector(access.workspace_id, _manifest(body))
-    row = await connectors.add_connector(driver(access.conn), wanted, access.act(body.reason))
+    row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
     return ConnectorChanged.model_validate(row)
 
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
 async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
     """Shows the connector that steps of the workspace mean by a name."""
-    row = await connectors.show_connector(driver(access.conn), access.workspace_id, slug)
+    row = await connectors.show_connector(access.conn, access.workspace_id, slug)
     return Connector.model_validate(row)
 
 
@@ -50,9 +49,7 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
 async def disable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace off: nothing new of it is begun, what runs is finished."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(
-        driver(access.conn), access.workspace_id, slug, act, enabled=False
-    )
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=False)
     return ConnectorChanged.model_validate(row)
 
 
@@ -60,7 +57,7 @@ async def disable_connector(access: WriteRuns, slug: Slug, body: Why | None = No
 async def enable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
     """Switches a connector of the workspace on again: jobs that waited go on."""
     act = access.act(reason_of(body))
-    row = await connectors.switch_connector(driver(access.conn), access.workspace_id, slug, act, enabled=True)
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 

@@ -18,7 +18,6 @@ from api.problems import problems
 from api.schemas import PageOf
 from api.view_schemas import Items
 from runlane.db import dead_letter_lists
-from runlane.db.engine import driver
 from runlane.db.paging import MAX_LIMIT
 from runlane.errors import NotFound
 
@@ -47,7 +46,7 @@ async def get_dead_letter(access: ReadEvents, letter_id: LetterId) -> DeadLetter
 async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Has the lanes of open letters, and no others, handle them once more; what became of it is on each."""
     act = access.act(body.reason)
-    done = await dead_letter_lists.redrive(driver(access.conn), access.workspace_id, body.letters, act)
+    done = await dead_letter_lists.redrive(access.conn, access.workspace_id, body.letters, act)
     return LettersTouched(letters=done)
 
 
@@ -55,7 +54,7 @@ async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> Lett
 async def purge_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Removes letters, and their copies on the dead-letter stream."""
     act = access.act(body.reason)
-    done = await dead_letter_lists.purge(driver(access.conn), access.workspace_id, body.letters, act)
+    done = await dead_letter_lists.purge(access.conn, access.workspace_id, body.letters, act)
     return LettersTouched(letters=done)
 
 

@@ -12,7 +12,6 @@ from api.deps import Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer, JsonObject, PageOf, Request
 from runlane.db import definitions
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/definitions", tags=["definitions"])
@@ -50,7 +49,7 @@ class DefinitionVersion(Answer):
 @router.put("", responses=problems(Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
     """Saves a definition under its name, as a new version if there is one of that name."""
-    conn, workspace_id = driver(access.conn), access.workspace_id
+    conn, workspace_id = access.conn, access.workspace_id
     definition = await definitions.read_definition(conn, workspace_id, body.definition)
     row = await definitions.save_definition(conn, workspace_id, definition, access.act(None))
     return SavedDefinition.model_validate(row)
@@ -66,7 +65,7 @@ async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefin
 @router.get("/{definition_id}", responses=problems(NotFound))
 async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
     """Shows a saved definition in its newest version."""
-    row = await definitions.get_definition(driver(access.conn), access.workspace_id, definition_id)
+    row = await definitions.get_definition(access.conn, access.workspace_id, definition_id)
     return SavedDefinition.model_validate(row)
 
 
@@ -75,7 +74,7 @@ async def list_definition_versions(
     access: ReadRuns, definition_id: DefinitionId, query: Paging
 ) -> PageOf[DefinitionVersion]:
     """Lists the last 100 versions of a saved definition, the newest first; sorts by `version`."""
-    await definitions.get_definition(driver(access.conn), access.workspace_id, definition_id)
+    await definitions.get_definition(access.conn, access.workspace_id, definition_id)
     page = await definitions.list_versions(access.conn, access.workspace_id, definition_id, query.page)
     return PageOf[DefinitionVersion].model_validate(page, from_attributes=True)
 
@@ -86,5 +85,5 @@ async def delete_definition(
 ) -> SavedDefinition:
     """Deletes a saved definition; its runs go on."""
     act = access.act(reason)
-    row = await definitions.delete_definition(driver(access.conn), access.workspace_id, definition_id, act)
+    row = await definitions.delete_definition(access.conn, access.workspace_id, definition_id, act)
     return SavedDefinition.model_validate(row)

@@ -10,7 +10,6 @@ from api.deps import ReadIntegrations, WriteIntegrations
 from api.integration_schemas import Delivery, DeliveryInFull
 from api.problems import problems
 from runlane.db import delivery_log
-from runlane.db.engine import driver
 from runlane.db.keys import Scope
 from runlane.errors import Conflict, NotFound
 
@@ -22,7 +21,7 @@ DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
 @router.get("/{delivery_id}", responses=problems(NotFound))
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
     """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
-    found = await delivery_log.get_delivery(driver(access.conn), access.workspace_id, delivery_id)
+    found = await delivery_log.get_delivery(access.conn, access.workspace_id, delivery_id)
     shown = DeliveryInFull.model_validate(found)
     if access.principal.has(Scope.INTEGRATIONS_WRITE):
         return shown
@@ -40,5 +39,5 @@ async def replay_delivery(
 ) -> Delivery:
     """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
     act = access.act(reason_of(body))
-    again = await delivery_log.replay(driver(access.conn), access.workspace_id, delivery_id, act)
+    again = await delivery_log.replay(access.conn, access.workspace_id, delivery_id, act)
     return Delivery.model_validate(again)

@@ -17,7 +17,6 @@ from api.event_schemas import (
 )
 from api.problems import problems
 from runlane.db import event_lists, lane_pauses, lane_status
-from runlane.db.engine import driver
 from runlane.errors import NotFound
 
 router = APIRouter(tags=["events"])
@@ -28,14 +27,14 @@ Sequence = Annotated[int, Path(ge=1, lt=2**62, description="place of an event on
 @router.get("/events")
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
     """Lists events, the newest first: all of the last 7 days, before that what is audited."""
-    found = await event_lists.list_events(driver(access.conn), access.workspace_id, query.events, query.page)
+    found = await event_lists.list_events(access.conn, access.workspace_id, query.events, query.page)
     return EventPage.model_validate(found, from_attributes=True)
 
 
 @router.get("/events/{sequence}", responses=problems(NotFound))
 async def get_event(access: ReadEvents, sequence: Sequence) -> Event:
     """Shows one event."""
-    found = await event_lists.get_event(driver(access.conn), access.workspace_id, sequence)
+    found = await event_lists.get_event(access.conn, access.workspace_id, sequence)
     return Event.model_validate(found)
 
 

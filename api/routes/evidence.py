@@ -12,7 +12,6 @@ from api.openapi import binary_response
 from api.problems import problems
 from api.reading import JobReader, JobReading
 from api.view_schemas import AttemptDetail, Items, JobErrorDetail
-from runlane.db.engine import driver
 from runlane.db.views.evidence import KeptResult, attempts_of_job, errors_of_job, gone, kept_result
 from runlane.errors import Conflict, NotFound
 from runlane.storage import CorruptObject
@@ -37,14 +36,14 @@ class ResultQuery(BaseModel):
 @router.get("/{job_id}/attempts", responses=problems(NotFound))
 async def list_job_attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
     """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
-    rows = await attempts_of_job(driver(access.conn), access.workspace_id, job_id)
+    rows = await attempts_of_job(access.conn, access.workspace_id, job_id)
     return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
 @router.get("/{job_id}/errors", responses=problems(NotFound))
 async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
     """Lists the errors of a job, the last first, with what it had found until then."""
-    rows = await errors_of_job(driver(access.conn), access.workspace_id, job_id)
+    rows = await errors_of_job(access.conn, access.workspace_id, job_id)
     return Items[JobErrorDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
@@ -58,7 +57,7 @@ async def download_job_result(
 ) -> Response:
     """Downloads what an attempt staged, as it is, while it is kept: lines of this job only."""
     async with reader.transaction() as conn:
-        kept = await kept_result(driver(conn), reader.workspace_id, job_id, query.attempt)
+        kept = await kept_result(conn, reader.workspace_id, job_id, query.attempt)
     async with reader.resources.downloads:
         body = await _lines(reader, kept)
     name = f"job-{job_id}-attempt-{kept.attempt}.ndjson"

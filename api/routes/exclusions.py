@@ -10,7 +10,6 @@ from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.exclusion_schemas import Exclusion, Exclusions, ExclusionSet, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from runlane.db import exclusions
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(tags=["exclusions"])
@@ -21,7 +20,7 @@ ExclusionId = Annotated[UUID, Path(description="id of an exclusion")]
 @router.get("/exclusions")
 async def list_exclusions(access: ReadRuns) -> Exclusions:
     """Lists what the workspace does not scan, the exclusions of the platform included."""
-    found = await exclusions.list_exclusions(driver(access.conn), access.workspace_id)
+    found = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": found})
 
 
@@ -33,7 +32,7 @@ async def create_exclusion(access: WriteRuns, body: NewExclusion) -> ExclusionSe
     """
     about = (body.target_id, body.network)
     wanted = exclusions.NewExclusion(access.workspace_id, body.kind, body.value, *about)
-    row = await exclusions.add_exclusion(driver(access.conn), wanted, access.act(body.reason))
+    row = await exclusions.add_exclusion(access.conn, wanted, access.act(body.reason))
     return ExclusionSet.model_validate(row)
 
 
@@ -43,7 +42,7 @@ async def delete_exclusion(
 ) -> Exclusion:
     """Removes an exclusion of the workspace. Jobs that it ended stay ended."""
     act = access.act(reason)
-    row = await exclusions.remove_exclusion(driver(access.conn), access.workspace_id, exclusion_id, act)
+    row = await exclusions.remove_exclusion(access.conn, access.workspace_id, exclusion_id, act)
     return Exclusion.model_validate(row)
 
 

@@ -15,7 +15,6 @@ from api.problems import problems
 from api.schemas import Answer, PageOf, Printable, Request, TagName, TagNames, Target
 from runlane import names
 from runlane.db import groups
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.events import EVENT_CATALOG
 
@@ -90,7 +89,7 @@ async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group
 @emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=SIZE))
 async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
     """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
-    conn, creator = driver(access.conn), access.principal.name
+    conn, creator = access.conn, access.principal.name
     made = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
     return _tagged(GroupDetail.model_validate(made), response)
 
@@ -98,7 +97,7 @@ async def create_target_group(access: WriteTargets, body: NewGroup, response: Re
 @router.get("/{group_id}", responses=problems(NotFound))
 async def get_target_group(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
     """Shows one group and how many targets are in it."""
-    found = await groups.get_group(driver(access.conn), access.workspace_id, group_id)
+    found = await groups.get_group(access.conn, access.workspace_id, group_id)
     return _tagged(GroupDetail.model_validate(found), response)
 
 
@@ -112,7 +111,7 @@ async def update_target_group(
 ) -> GroupDetail:
     """Renames a group, or gives it another rule. `If-Match` is its `ETag`."""
     wanted = groups.GroupEdit(version_in(if_match), body.name, body.tags)
-    done = await groups.edit_group(driver(access.conn), access.workspace_id, group_id, wanted)
+    done = await groups.edit_group(access.conn, access.workspace_id, group_id, wanted)
     return _tagged(GroupDetail.model_validate(done), response)
 
 
@@ -122,14 +121,14 @@ async def delete_target_group(
     access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
 ) -> GroupDetail:
     """Deletes a group that no schedule and no blackout window is about; its targets stay."""
-    done = await groups.delete_group(driver(access.conn), access.workspace_id, group_id)
+    done = await groups.delete_group(access.conn, access.workspace_id, group_id)
     return GroupDetail.model_validate(done)
 
 
 @router.get("/{group_id}/targets", responses=problems(NotFound))
 async def list_target_group_targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
     """Lists the targets that are in a group now; sorts by `value` or `created_at`."""
-    await groups.get_group(driver(access.conn), access.workspace_id, group_id)
+    await groups.get_group(access.conn, access.workspace_id, group_id)
     page = await groups.list_targets_of(access.conn, access.workspace_id, group_id, query.page)
     return PageOf[Target].model_validate(page, from_attributes=True)
 
@@ -141,7 +140,7 @@ async def add_target_group_members(
 ) -> GroupChanged:
     """Takes targets into a group: all that are named or, if one is not there, none. Repeatable."""
     members = groups.Members(body.targets, body.values, body.tags)
-    done = await groups.add_members(driver(access.conn), access.workspace_id, group_id, members)
+    done = await groups.add_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(done)
 
 
@@ -153,7 +152,7 @@ async def remove_target_group_members(
 ) -> GroupChanged:
     """Takes members out of a group; what is not in it is passed over."""
     members = groups.Members(body.targets, body.values, body.tags)
-    done = await groups.remove_members(driver(access.conn), access.workspace_id, group_id, members)
+    done = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(done)
 
 

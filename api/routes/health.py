@@ -7,8 +7,8 @@ from fastapi import APIRouter, Response
 
 from api.deps import Opened
 from api.schemas import Health, Readiness
-from runlane.db.engine import DRIVER_ERRORS
 from runlane.db.lane_pauses import any_lane_paused
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.errors import Unavailable
 
 router = APIRouter(tags=["health"])

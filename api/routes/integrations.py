@@ -25,7 +25,6 @@ from api.schemas import PageOf
 from runlane.db import backfill as backfilling
 from runlane.db import delivery_log, integrations
 from runlane.db.backfill import Past
-from runlane.db.engine import driver
 from runlane.db.integration_secrets import Place
 from runlane.db.keys import Scope
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
@@ -65,7 +64,7 @@ async def create_integration(
         new_key() if body.kind is Kind.WEBHOOK else None,
     )
     act = access.act(body.reason)
-    made = await integrations.connect(driver(access.conn), wanted, opened.keyring, act)
+    made = await integrations.connect(access.conn, wanted, opened.keyring, act)
     return _shown(made, wanted.signing_key, response)
 
 
@@ -74,7 +73,7 @@ async def get_integration(
     access: ReadIntegrations, integration_id: IntegrationId, response: Response
 ) -> Integration:
     """Shows one integration; to keys that may not change it, of addresses the host and a hint."""
-    found = await integrations.get_integration(driver(access.conn), _place(access, integration_id))
+    found = await integrations.get_integration(access.conn, _place(access, integration_id))
     return _seen_by(access, _tagged(found, response))
 
 
@@ -92,7 +91,7 @@ async def update_integration(
 ) -> Integration:
     """Changes an integration, for what is delivered from then on. `If-Match` is its `ETag`."""
     place, secrets = _place(access, integration_id), None if body.secrets is None else _plain(body.secrets)
-    found = await integrations.get_integration(driver(access.conn), place)
+    found = await integrations.get_integration(access.conn, place)
     config = body.config if body.config is not None else found["config"]
     opened.transports[Kind(str(found["kind"]))].validate(_mapping(config), secrets)
     wanted = integrations.Edit(
@@ -105,7 +104,7 @@ async def update_integration(
         body.is_ordered,
     )
     act = access.act(None)
-    return _tagged(await integrations.edit(driver(access.conn), place, wanted, opened.keyring, act), response)
+    return _tagged(await integrations.edit(access.conn, place, wanted, opened.keyring, act), response)
 
 
 @router.delete("/{integration_id}", responses=problems(NotFound))
@@ -114,7 +113,7 @@ async def delete_integration(
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
     act = access.act(reason)
-    done = await integrations.disconnect(driver(access.conn), _place(access, integration_id), act)
+    done = await integrations.disconnect(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -124,7 +123,7 @@ async def disable_integration(
 ) -> Integration:
     """Switches an integration off: what it would get is noted as skipped. Repeatable."""
     act = access.act(reason_of(body))
-    done = await integrations.disable(driver(access.conn), _place(access, integration_id), act)
+    done = await integrations.disable(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -134,7 +133,7 @@ async def enable_integration(
 ) -> Integration:
     """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
     act = access.act(reason_of(body))
-    done = await integrations.enable(driver(access.conn), _place(access, integration_id), act)
+    done = await integrations.enable(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -144,7 +143,7 @@ async def rotate_signing_key(
 ) -> ConnectedIntegration:
     """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
     place, key, act = _place(access, integration_id), new_key(), access.act(None)
-    done = await integrations.rotate_signing(driver(access.conn), place, key, opened.keyring, act)
+    done = await integrations.rotate_signing(access.conn, place, key, opened.keyring, act)
     return _shown(done, key, response)
 
 
@@ -155,7 +154,7 @@ async def rotate_signing_key(
 )
 async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
     """Sends a test, which is no event; what became of it is shown by its delivery. One attempt."""
-    sent = await delivery_log.send_test(driver(access.conn), _place(access, integration_id))
+    sent = await delivery_log.send_test(access.conn, _place(access, integration_id))
     return Delivery.model_validate(sent)
 
 
@@ -170,7 +169,7 @@ async def replay_deliveries(
     """Has what was made since a time delivered once more, oldest first, under the same ids."""
     chosen = delivery_log.Chosen(body.since, body.state)
     place, act = _place(access, integration_id), access.act(body.reason)
-    done = await delivery_log.replay_since(driver(access.conn), place, chosen, act)
+    done = await delivery_log.replay_since(access.conn, place, chosen, act)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 
@@ -188,7 +187,7 @@ async def backfill_integration(
     """
     past = Past(body.since, body.until, body.events)
     place, act = _place(access, integration_id), access.act(body.reason)
-    done = await backfilling.backfill(driver(access.conn), place, past, act)
+    done = await backfilling.backfill(access.conn, place, past, act)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 

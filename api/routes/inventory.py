@@ -20,7 +20,6 @@ from api.inventory_schemas import (
 from api.problems import problems
 from api.schemas import PageOf
 from runlane.db import inventory_queries
-from runlane.db.engine import driver
 from runlane.db.inventory_queries import InventoryFilter
 from runlane.db.judging import FindingStatus, judge
 from runlane.errors import NotFound
@@ -103,5 +102,5 @@ async def triage_finding(
 
 
 async def _judge(access: Access, body: Judgement, findings: list[UUID]) -> FindingsJudged:
-    conn, act = driver(access.conn), access.act(body.reason)
+    conn, act = access.conn, access.act(body.reason)
     return FindingsJudged(changed=await judge(conn, access.workspace_id, findings, body.status, act))

@@ -22,7 +22,6 @@ from api.problems import problems
 from api.reruns import Reruns
 from api.schemas import Job, JobDetail, PageOf
 from runlane.db import cancel, idempotency, operations, priorities, queries, remerge, reruns
-from runlane.db.engine import driver
 from runlane.db.idempotency import Answer
 from runlane.db.operations import Which
 from runlane.db.queries import JobFilter
@@ -61,7 +60,7 @@ async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
     """Cancels every job that fits and has not ended, in portions; `Location` shows how far it is."""
-    conn = driver(access.conn)
+    conn = access.conn
     which = Which(body.run, body.step, body.tool, body.target, body.status)
 
     async def begin() -> Answer:
@@ -84,7 +83,7 @@ async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
 async def cancel_job(access: WriteJobs, job_id: JobId, body: Why | None = None) -> JobCancelled:
     """Cancels a job, final at once. Its process dies; others of its batch go on."""
     act = access.act(reason_of(body))
-    is_changed = await cancel.cancel_job(driver(access.conn), access.workspace_id, job_id, act)
+    is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, act)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
 
 
@@ -92,9 +91,7 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: Why | None = None) 
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
     act = access.act(body.reason)
-    done = await priorities.prioritise_job(
-        driver(access.conn), access.workspace_id, job_id, body.priority, act
-    )
+    done = await priorities.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, act)
     return Prioritised(run_id=done.run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -112,7 +109,7 @@ async def remerge_job(
 ) -> Rerun:
     """Merges the kept result of a job anew whose merge had failed, as a new job; nothing is scanned."""
     wanted = body or Why()
-    conn, act = driver(access.conn), access.act(wanted.reason)
+    conn, act = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
 
     return await rerunner.answer(
@@ -134,7 +131,7 @@ async def rerun_job(
 ) -> Rerun:
     """Does a job once more that has ended: in its run if its step is open, else in a new run."""
     wanted = body or RerunJob()
-    conn, act = driver(access.conn), access.act(wanted.reason)
+    conn, act = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
 
     return await rerunner.answer(

@@ -10,7 +10,6 @@ from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.limit_schemas import Limits, LimitSet, NewLimit, NewToolsetLimit
 from api.problems import problems
 from runlane.db import limit_rules
-from runlane.db.engine import driver
 from runlane.errors import NotFound
 
 router = APIRouter(tags=["job limits"])
@@ -21,7 +20,7 @@ LimitId = Annotated[UUID, Path(description="id of a limit")]
 @router.get("/job-limits")
 async def list_job_limits(access: ReadRuns) -> Limits:
     """Lists the limits that count in the workspace, those of tool sets everywhere included."""
-    found = await limit_rules.list_limits(driver(access.conn), access.workspace_id)
+    found = await limit_rules.list_limits(access.conn, access.workspace_id)
     return Limits.model_validate({"items": found})
 
 
@@ -29,7 +28,7 @@ async def list_job_limits(access: ReadRuns) -> Limits:
 async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
     """Limits the workspace, or one tool set in it, from the next dispatch and claim on."""
     wanted = limit_rules.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
-    row = await limit_rules.set_limit(driver(access.conn), wanted, access.act(body.reason))
+    row = await limit_rules.set_limit(access.conn, wanted, access.act(body.reason))
     return LimitSet.model_validate(row)
 
 
@@ -37,7 +36,7 @@ async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
 async def delete_job_limit(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
     """Removes a limit of the workspace."""
     act = access.act(reason)
-    row = await limit_rules.remove_limit(driver(access.conn), access.workspace_id, limit_id, act)
+    row = await limit_rules.remove_limit(access.conn, access.workspace_id, limit_id, act)
     return LimitSet.model_validate(row)
 
 

@@ -13,7 +13,6 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schemas import Answer, PageOf, Printable, Request
 from runlane.db import networks
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.tools.cidrs import MAX_CIDRS
 
@@ -63,7 +62,7 @@ async def list_networks(access: ReadTargets, query: Paging) -> PageOf[Network]:
 async def create_network(access: WriteWorkers, body: NewNetwork, response: Response) -> Network:
     """Makes a network. Its CIDRs do not overlap; those of another network may be the same."""
     made = await networks.create_network(
-        driver(access.conn), access.workspace_id, body.name, body.cidrs, access.act(None)
+        access.conn, access.workspace_id, body.name, body.cidrs, access.act(None)
     )
     return _tagged(Network.model_validate(made), response)
 
@@ -71,7 +70,7 @@ async def create_network(access: WriteWorkers, body: NewNetwork, response: Respo
 @router.get("/{network_id}", responses=problems(NotFound))
 async def get_network(access: ReadTargets, network_id: NetworkId, response: Response) -> Network:
     """Shows one network."""
-    found = await networks.get_network(driver(access.conn), access.workspace_id, network_id)
+    found = await networks.get_network(access.conn, access.workspace_id, network_id)
     return _tagged(Network.model_validate(found), response)
 
 
@@ -88,9 +87,7 @@ async def update_network(
 ) -> Network:
     """Renames a network, or gives it other CIDRs for what begins from then on. `If-Match` is its `ETag`."""
     wanted = networks.NetworkEdit(version_in(if_match), body.name, body.cidrs)
-    done = await networks.edit_network(
-        driver(access.conn), access.workspace_id, network_id, wanted, access.act(None)
-    )
+    done = await networks.edit_network(access.conn, access.workspace_id, network_id, wanted, access.act(None))
     return _tagged(Network.model_validate(done), response)
 
 
@@ -98,7 +95,7 @@ async def update_network(
 async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
     """Deletes a network that no target, worker, valid key or rule refers to."""
     act = access.act(reason)
-    done = await networks.delete_network(driver(access.conn), access.workspace_id, network_id, act)
+    done = await networks.delete_network(access.conn, access.workspace_id, network_id, act)
     return Network.model_validate(done)
 
 

@@ -26,7 +26,6 @@ from api.problems import problems
 from api.schemas import PageOf
 from runlane import notifications as rules_of
 from runlane.db import inboxes, notification_rules
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/notifications", tags=["notifications"])
@@ -47,7 +46,7 @@ async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[
 @router.get("/count")
 async def count_unread_notifications(access: ReadNotifications) -> Unread:
     """Says how many of the caller's notifications are unread."""
-    unread = await inboxes.count_unread(driver(access.conn), access.workspace_id, access.principal.name)
+    unread = await inboxes.count_unread(access.conn, access.workspace_id, access.principal.name)
     return Unread(unread=unread)
 
 
@@ -66,7 +65,7 @@ async def mark_notifications_unread(access: ReadNotifications, body: Marking) ->
 @router.get("/rules")
 async def list_notification_rules(access: ReadNotifications) -> Rules:
     """Lists the rules of the workspace."""
-    found = await notification_rules.list_rules(driver(access.conn), access.workspace_id)
+    found = await notification_rules.list_rules(access.conn, access.workspace_id)
     return Rules.model_validate({"items": found})
 
 
@@ -77,7 +76,7 @@ async def save_notification_rule(access: WriteNotifications, body: NewRule) -> R
         access.workspace_id, body.name, body.types, body.severity, body.target_id, body.group,
         body.recipients, body.enabled,
     )  # fmt: skip
-    row = await notification_rules.save_rule(driver(access.conn), wanted, access.act(body.reason))
+    row = await notification_rules.save_rule(access.conn, wanted, access.act(body.reason))
     return Rule.model_validate(row)
 
 
@@ -87,14 +86,14 @@ async def delete_notification_rule(
 ) -> Rule:
     """Removes a rule; without one called `default`, the workspace has the default rule again."""
     act = access.act(reason)
-    row = await notification_rules.remove_rule(driver(access.conn), access.workspace_id, rule_id, act)
+    row = await notification_rules.remove_rule(access.conn, access.workspace_id, rule_id, act)
     return Rule.model_validate(row)
 
 
 @router.get("/mutes")
 async def list_mutes(access: ReadNotifications) -> Mutes:
     """Lists what is muted now."""
-    found = await notification_rules.list_mutes(driver(access.conn), access.workspace_id)
+    found = await notification_rules.list_mutes(access.conn, access.workspace_id)
     return Mutes.model_validate({"items": found})
 
 
@@ -103,7 +102,7 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
     """Mutes a rule, a type of events or a target for everybody in the workspace, for a while."""
     about = rules_of.Mute(body.rule, body.type, body.target_id)
     wanted = notification_rules.NewMute(access.workspace_id, about, timedelta(seconds=body.for_s))
-    row = await notification_rules.mute(driver(access.conn), wanted, access.act(body.reason))
+    row = await notification_rules.mute(access.conn, wanted, access.act(body.reason))
     return MuteAnswer.model_validate(row)
 
 
@@ -111,13 +110,13 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
     """Ends a mute before its time."""
     act = access.act(reason)
-    row = await notification_rules.unmute(driver(access.conn), access.workspace_id, mute_id, act)
+    row = await notification_rules.unmute(access.conn, access.workspace_id, mute_id, act)
     return MuteAnswer.model_validate(row)
 
 
 async def _mark(access: Access, body: Marking, *, is_read: bool) -> Marked:
     whose = (access.workspace_id, access.principal.name)
-    changed = await inboxes.mark(driver(access.conn), whose, body.ids, body.up_to, is_read=is_read)
+    changed = await inboxes.mark(access.conn, whose, body.ids, body.up_to, is_read=is_read)
     return Marked(changed=changed)
 
 

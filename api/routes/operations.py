@@ -10,7 +10,6 @@ from api.deps import Paging, ReadJobs, WriteJobs
 from api.problems import problems
 from api.schemas import PageOf
 from runlane.db import operations
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/operations", tags=["operations"])
@@ -28,7 +27,7 @@ async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
 @router.get("/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
     """Shows one operation and how far it has come."""
-    found = await operations.get_operation(driver(access.conn), access.workspace_id, operation_id)
+    found = await operations.get_operation(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
 
@@ -36,5 +35,5 @@ async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operatio
 async def abort_operation(access: WriteJobs, operation_id: OperationId, body: Why | None = None) -> Operation:
     """Ends an operation before its time; what it has done stays done."""
     act = access.act(reason_of(body))
-    done = await operations.abort(driver(access.conn), access.workspace_id, operation_id, act)
+    done = await operations.abort(access.conn, access.workspace_id, operation_id, act)
     return Operation.model_validate(done)

@@ -9,7 +9,6 @@ from api.action_schemas import Pause, Pauses, PauseToolset, ReasonQuery, Why, re
 from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.problems import problems
 from runlane.db import pauses
-from runlane.db.engine import driver
 from runlane.db.pauses import NewPause
 from runlane.errors import NotFound
 
@@ -21,7 +20,7 @@ PauseId = Annotated[UUID, Path(description="id of a pause")]
 @router.get("/pauses")
 async def list_pauses(access: ReadRuns) -> Pauses:
     """Lists the pauses in force, those of everything included."""
-    found = await pauses.active(driver(access.conn), access.workspace_id)
+    found = await pauses.active(access.conn, access.workspace_id)
     return Pauses.model_validate({"items": found})
 
 
@@ -30,7 +29,7 @@ async def create_pause(access: WriteRuns, body: PauseToolset | None = None) -> P
     """Stops dispatch of the workspace, or of one of its tool sets; what runs is finished."""
     body = body or PauseToolset()
     wanted = NewPause(access.workspace_id, toolset=body.toolset)
-    done = await pauses.pause(driver(access.conn), wanted, access.act(body.reason))
+    done = await pauses.pause(access.conn, wanted, access.act(body.reason))
     return Pause.model_validate(done.row)
 
 
@@ -38,7 +37,7 @@ async def create_pause(access: WriteRuns, body: PauseToolset | None = None) -> P
 async def delete_pause(access: WriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """Lets dispatch go on, unless another pause still stops it."""
     act = access.act(reason)
-    done = await pauses.lift(driver(access.conn), access.workspace_id, pause_id, act)
+    done = await pauses.lift(access.conn, access.workspace_id, pause_id, act)
     return Pause.model_validate(done.row)
 
 

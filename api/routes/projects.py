@@ -13,7 +13,6 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schemas import Answer, PageOf, Printable, Request
 from runlane.db import projects
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.projects import MAX_RULES, Rule, RuleKind
 
@@ -90,7 +89,7 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 @router.post("", status_code=201, responses=problems(NotFound, Conflict))
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
-    conn, act = driver(access.conn), access.act(None)
+    conn, act = access.conn, access.act(None)
     made = await projects.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
     return _tagged(made, response)
 
@@ -98,7 +97,7 @@ async def create_project(access: WriteTargets, body: NewProject, response: Respo
 @router.get("/{project_id}", responses=problems(NotFound))
 async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
     """Shows one project."""
-    found = await projects.get_project(driver(access.conn), access.workspace_id, project_id)
+    found = await projects.get_project(access.conn, access.workspace_id, project_id)
     return _tagged(found, response)
 
 
@@ -116,7 +115,7 @@ async def update_project(
     """Renames a project, or gives it other rules. `If-Match` is its `ETag`."""
     rules = None if body.rules is None else _rules(body.rules)
     wanted = projects.ProjectEdit(version_in(if_match), body.name, rules)
-    conn, act = driver(access.conn), access.act(None)
+    conn, act = access.conn, access.act(None)
     return _tagged(await projects.edit_project(conn, access.workspace_id, project_id, wanted, act), response)
 
 
@@ -126,7 +125,7 @@ async def delete_project(
 ) -> ProjectDetail:
     """Deletes a project; its assets and its runs stay."""
     act = access.act(reason)
-    done = await projects.delete_project(driver(access.conn), access.workspace_id, project_id, act)
+    done = await projects.delete_project(access.conn, access.workspace_id, project_id, act)
     return ProjectDetail.model_validate(done)
 
 
@@ -135,7 +134,7 @@ async def list_project_assets(
     access: ReadTargets, project_id: ProjectId, query: Paging
 ) -> PageOf[ProjectAsset]:
     """Lists the assets that are in a project now; sorts by `value` or `since`."""
-    await projects.get_project(driver(access.conn), access.workspace_id, project_id)
+    await projects.get_project(access.conn, access.workspace_id, project_id)
     page = await projects.list_assets_of(access.conn, access.workspace_id, project_id, query.page)
     return PageOf[ProjectAsset].model_validate(page, from_attributes=True)
 

@@ -12,7 +12,6 @@ from api.deps import ForPlatform, ReadRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer
 from runlane.db import rate_rules
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 from runlane.rates import MAX_RATE
 
@@ -62,7 +61,7 @@ class Rates(Answer):
 @router.get("/rate-limits")
 async def list_rate_limits(access: ReadRuns) -> Rates:
     """Lists the rates that count in the workspace, that of the platform included."""
-    found = await rate_rules.list_rates(driver(access.conn), access.workspace_id)
+    found = await rate_rules.list_rates(access.conn, access.workspace_id)
     return Rates.model_validate({"items": found})
 
 
@@ -70,7 +69,7 @@ async def list_rate_limits(access: ReadRuns) -> Rates:
 async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
     """Sets what is sent at most a second, for jobs that are claimed from now on."""
     wanted = rate_rules.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
-    row = await rate_rules.set_rate(driver(access.conn), wanted, access.act(body.reason))
+    row = await rate_rules.set_rate(access.conn, wanted, access.act(body.reason))
     return Rate.model_validate(row)
 
 
@@ -78,7 +77,7 @@ async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
 async def delete_rate_limit(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Removes a rate of the workspace."""
     act = access.act(reason)
-    row = await rate_rules.remove_rate(driver(access.conn), access.workspace_id, rate_id, act)
+    row = await rate_rules.remove_rate(access.conn, access.workspace_id, rate_id, act)
     return Rate.model_validate(row)
 
 

@@ -15,7 +15,6 @@ from api.reruns import Reruns
 from api.schemas import NewRun, PageOf, Printable, Run, RunCancelled, RunDetail, RunRef
 from api.view_schemas import Moment, RunPlan
 from runlane.db import cancel, pauses, priorities, reruns, run_requests
-from runlane.db.engine import driver
 from runlane.db.pauses import NewPause
 from runlane.db.run_requests import ROUTE, RunRequest, accept_run
 from runlane.db.views import runs
@@ -79,7 +78,7 @@ async def start_run(
     if query.plan:
         plan = await plan_run(access, opened, _request(access, body))
         return JSONResponse(plan.model_dump(mode="json"))
-    accepted = await accept_run(driver(access.conn), _request(access, body), keyed(access, ROUTE, key, body))
+    accepted = await accept_run(access.conn, _request(access, body), keyed(access, ROUTE, key, body))
     ref = RunRef.model_validate(accepted.answer.response)
     if (run := accepted.written) is None:
         response.headers["Idempotency-Replayed"] = "true"
@@ -104,7 +103,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: Why | None = None) 
     Of more than a thousand jobs the rest follows in portions, as an operation; nothing of them is begun.
     """
     act = access.act(reason_of(body))
-    result = await cancel.cancel_run(driver(access.conn), access.workspace_id, run_id, act)
+    result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, act)
     return RunCancelled(run_id=run_id, status=RunStatus.CANCELLED, jobs=result.jobs)
 
 
@@ -116,7 +115,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: Why | None = None) 
 async def resume_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -> RunRef:
     """Lets an open run go on: lifts its pause, and starts its workflow if it is gone. Else harmless."""
     act = access.act(reason_of(body))
-    status = await run_requests.resume_run(driver(access.conn), access.workspace_id, run_id, act)
+    status = await run_requests.resume_run(access.conn, access.workspace_id, run_id, act)
     return RunRef(run_id=run_id, status=status)
 
 
@@ -124,7 +123,7 @@ async def resume_run(access: WriteRuns, run_id: RunId, body: Why | None = None) 
 async def pause_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -> Pause:
     """Stops dispatch of a run until it is resumed; what runs is finished."""
     wanted = NewPause(access.workspace_id, run_id=run_id)
-    done = await pauses.pause(driver(access.conn), wanted, access.act(reason_of(body)))
+    done = await pauses.pause(access.conn, wanted, access.act(reason_of(body)))
     return Pause.model_validate(done.row)
 
 
@@ -132,9 +131,7 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: Why | None = None) -
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
     act = access.act(body.reason)
-    done = await priorities.prioritise_run(
-        driver(access.conn), access.workspace_id, run_id, body.priority, act
-    )
+    done = await priorities.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, act)
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -152,7 +149,7 @@ async def rerun_run(
 ) -> Rerun:
     """Does a run once more as a new run: whole, or from a step on with all that needs it."""
     wanted = body or RerunRun()
-    conn, act = driver(access.conn), access.act(wanted.reason)
+    conn, act = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, wanted)
 
     return await rerunner.answer(

@@ -13,7 +13,6 @@ from api.schedule_schemas import EditedSchedule, Fire, NewSchedule, Schedule
 from api.schemas import PageOf
 from runlane.db import fires as ledger
 from runlane.db import schedules
-from runlane.db.engine import driver
 from runlane.db.idempotency import Answer, once
 from runlane.errors import Conflict, NotFound, Stale, Unconditional
 
@@ -31,7 +30,7 @@ async def create_schedule(
     access: WriteRuns, body: NewSchedule, response: Response, key: IdempotencyKey = None
 ) -> Schedule:
     """Makes a schedule. What is wrong with it is said all at once."""
-    conn = driver(access.conn)
+    conn = access.conn
     wanted = schedules.NewSchedule(access.workspace_id, body.name, body.run, body.spec)
 
     async def make() -> Answer:
@@ -55,7 +54,7 @@ async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
 @router.get("/{schedule_id}", responses=problems(NotFound))
 async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
     """Shows one schedule and when it fires next."""
-    found = await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
+    found = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
     shown = Schedule.model_validate(found)
     response.headers["ETag"] = etag(shown.version)
     return shown
@@ -75,7 +74,7 @@ async def update_schedule(
     """Changes what a schedule starts, when, or its name; its runs go on. `If-Match` is its `ETag`."""
     wanted = schedules.Edit(version_in(if_match), body.name, body.run, body.spec)
     done = await schedules.edit_schedule(
-        driver(access.conn), access.workspace_id, schedule_id, wanted, access.act(None)
+        access.conn, access.workspace_id, schedule_id, wanted, access.act(None)
     )
     edited = Schedule.model_validate(done)
     response.headers["ETag"] = etag(edited.version)
@@ -87,7 +86,7 @@ async def trigger_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None, key: IdempotencyKey = None
 ) -> Fire:
     """Fires a schedule now, also a paused one; answers what became of it, as the ledger has it."""
-    wanted, conn = body or Why(), driver(access.conn)
+    wanted, conn = body or Why(), access.conn
 
     async def make() -> Answer:
         fired = await ledger.fire_now(conn, access.workspace_id, schedule_id, access.act(wanted.reason))
@@ -100,7 +99,7 @@ async def trigger_schedule(
 @router.get("/{schedule_id}/firings", responses=problems(NotFound))
 async def list_schedule_firings(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> PageOf[Fire]:
     """Lists what became of each fire: ran, skipped, buffered or missed, and why; sorts by `due_at`."""
-    await schedules.get_schedule(driver(access.conn), access.workspace_id, schedule_id)
+    await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
     page = await schedules.list_fires(access.conn, access.workspace_id, schedule_id, query.page)
     return PageOf[Fire].model_validate(page, from_attributes=True)
 
@@ -109,7 +108,7 @@ async def list_schedule_firings(access: ReadRuns, schedule_id: ScheduleId, query
 async def pause_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire no more until it is resumed; its runs go on."""
     act = access.act(reason_of(body))
-    done = await schedules.pause_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
+    done = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, act)
     return Schedule.model_validate(done)
 
 
@@ -117,7 +116,7 @@ async def pause_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why |
 async def resume_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why | None = None) -> Schedule:
     """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
     act = access.act(reason_of(body))
-    done = await schedules.resume_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
+    done = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, act)
     return Schedule.model_validate(done)
 
 
@@ -125,5 +124,5 @@ async def resume_schedule(access: WriteRuns, schedule_id: ScheduleId, body: Why 
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Deletes a schedule; its runs go on."""
     act = access.act(reason)
-    done = await schedules.delete_schedule(driver(access.conn), access.workspace_id, schedule_id, act)
+    done = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, act)
     return Schedule.model_validate(done)

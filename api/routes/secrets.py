@@ -12,7 +12,6 @@ from api.deps import ForPlatform, Opened, ReadRuns, WriteSecrets
 from api.problems import problems
 from api.schemas import Answer
 from runlane.db import integration_secrets, secrets
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 from runlane.secret_refs import MAX_SECRET_NAME
 
@@ -71,7 +70,7 @@ class SecretsRotated(Answer):
 @router.get("/secrets")
 async def list_secrets(access: ReadRuns) -> Secrets:
     """Lists the names of the workspace's secrets."""
-    found = await secrets.list_secrets(driver(access.conn), access.workspace_id)
+    found = await secrets.list_secrets(access.conn, access.workspace_id)
     return Secrets.model_validate({"items": found})
 
 
@@ -80,14 +79,14 @@ async def set_secret(access: WriteSecrets, opened: Opened, name: SecretName, bod
     """Stores a value under a name, in place of the one that was there. Runs refer to it by that name."""
     wanted = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
     act = access.act(body.reason)
-    return Secret.model_validate(await secrets.set_secret(driver(access.conn), wanted, opened.keyring, act))
+    return Secret.model_validate(await secrets.set_secret(access.conn, wanted, opened.keyring, act))
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Removes a secret; jobs that refer to it fail when they are claimed."""
     act = access.act(reason)
-    row = await secrets.remove_secret(driver(access.conn), access.workspace_id, name, act)
+    row = await secrets.remove_secret(access.conn, access.workspace_id, name, act)
     return Secret.model_validate(row)
 
 

@@ -9,7 +9,6 @@ from api.deps import ForPlatform, ReadInventory
 from api.problems import problems
 from api.statistic_schemas import Rebuilt, StatisticQuery, Statistics, TargetSummary, WorkspaceSummary
 from runlane.db import statistics, summaries
-from runlane.db.engine import driver
 from runlane.db.pool import Record
 from runlane.errors import NotFound
 from runlane.statistics import choose
@@ -25,14 +24,14 @@ _SEVERITIES = ("info", "low", "medium", "high", "critical")
 async def get_statistics(access: ReadInventory, query: Annotated[StatisticQuery, Query()]) -> Statistics:
     """Lists what was counted on each day, week or month."""
     asked = statistics.Asked(choose(query.metric), query.days, query.until, query.by)
-    points = await statistics.read(driver(access.conn), access.workspace_id, asked)
+    points = await statistics.read(access.conn, access.workspace_id, asked)
     return Statistics.model_validate({"items": points}, from_attributes=True)
 
 
 @router.get("/workspace/summary")
 async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
     """Says what is known of the workspace: live assets, open findings, jobs of today by outcome."""
-    conn = driver(access.conn)
+    conn = access.conn
     row = await summaries.of_workspace(conn, access.workspace_id)
     today = await statistics.read_today(conn, access.workspace_id, choose(["jobs"]))
     return WorkspaceSummary.model_validate({**row, "findings": _findings(row), "today": today})
@@ -41,7 +40,7 @@ async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
 @router.get("/targets/{target_id}/summary", responses=problems(NotFound))
 async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
     """Says what is known of a target: live assets, open findings, its newest run."""
-    row = await summaries.of_target(driver(access.conn), access.workspace_id, target_id)
+    row = await summaries.of_target(access.conn, access.workspace_id, target_id)
     run = {name: row[f"run_{name}"] for name in ("name", "status", "created_at", "closed_at")}
     last_run = run | {"run_id": row["run_id"]} if row["run_id"] else None
     return TargetSummary.model_validate({**row, "findings": _findings(row), "last_run": last_run})

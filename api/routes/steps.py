@@ -10,7 +10,6 @@ from api.deps import WriteRuns
 from api.problems import problems
 from runlane.db import cancel, priorities
 from runlane.db.acts import StepOfRun
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(prefix="/runs/{run_id}/steps/{step_id}", tags=["runs"])
@@ -25,7 +24,7 @@ async def cancel_step(
 ) -> StepCancelled:
     """Cancels a step and its jobs that have not ended. Steps that need it are skipped, others go on."""
     act = access.act(reason_of(body))
-    done = await cancel.cancel_step(driver(access.conn), StepOfRun(access.workspace_id, run_id, step_id), act)
+    done = await cancel.cancel_step(access.conn, StepOfRun(access.workspace_id, run_id, step_id), act)
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=done.jobs)
 
 
@@ -35,5 +34,5 @@ async def set_step_priority(
 ) -> Prioritised:
     """Gives a step a priority, and its jobs that have not ended or are still to come."""
     step = StepOfRun(access.workspace_id, run_id, step_id)
-    done = await priorities.prioritise_step(driver(access.conn), step, body.priority, access.act(body.reason))
+    done = await priorities.prioritise_step(access.conn, step, body.priority, access.act(body.reason))
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)

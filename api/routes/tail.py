@@ -16,7 +16,6 @@ from api.reading import JobReader, JobReading
 from api.sse import EventStreamResponse
 from api.tails import Onlooker, Piece
 from runlane.db import tails
-from runlane.db.engine import driver
 from runlane.db.tails import Looked
 from runlane.errors import Conflict, NotFound, Unavailable
 from runlane.jobs import JOBS, JobStatus
@@ -71,7 +70,7 @@ class _Tail:
 
     async def look(self) -> Looked:
         async with self.reader.transaction() as conn:
-            looked = await tails.look(driver(conn), self.reader.workspace_id, self.job_id)
+            looked = await tails.look(conn, self.reader.workspace_id, self.job_id)
         if looked is None:
             raise NotFound("no such job", code="job.not_found")
         return looked

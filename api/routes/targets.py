@@ -24,7 +24,6 @@ from api.schemas import (
     TargetsImported,
 )
 from runlane.db import tagging, target_imports, target_moves, targets
-from runlane.db.engine import driver
 from runlane.db.tagging import Tagging
 from runlane.db.target_imports import GivenFile
 from runlane.db.targets import TargetFilter, add_target
@@ -90,7 +89,7 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 
     `faults` has every line that is wrong. Repeated, it changes nothing.
     """
-    conn = driver(access.conn)
+    conn = access.conn
     given = GivenFile(body.text, body.format, body.network)
     done = await target_imports.import_targets(conn, access.workspace_id, given, access.actor)
     return TargetsImported.model_validate(done, from_attributes=True)
@@ -100,7 +99,7 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 async def update_target_tags(access: WriteTargets, body: Retag) -> Retagged:
     """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
     wanted = Tagging(body.targets, body.groups, body.tags, body.add, body.remove)
-    changed = await tagging.retag(driver(access.conn), access.workspace_id, wanted, access.act(body.reason))
+    changed = await tagging.retag(access.conn, access.workspace_id, wanted, access.act(body.reason))
     return Retagged(changed=changed)
 
 
@@ -113,7 +112,7 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 @router.post("/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
-    conn, act = driver(access.conn), access.act(body.reason)
+    conn, act = access.conn, access.act(body.reason)
     return Target.model_validate(
         await target_moves.move_target(conn, access.workspace_id, target_id, body.network, act)
     )

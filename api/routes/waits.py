@@ -9,7 +9,6 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.deps import Opened, ReadJobs, ReadRuns
 from api.problems import problems
 from api.view_schemas import Items, JobWhy, RunWhy, WaitingHead
-from runlane.db.engine import driver
 from runlane.db.views.heads import heads
 from runlane.db.views.why import why_job, why_run
 from runlane.errors import NotFound
@@ -39,7 +38,7 @@ async def get_job_pending_reasons(access: ReadJobs, opened: Opened, job_id: JobI
 @router.get("/backlog", tags=["jobs"])
 async def get_backlog(access: ReadJobs) -> Items[WaitingHead]:
     """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
-    found = await heads(driver(access.conn), access.workspace_id)
+    found = await heads(access.conn, access.workspace_id)
     return Items(items=[WaitingHead.model_validate(each, from_attributes=True) for each in found])
 
 

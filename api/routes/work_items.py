@@ -27,7 +27,6 @@ from api.work_schemas import (
     WorkQuery,
 )
 from runlane.db import idempotency
-from runlane.db.engine import driver
 from runlane.db.idempotency import Answer
 from runlane.db.work import asking, cancelling, letters, lists, retrying
 from runlane.errors import Conflict, NotFound
@@ -50,7 +49,7 @@ async def enqueue_work_items(
     access: WriteWorkItems, opened: Opened, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
     """Enqueues work items with what they wait for, all of them or none; answers in their order."""
-    conn = driver(access.conn)
+    conn = access.conn
 
     async def ask() -> Answer:
         items = new_items(opened.registry, body.items, access)
@@ -65,7 +64,7 @@ async def enqueue_work_items(
 @router.get("/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
     """Counts all work items by lane, kind and state."""
-    found = await lists.count_items(driver(access.conn), access.workspace_id)
+    found = await lists.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
@@ -88,7 +87,7 @@ async def list_work_dead_letters(
 async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
     """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
-    done = await retrying.retry_many(driver(access.conn), access.workspace_id, body.which, act)
+    done = await retrying.retry_many(access.conn, access.workspace_id, body.which, act)
     return WorkItemsChanged(items=len(done))
 
 
@@ -96,7 +95,7 @@ async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItem
 async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
     """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
-    done = await cancelling.cancel(driver(access.conn), access.workspace_id, body.which, act)
+    done = await cancelling.cancel(access.conn, access.workspace_id, body.which, act)
     return WorkItemsChanged(items=len(done))
 
 
@@ -113,7 +112,7 @@ async def retry_work_item(
 ) -> WorkItemChanged:
     """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
     act = access.act(reason_of(body))
-    await retrying.retry(driver(access.conn), access.workspace_id, item_id, act)
+    await retrying.retry(access.conn, access.workspace_id, item_id, act)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
 
@@ -123,5 +122,5 @@ async def cancel_work_item(
 ) -> WorkItemChanged:
     """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
     act = access.act(reason_of(body))
-    is_changed = await cancelling.cancel_one(driver(access.conn), access.workspace_id, item_id, act)
+    is_changed = await cancelling.cancel_one(access.conn, access.workspace_id, item_id, act)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

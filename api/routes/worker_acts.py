@@ -16,7 +16,6 @@ from api.schemas import WorkerActed
 from runlane.db import revoking
 from runlane.db.acts import Act
 from runlane.db.draining import drain_worker, undrain_worker
-from runlane.db.engine import driver
 from runlane.db.pool import Connection
 from runlane.db.revoking import revoke_worker
 from runlane.errors import Conflict, NotFound
@@ -39,7 +38,7 @@ def _add(verb: str, deed: _Deed, sentence: str) -> None:
 
     async def own(access: WriteWorkers, worker_id: WorkerId, body: Why | None = None) -> WorkerActed:
         act = access.act(reason_of(body))
-        changed = await deed(driver(access.conn), access.workspace_id, worker_id, act)
+        changed = await deed(access.conn, access.workspace_id, worker_id, act)
         return WorkerActed(worker_id=worker_id, changed=changed)
 
     async def shared(access: ForPlatform, worker_id: WorkerId, body: Why | None = None) -> WorkerActed:
@@ -61,9 +60,7 @@ for _verb, (_deed, _sentence) in _DEEDS.items():
 @router.delete("/workers/{worker_id}")
 async def delete_worker(access: WriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None) -> WorkerActed:
     """Delete an offline or revoked worker. Its past attempts still refer to it."""
-    changed = await revoking.delete_worker(
-        driver(access.conn), access.workspace_id, worker_id, access.act(reason)
-    )
+    changed = await revoking.delete_worker(access.conn, access.workspace_id, worker_id, access.act(reason))
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 

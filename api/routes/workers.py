@@ -11,7 +11,6 @@ from api.problems import problems
 from api.schemas import PageOf, Worker, WorkerDetail, WorkerRotation
 from runlane.db import queries
 from runlane.db.credentials import ask_rotation
-from runlane.db.engine import driver
 from runlane.errors import Conflict, NotFound
 
 router = APIRouter(tags=["workers"])
@@ -42,7 +41,7 @@ async def rotate_worker_token(
 ) -> WorkerRotation:
     """Has a worker take a new credential within seconds, or when it is back. Repeated, it changes nothing."""
     act = access.act(reason_of(body))
-    requested_at = await ask_rotation(driver(access.conn), access.workspace_id, worker_id, act)
+    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, act)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
 
 

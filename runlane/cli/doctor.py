@@ -7,8 +7,8 @@ from typing import Final
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.db.engine import DRIVER_ERRORS
 from runlane.db.invariants import check
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import open_pool
 from runlane.db.promises import INVARIANTS
 from runlane.settings import Settings

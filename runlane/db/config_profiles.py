@@ -10,7 +10,6 @@ from uuid import UUID
 
 import orjson
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.connectors import Connector
@@ -106,7 +105,7 @@ async def delete_profile(
     return dict(row)
 
 
-async def list_profiles(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_profiles(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Profiles of a workspace."""
     statement = select(config_profiles).where(config_profiles.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page)

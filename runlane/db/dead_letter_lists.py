@@ -7,10 +7,9 @@ from uuid import UUID
 
 import structlog
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
-from runlane.db import outbox
+from runlane.db import outbox, query
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.dead_letters import LetterStatus
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
@@ -79,8 +78,8 @@ class Letters:
 
 
 async def list_letters(
-    conn: AsyncConnection, workspace_id: UUID, which: Letters, request: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, which: Letters, request: PageRequest
+) -> Page[dict[str, object]]:
     """Lists the letters of a workspace. Index: dead_letters_list.
 
     Raises:
@@ -104,14 +103,14 @@ def _fitting(workspace_id: UUID, which: Letters) -> Statement:
     return statement
 
 
-async def get_letter(conn: AsyncConnection, workspace_id: UUID, letter_id: UUID) -> dict[str, object]:
+async def get_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> dict[str, object]:
     """Reads one letter with its envelope.
 
     Raises:
         NotFound: `dead_letter.not_found`.
     """
     statement = _fitting(workspace_id, Letters()).where(dead_letters.c.id == letter_id)
-    row = (await conn.execute(statement)).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such dead letter", code="dead_letter.not_found")
     return dict(row)

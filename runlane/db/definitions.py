@@ -6,7 +6,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import connectors, outbox
@@ -157,7 +156,9 @@ async def delete_definition(
     return dict(row)
 
 
-async def list_definitions(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_definitions(
+    conn: Connection, workspace_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """Saved definitions of a workspace that are not deleted."""
     statement = select(workflow_definitions).where(
         workflow_definitions.c.workspace_id == workspace_id, workflow_definitions.c.deleted_at.is_(None)
@@ -178,8 +179,8 @@ async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UU
 
 
 async def list_versions(
-    conn: AsyncConnection, workspace_id: UUID, definition_id: UUID, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, definition_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """Versions of a saved definition, the newest first. Index: the primary key of `definition_versions`."""
     statement = select(definition_versions).where(
         definition_versions.c.workspace_id == workspace_id,

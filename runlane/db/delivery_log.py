@@ -6,13 +6,11 @@ from typing import Final
 from uuid import UUID, uuid4
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import outbox
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.calling import call
-from runlane.db.engine import driver
 from runlane.db.integration_secrets import Place
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
@@ -103,13 +101,13 @@ RETURNING {_COLUMNS}
 _UNPAUSE: Final = "UPDATE integrations SET paused_until = NULL, wakeup_at = NULL WHERE id = $1"
 
 
-async def list_deliveries(conn: AsyncConnection, of: Place, page: PageRequest) -> Page:
+async def list_deliveries(conn: Connection, of: Place, page: PageRequest) -> Page[dict[str, object]]:
     """Deliveries of an endpoint, disconnected or not; the newest first. Index: `deliveries_list`.
 
     Raises:
         NotFound: `integration.not_found`.
     """
-    if not await driver(conn).fetchval(_IS_KNOWN, of.workspace_id, of.integration_id):
+    if not await conn.fetchval(_IS_KNOWN, of.workspace_id, of.integration_id):
         raise NotFound("no such integration", code="integration.not_found")
     statement = select(*(deliveries.c[name] for name in _SHOWN)).where(
         deliveries.c.workspace_id == of.workspace_id, deliveries.c.integration_id == of.integration_id

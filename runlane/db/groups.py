@@ -11,7 +11,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import func, or_, select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
@@ -227,15 +226,15 @@ async def get_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> dic
     return await _counted(conn, row)
 
 
-async def list_groups(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_groups(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Groups of a workspace."""
     statement = select(target_groups).where(target_groups.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page)
 
 
 async def list_targets_of(
-    conn: AsyncConnection, workspace_id: UUID, group_id: UUID, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, group_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """Targets that are in a group now."""
     of_group = (target_groups.c.workspace_id == workspace_id, target_groups.c.id == group_id)
     rule = select(target_groups.c.tags).where(*of_group).scalar_subquery()

@@ -1,8 +1,11 @@
 """SQL guards generated from the state machines: no statement spells out a list of states of its own."""
 
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from sqlalchemy import FromClause
+
+from runlane.db.query import Condition, inline
 from runlane.jobs import JOBS, RUNS, STEPS, JobStatus, JobVerb, RunVerb, StepVerb
 from runlane.machines import Machine
 from runlane.work.states import WORK_ITEMS, WorkVerb
@@ -10,9 +13,21 @@ from runlane.work.states import WORK_ITEMS, WorkVerb
 StatusT = TypeVar("StatusT", bound=StrEnum)
 VerbT = TypeVar("VerbT", bound=StrEnum)
 
+_MACHINES: Final[dict[type, Machine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}
+
 
 def _sources(machine: Machine[StatusT, VerbT], verb: VerbT) -> str:
     return ", ".join(f"'{status}'" for status in machine.sources_of(verb))
+
+
+def status_in(table: FromClause, *statuses: StrEnum) -> Condition:
+    """Build `table.status IN (...)` with inline literals, so that partial indexes apply to generic plans."""
+    return table.c.status.in_([inline(status) for status in statuses])
+
+
+def status_allows(table: FromClause, verb: JobVerb | StepVerb | RunVerb) -> Condition:
+    """Build the Core condition that a job, step or run is in a status that allows `verb`."""
+    return status_in(table, *_MACHINES[type(verb)].sources_of(verb))
 
 
 def job_may(verb: JobVerb, alias: str = "jobs") -> str:

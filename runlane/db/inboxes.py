@@ -5,7 +5,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection
@@ -39,8 +38,8 @@ WHERE workspace_id = $1 AND recipient = $2 AND read_at IS NOT NULL
 
 
 async def list_inbox(
-    conn: AsyncConnection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
-) -> Page:
+    conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
+) -> Page[dict[str, object]]:
     """One page of a recipient's notifications. Indexes: notifications_list, notifications_unread."""
     statement = select(notifications).where(
         notifications.c.workspace_id == workspace_id, notifications.c.recipient == recipient

@@ -10,7 +10,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import integration_secrets, outbox
@@ -271,7 +270,9 @@ async def get_integration(conn: Connection, of: Place) -> dict[str, object]:
     return dict(row)
 
 
-async def list_integrations(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_integrations(
+    conn: Connection, workspace_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """Endpoints of a workspace that are connected."""
     shown = [integrations.c[name] for name in _SHOWN]
     statement = select(*shown).where(

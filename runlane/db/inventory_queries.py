@@ -7,10 +7,10 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, case, func, select
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
-from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.types import Text
 
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import asset_services, assets, technologies, urls, vulnerabilities
 from runlane.tools.vulnerabilities import Severity
 
@@ -50,8 +50,8 @@ class InventoryFilter:
 
 
 async def list_assets(
-    conn: AsyncConnection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Names and addresses of a workspace."""
     columns = [c for c in assets.c if c.name not in {"workspace_id", "missed"}]
     statement = select(*columns).where(assets.c.workspace_id == workspace_id)
@@ -64,8 +64,8 @@ async def list_assets(
 
 
 async def list_services(
-    conn: AsyncConnection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Open ports of a workspace with what answers there, the asset's name as `host`, and `technologies`."""
     columns = [c for c in asset_services.c if c.name not in {"workspace_id", "missed"}]
     statement = _with_asset(select(*columns, _technologies().label("technologies")), asset_services)
@@ -78,8 +78,8 @@ async def list_services(
 
 
 async def list_urls(
-    conn: AsyncConnection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """URLs of a workspace, with the asset's name as `host`."""
     columns = [c for c in urls.c if c.name not in {"workspace_id", "missed", "url_sha256"}]
     statement = _with_asset(select(*columns), urls).where(urls.c.workspace_id == workspace_id)
@@ -90,8 +90,8 @@ async def list_urls(
 
 
 async def list_findings(
-    conn: AsyncConnection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Findings of a workspace in every status unless narrowed, with the asset's name as `host`."""
     columns = [c for c in vulnerabilities.c if c.name not in {"workspace_id", "missed", "fingerprint"}]
     statement = _with_asset(select(*columns), vulnerabilities)

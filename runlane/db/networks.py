@@ -12,7 +12,6 @@ from uuid import UUID
 
 from sqlalchemy import Text, cast, select
 from sqlalchemy.dialects.postgresql import ARRAY
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import outbox
@@ -209,7 +208,7 @@ async def get_network(conn: Connection, workspace_id: UUID, network_id: UUID) ->
     return dict(row)
 
 
-async def list_networks(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Networks of a workspace."""
     shown = [each for each in networks.c if each.name != "cidrs"]
     statement = select(*shown, cast(networks.c.cidrs, ARRAY(Text)).label("cidrs")).where(

@@ -11,7 +11,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import nudges, operation_rows, outbox
@@ -162,7 +161,7 @@ async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID
     return dict(row)
 
 
-async def list_operations(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Operations of a workspace. Index: `operations (workspace_id, id)`."""
     return await fetch_page(
         conn, select(operations).where(operations.c.workspace_id == workspace_id), ORDERS, page

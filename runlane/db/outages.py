@@ -35,6 +35,23 @@ def is_transient(error: BaseException) -> bool:
     return isinstance(error, _TRANSIENT)
 
 
+def is_unavailable(error: BaseException) -> bool:
+    """Return whether an error should be reported as an outage (HTTP 503).
+
+    Narrower than `is_transient`, which background tasks use to keep retrying. It excludes cancelled
+    statements, which would take as long again, and misuse of the driver, which is a bug.
+    """
+    if isinstance(error, asyncpg.InterfaceError):
+        # asyncpg has no error class for a lost connection, and its pool takes such a connection back at once.
+        return is_transient(error) and ("closed" in str(error) or "released back" in str(error))
+    return is_transient(error) and not isinstance(error, asyncpg.QueryCanceledError)
+
+
+def is_missing_reference(error: BaseException) -> bool:
+    """Return whether a write failed because a row that it refers to was deleted concurrently."""
+    return isinstance(error, asyncpg.ForeignKeyViolationError)
+
+
 def is_overlong(error: BaseException) -> bool:
     """Whether a statement took too long: the server is there, and others may go through meanwhile."""
     return isinstance(error, TimeoutError | asyncpg.QueryCanceledError)

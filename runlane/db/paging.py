@@ -5,13 +5,15 @@ import binascii
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Generic, TypeAlias, overload
 from uuid import UUID
 
 import orjson
 from sqlalchemy import ColumnElement, Select, tuple_
-from sqlalchemy.ext.asyncio import AsyncConnection
 
+from runlane.db import query
+from runlane.db.pool import Connection
+from runlane.db.query import RowT
 from runlane.errors import Invalid
 
 MAX_LIMIT: Final = 200
@@ -32,10 +34,10 @@ class PageRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
-    """Rows as column name → value, and the cursor of the next page; None at the end."""
+class Page(Generic[RowT]):
+    """One page of rows, and the cursor of the next page; None at the end."""
 
-    items: list[dict[str, object]]
+    items: list[RowT]
     next: str | None
 
 
@@ -49,9 +51,17 @@ Orders: TypeAlias = Mapping[str, tuple[SortKey, ...]]
 """Name of an order → its columns, none of them ever NULL, the last one unique."""
 
 
+@overload
 async def fetch_page(
-    conn: AsyncConnection, statement: Statement, orders: Orders, request: PageRequest
-) -> Page:
+    conn: Connection, statement: Statement, orders: Orders, request: PageRequest
+) -> Page[dict[str, object]]: ...
+@overload
+async def fetch_page(
+    conn: Connection, statement: Statement, orders: Orders, request: PageRequest, row_type: type[RowT]
+) -> Page[RowT]: ...
+async def fetch_page(
+    conn: Connection, statement: Statement, orders: Orders, request: PageRequest, row_type: type | None = None
+) -> Page[Any]:
     """Runs a list query for one page. The first of `orders`, descending, is the list's own order.
 
     Raises:
@@ -69,10 +79,12 @@ async def fetch_page(
         statement = statement.where(key < place if descending else key > place)
     statement = statement.order_by(*(c.desc() if descending else c.asc() for c in columns))
     labelled = [column.label(f"_key{number}") for number, column in enumerate(columns)]
-    rows = (await conn.execute(statement.add_columns(*labelled).limit(request.limit + 1))).mappings().all()
+    rows = await query.fetch_records(conn, statement.add_columns(*labelled).limit(request.limit + 1))
     kept = rows[: request.limit]
     more = len(rows) > request.limit
     cursor = _write_cursor(sort, [kept[-1][label.name] for label in labelled]) if more else None
+    if row_type is not None:
+        return Page([query.to_row(row, row_type) for row in kept], cursor)
     return Page([{k: v for k, v in row.items() if not k.startswith("_key")} for row in kept], cursor)
 
 

@@ -5,10 +5,11 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
+from runlane.db import query
 from runlane.db.inventory_queries import InventoryFilter
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import asset_services, assets, screenshots
 from runlane.errors import NotFound
 
@@ -29,8 +30,8 @@ class StoredPicture:
 
 
 async def list_pictures(
-    conn: AsyncConnection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Pictures of a workspace with the asset's name as `host`; `wanted.run_id` is the run that took them."""
     columns = [column for column in screenshots.c if column.name not in _HIDDEN]
     of_service = (asset_services.c.workspace_id == screenshots.c.workspace_id) & (
@@ -55,7 +56,7 @@ async def list_pictures(
     return await fetch_page(conn, statement, PICTURE_ORDERS, page)
 
 
-async def find_picture(conn: AsyncConnection, workspace_id: UUID, picture_id: UUID) -> StoredPicture:
+async def find_picture(conn: Connection, workspace_id: UUID, picture_id: UUID) -> StoredPicture:
     """Where a picture is.
 
     Raises:
@@ -65,7 +66,7 @@ async def find_picture(conn: AsyncConnection, workspace_id: UUID, picture_id: UU
     statement = select(*columns).where(
         screenshots.c.workspace_id == workspace_id, screenshots.c.id == picture_id
     )
-    row = (await conn.execute(statement)).one_or_none()
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such screenshot", code="screenshot.not_found")
-    return StoredPicture(row.object_key, row.size_bytes, row.sha256)
+    return StoredPicture(*row)

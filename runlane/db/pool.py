@@ -1,10 +1,15 @@
-"""The asyncpg pool of the hot paths, with jsonb as Python objects."""
+"""Connection pools and workspace-scoped transactions. jsonb is read and written as Python objects."""
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from uuid import UUID
 
 import asyncpg
 import orjson
+
+from runlane.db.outages import DRIVER_ERRORS, is_unavailable
+from runlane.errors import Unavailable
 
 if TYPE_CHECKING:
     Connection: TypeAlias = (
@@ -20,6 +25,9 @@ else:
 
 COMMAND_TIMEOUT_S: Final = 60.0
 """How long one statement may take, on whatever connection."""
+
+ACQUIRE_TIMEOUT_S: Final = 10.0
+"""How long an API request waits for a connection before it fails with 503."""
 
 IDLE_IN_TRANSACTION_S: Final = 120
 """After this the server ends a transaction that nobody continues: dead rows are kept while it is open.
@@ -72,3 +80,20 @@ async def open_pool(
         server_settings={**session_settings(name), **(planner or {})},
     )
     return pool
+
+
+@asynccontextmanager
+async def workspace_transaction(pool: "Pool", workspace_id: UUID) -> AsyncIterator["Connection"]:
+    """Open a transaction in which row-level security shows the API role only one workspace.
+
+    Raises:
+        Unavailable: The database is down or overloaded, or no connection became free in time.
+    """
+    try:
+        async with pool.acquire(timeout=ACQUIRE_TIMEOUT_S) as conn, conn.transaction():
+            await conn.execute("SELECT set_config('runlane.workspace', $1, true)", str(workspace_id))
+            yield conn
+    except DRIVER_ERRORS as error:
+        if is_unavailable(error):
+            raise Unavailable("The database is unavailable. Try again shortly.") from error
+        raise

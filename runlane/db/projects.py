@@ -11,7 +11,6 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import outbox
@@ -173,7 +172,7 @@ async def get_project(conn: Connection, workspace_id: UUID, project_id: UUID) ->
     return await _shown(conn, row)
 
 
-async def list_projects(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Projects of a workspace."""
     statement = select(projects).where(
         projects.c.workspace_id == workspace_id, projects.c.deleted_at.is_(None)
@@ -182,8 +181,8 @@ async def list_projects(conn: AsyncConnection, workspace_id: UUID, page: PageReq
 
 
 async def list_assets_of(
-    conn: AsyncConnection, workspace_id: UUID, project_id: UUID, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, project_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """Assets that are in a project now, with since when."""
     shown = (assets.c.id, assets.c.target_id, assets.c.value, project_assets.c.since)
     statement = (

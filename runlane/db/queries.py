@@ -6,11 +6,11 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
-from runlane.db.engine import driver
+from runlane.db import query
 from runlane.db.guards import IN_PROGRESS
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import (
     job_attempts,
     job_error_logs,
@@ -113,7 +113,9 @@ class JobFilter:
     retried: bool = False
 
 
-async def list_jobs(conn: AsyncConnection, workspace_id: UUID, wanted: JobFilter, page: PageRequest) -> Page:
+async def list_jobs(
+    conn: Connection, workspace_id: UUID, wanted: JobFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Jobs of a workspace. Index: `jobs (workspace_id, id)`, or `jobs (run_id, step_id, …)` for one run."""
     return await fetch_page(conn, _job_statement(workspace_id, wanted), JOB_ORDERS, page)
 
@@ -134,33 +136,35 @@ def _job_statement(workspace_id: UUID, wanted: JobFilter) -> Statement:
     return select(*_JOB_COLUMNS).where(*conditions)
 
 
-async def get_job(conn: AsyncConnection, workspace_id: UUID, job_id: UUID) -> dict[str, object]:
+async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> dict[str, object]:
     """One job with its input `spec`, `attempts` (first to last) and `errors` (one row per distinct error).
 
     Raises:
         NotFound: `job.not_found`.
     """
     of_job = (jobs.c.workspace_id == workspace_id, jobs.c.id == job_id)
-    row = (await conn.execute(select(*_JOB_COLUMNS, jobs.c.spec).where(*of_job))).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(select(*_JOB_COLUMNS, jobs.c.spec).where(*of_job)))
     if row is None:
         raise NotFound("no such job", code="job.not_found")
-    attempts = await conn.execute(
+    attempts = await query.fetch_records(
+        conn,
         select(*_ATTEMPT_COLUMNS)
         .where(job_attempts.c.workspace_id == workspace_id, job_attempts.c.job_id == job_id)
-        .order_by(job_attempts.c.attempt)
+        .order_by(job_attempts.c.attempt),
     )
-    errors = await conn.execute(
+    errors = await query.fetch_records(
+        conn,
         select(*_ERROR_COLUMNS)
         .where(job_error_logs.c.workspace_id == workspace_id, job_error_logs.c.job_id == job_id)
-        .order_by(job_error_logs.c.id)
+        .order_by(job_error_logs.c.id),
     )
     return dict(row) | {
-        "attempts": [dict(each) for each in attempts.mappings()],
-        "errors": [dict(each) for each in errors.mappings()],
+        "attempts": [dict(each) for each in attempts],
+        "errors": [dict(each) for each in errors],
     }
 
 
-async def get_worker(conn: AsyncConnection, workspace_id: UUID, worker_id: UUID) -> dict[str, object]:
+async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> dict[str, object]:
     """One scan worker with the number of its jobs in progress; a deleted one too: attempts refer to it.
 
     Uses `jobs_dispatched`.
@@ -171,13 +175,13 @@ async def get_worker(conn: AsyncConnection, workspace_id: UUID, worker_id: UUID)
     statement = select(*_WORKER_COLUMNS, workers.c.deleted_at).where(
         workers.c.workspace_id == workspace_id, workers.c.id == worker_id
     )
-    row = (await conn.execute(statement)).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such worker", code="worker.not_found")
-    return dict(row) | {"jobs": await driver(conn).fetchval(_HELD, workspace_id, worker_id)}
+    return dict(row) | {"jobs": await conn.fetchval(_HELD, workspace_id, worker_id)}
 
 
-async def list_workers(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Scan workers of a workspace, those that left included; never a token."""
     statement = select(*_WORKER_COLUMNS).where(
         workers.c.workspace_id == workspace_id, workers.c.deleted_at.is_(None)

@@ -11,7 +11,6 @@ from typing import Final, cast
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
 from runlane.db import outbox, waiting_fires
@@ -241,13 +240,13 @@ async def delete_schedule(
     return _with_next(row, await conn.fetchval(_NOW))
 
 
-async def list_schedules(conn: AsyncConnection, workspace_id: UUID, page: PageRequest) -> Page:
+async def list_schedules(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
     """Schedules of a workspace that are not deleted, each with its coming fires."""
     statement = select(schedules).where(
         schedules.c.workspace_id == workspace_id, schedules.c.deleted_at.is_(None)
     )
     found = await fetch_page(conn, statement, ORDERS, page)
-    now = (await conn.exec_driver_sql(_NOW)).scalar_one()
+    now = await conn.fetchval(_NOW)
     return Page([_with_next(row, now) for row in found.items], found.next)
 
 
@@ -263,7 +262,9 @@ async def get_schedule(conn: Connection, workspace_id: UUID, schedule_id: UUID) 
     return _with_next(row, await conn.fetchval(_NOW))
 
 
-async def list_fires(conn: AsyncConnection, workspace_id: UUID, schedule_id: UUID, page: PageRequest) -> Page:
+async def list_fires(
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, page: PageRequest
+) -> Page[dict[str, object]]:
     """The ledger of a schedule, the newest fire first. Index: the primary key of `schedule_firings`."""
     statement = select(schedule_firings).where(
         schedule_firings.c.workspace_id == workspace_id, schedule_firings.c.schedule_id == schedule_id

@@ -6,13 +6,12 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
 from runlane import names
-from runlane.db import gathering, outbox
-from runlane.db.engine import driver
+from runlane.db import gathering, outbox, query
 from runlane.db.networks import keep_network, reach_of
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import targets
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import EVENT_CATALOG, Actor, envelope
@@ -55,7 +54,7 @@ class TargetFilter:
 
 
 async def add_target(
-    conn: AsyncConnection, workspace_id: UUID, new: NewTarget, actor: Actor | None = None
+    conn: Connection, workspace_id: UUID, new: NewTarget, actor: Actor | None = None
 ) -> dict[str, object]:
     """Adds a target in its one spelling and says so on the bus, in the transaction of the caller.
 
@@ -66,7 +65,7 @@ async def add_target(
         NotFound: `network.not_found`.
         Conflict: `target.duplicate`.
     """
-    raw = driver(conn)
+    raw = conn
     reach = await reach_of(raw, workspace_id, new.network)
     try:
         target = parse_target(new.text, reach.cidrs, is_bound=reach.is_bound)
@@ -92,8 +91,8 @@ async def add_target(
 
 
 async def list_targets(
-    conn: AsyncConnection, workspace_id: UUID, wanted: TargetFilter, page: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: TargetFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Targets of a workspace that were not deleted, with all these tags, in that network, of that spelling.
 
     Raises:
@@ -107,12 +106,12 @@ async def list_targets(
     if wanted.tags:
         statement = statement.where(targets.c.tags.contains(list(wanted.tags)))
     if wanted.network is not None:
-        network_id = await keep_network(driver(conn), workspace_id, wanted.network)
+        network_id = await keep_network(conn, workspace_id, wanted.network)
         statement = statement.where(targets.c.network_id == network_id)
     return await fetch_page(conn, statement, ORDERS, page)
 
 
-async def get_target(conn: AsyncConnection, workspace_id: UUID, target_id: UUID) -> dict[str, object]:
+async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> dict[str, object]:
     """One target.
 
     Raises:
@@ -121,7 +120,7 @@ async def get_target(conn: AsyncConnection, workspace_id: UUID, target_id: UUID)
     statement = select(*_COLUMNS).where(
         targets.c.workspace_id == workspace_id, targets.c.id == target_id, targets.c.deleted_at.is_(None)
     )
-    row = (await conn.execute(statement)).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such target", code="target.not_found")
     return dict(row)

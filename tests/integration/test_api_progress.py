@@ -5,6 +5,8 @@ from uuid import UUID
 
 import asyncpg
 import pytest
+from runlane.db.query import explain
+from sqlalchemy import desc
 
 from runlane.db.pool import Pool
 from runlane.db.views import tally
@@ -124,9 +126,8 @@ async def test_runs_are_filtered_and_sorted_as_a_console_needs(
 
 
 async def test_list_of_runs_reads_them_in_the_order_of_its_index(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    dialect = api.app.state.resources.engine.dialect
     await pool.execute(
         """INSERT INTO job_histories (workspace_id, name, definition, created_at)
            SELECT $1, 'n', '{}', $2::timestamptz + make_interval(mins => n)
@@ -141,13 +142,11 @@ async def test_list_of_runs_reads_them_in_the_order_of_its_index(
         [RunStatus.ACCEPTED], "workflow", "n", since=LONG_AGO, until=LONG_AGO + timedelta(days=2)
     )
     for each in (RunFilter(), wanted):
-        query = str(
-            run_statement(caller.workspace_id, each).compile(
-                dialect=dialect, compile_kwargs={"literal_binds": True}
-            )
-        ).replace("%%", "%")
-        rows = await pool.fetch(f"EXPLAIN (COSTS OFF) {query} ORDER BY created_at DESC, id DESC LIMIT 51")
-        plan = "\n".join(row[0] for row in rows)
+        statement = (
+            run_statement(caller.workspace_id, each).order_by(desc("created_at"), desc("id")).limit(51)
+        )
+        async with pool.acquire() as conn:
+            plan = await explain(conn, statement)
 
         assert "job_histories_list" in plan
         assert "Sort" not in plan

@@ -8,10 +8,9 @@ from uuid import UUID
 import orjson
 import pytest
 import pytest_asyncio
-from sqlalchemy import text
 
-from runlane.db.engine import driver, open_engine, workspace_transaction
-from runlane.db.pool import Pool
+from runlane.db import query
+from runlane.db.pool import Pool, open_pool, workspace_transaction
 from runlane.settings import Settings
 from tests.integration.api_world import ApiWorld, Caller, assert_problem
 
@@ -171,28 +170,28 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
     )
     tables = [row["relname"] for row in rows]
     assert len(tables) > 30
-    engine = open_engine(settings.database_api_url, size=1)
+    api_pool = await open_pool(settings.database_api_url, size=1, at_once=0)
     try:
-        async with engine.begin() as conn:
+        async with api_pool.acquire() as conn:
             for table in tables:
-                count = await conn.scalar(
-                    text(f"SELECT count(*) FROM {table} WHERE workspace_id IS NOT NULL")  # noqa: S608
+                count = await conn.fetchval(
+                    f"SELECT count(*) FROM {table} WHERE workspace_id IS NOT NULL"  # noqa: S608
                 )
                 assert count == 0, table
     finally:
-        await engine.dispose()
+        await api_pool.close()
 
 
 async def test_row_security_holds_a_query_that_forgot_its_workspace(
     api: ApiWorld, ours: Tenant, theirs: Tenant
 ) -> None:
-    engine = api.app.state.resources.engine
-    async with workspace_transaction(engine, ours.caller.workspace_id) as conn:
-        seen = (await conn.execute(text("SELECT DISTINCT workspace_id FROM jobs"))).scalars().all()
-        changed = await driver(conn).execute("UPDATE jobs SET reason = 'x'")
+    api_pool = api.app.state.resources.api_pool
+    async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
+        seen = await query.fetch_values(conn, "SELECT DISTINCT workspace_id FROM jobs")
+        changed = await conn.execute("UPDATE jobs SET reason = 'x'")
         with pytest.raises(Exception, match="row-level security"):
-            async with driver(conn).transaction():
-                await driver(conn).execute(
+            async with conn.transaction():
+                await conn.execute(
                     "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'x.test')",
                     theirs.caller.workspace_id,
                 )
@@ -202,11 +201,11 @@ async def test_row_security_holds_a_query_that_forgot_its_workspace(
 
 
 async def test_choice_of_workspace_ends_with_its_transaction(api: ApiWorld, ours: Tenant) -> None:
-    engine = api.app.state.resources.engine
-    async with workspace_transaction(engine, ours.caller.workspace_id) as conn:
-        assert await conn.scalar(text("SELECT count(*) FROM jobs")) == 1
-    async with engine.connect() as conn:
-        assert await conn.scalar(text("SELECT count(*) FROM jobs")) == 0
+    api_pool = api.app.state.resources.api_pool
+    async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
+        assert await conn.fetchval("SELECT count(*) FROM jobs") == 1
+    async with api_pool.acquire() as conn:
+        assert await conn.fetchval("SELECT count(*) FROM jobs") == 0
 
 
 async def test_cursor_that_somebody_wrote_is_refused_or_read_but_breaks_nothing(ours: Tenant) -> None:

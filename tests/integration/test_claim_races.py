@@ -5,11 +5,10 @@ from uuid import UUID
 
 import asyncpg
 import pytest
-from sqlalchemy.exc import DBAPIError
 
 from runlane.db.cancel import cancel_run
-from runlane.db.engine import is_lost, open_engine
-from runlane.db.pool import Pool
+from runlane.db.outages import is_unavailable
+from runlane.db.pool import Pool, open_pool
 from tests.integration.dispatched_run import Shape, dispatched_run
 from tests.integration.scan_host import enrol
 from tests.support.databases import Database
@@ -37,14 +36,14 @@ async def test_claim_of_a_part_waits_for_no_cancel_that_waits_for_it(pool: Pool,
 
 
 async def test_two_transactions_in_each_others_way_are_asked_again(database: Database) -> None:
-    engine = open_engine(database.api, size=1)
+    api_pool = await open_pool(database.api, size=1, at_once=0)
     raising = "DO $$ BEGIN RAISE EXCEPTION 'held' USING ERRCODE = 'deadlock_detected'; END $$"
     try:
-        async with engine.connect() as conn:
-            with pytest.raises(DBAPIError) as raised:
-                await conn.exec_driver_sql(raising)
+        async with api_pool.acquire() as conn:
+            with pytest.raises(asyncpg.PostgresError) as raised:
+                await conn.execute(raising)
     finally:
-        await engine.dispose()
+        await api_pool.close()
 
-    assert is_lost(raised.value)
-    assert is_lost(asyncpg.DeadlockDetectedError())
+    assert is_unavailable(raised.value)
+    assert is_unavailable(asyncpg.DeadlockDetectedError())

@@ -10,7 +10,6 @@ from uuid import UUID, uuid4
 import asyncpg
 import pytest
 from redis.asyncio import Redis
-from sqlalchemy import text
 
 from activities.verdicts import events_of
 from benchmarks import growth
@@ -20,9 +19,8 @@ from lanes.relay import PLANNER
 from runlane.db import outbox, settle, staging
 from runlane.db.claims import ClaimRequest, claim
 from runlane.db.dispatch import NextBatches, next_batches
-from runlane.db.engine import open_engine
 from runlane.db.horizon import OpenTransaction, oldest_transaction, sees_all
-from runlane.db.pool import IDLE_IN_TRANSACTION_S, Connection, Pool
+from runlane.db.pool import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
 from runlane.jobs import Outcome
 from runlane.settings import Settings
 from runlane.stack.doctor_transactions import LONG_S, judge
@@ -173,14 +171,14 @@ async def test_server_ends_a_transaction_of_ours_that_nobody_continues(
     database: Database, pool: Pool
 ) -> None:
     setting = "SELECT setting FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'"
-    engine = open_engine(database.api, size=1)
+    api_pool = await open_pool(database.api, size=1, at_once=0)
     try:
-        async with engine.connect() as conn:
-            of_engine = (await conn.execute(text(setting))).scalar_one()
+        async with api_pool.acquire() as conn:
+            of_api = await conn.fetchval(setting)
     finally:
-        await engine.dispose()
+        await api_pool.close()
 
-    assert [await pool.fetchval(setting), of_engine] == [f"{1_000 * IDLE_IN_TRANSACTION_S}"] * 2
+    assert [await pool.fetchval(setting), of_api] == [f"{1_000 * IDLE_IN_TRANSACTION_S}"] * 2
 
 
 async def test_lane_that_waits_for_events_keeps_no_transaction_open(

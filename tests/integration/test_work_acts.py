@@ -7,13 +7,11 @@ from uuid import UUID, uuid4
 
 import pytest
 import pytest_asyncio
-from sqlalchemy.ext.asyncio import AsyncEngine
 
 from runlane.db.acts import Act
 from runlane.db.bus_figures import render_metrics
-from runlane.db.engine import driver, open_engine, workspace_transaction
 from runlane.db.paging import PageRequest
-from runlane.db.pool import Pool
+from runlane.db.pool import Pool, open_pool, workspace_transaction
 from runlane.db.work import lists
 from runlane.db.work.cancelling import cancel
 from runlane.db.work.enqueueing import enqueue
@@ -38,11 +36,11 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 
 
 @pytest_asyncio.fixture
-async def engine(settings: Settings) -> AsyncIterator[AsyncEngine]:
+async def api_pool(settings: Settings) -> AsyncIterator[Pool]:
     """Connections of the API, bound by row-level security."""
-    opened = open_engine(settings.database_api_url, size=2)
+    opened = await open_pool(settings.database_api_url, size=2, at_once=0)
     yield opened
-    await opened.dispose()
+    await opened.close()
 
 
 async def failed_item(queue: Queue, **changes: object) -> UUID:
@@ -155,7 +153,7 @@ async def test_only_a_failed_item_is_retried(queue: Queue, status: str) -> None:
 
 
 async def test_item_of_another_workspace_is_neither_retried_nor_cancelled_nor_seen(
-    queue: Queue, pool: Pool, engine: AsyncEngine
+    queue: Queue, pool: Pool, api_pool: Pool
 ) -> None:
     other = await another_workspace(pool)
     theirs = await failed_item(other)
@@ -164,7 +162,7 @@ async def test_item_of_another_workspace_is_neither_retried_nor_cancelled_nor_se
         await queue.retry(theirs)
     assert refused.value.code == "work_item.not_found"
     assert await queue.cancel(theirs) == []
-    async with workspace_transaction(engine, queue.workspace_id) as conn:
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         with pytest.raises(NotFound):
             await lists.get_item(conn, queue.workspace_id, theirs)
         with pytest.raises(NotFound):  # the rows are hidden even from who says the other workspace
@@ -187,17 +185,17 @@ async def test_many_failed_items_are_retried_a_portion_at_a_time(
 
 
 async def test_archived_item_keeps_its_place_and_comes_back_whole(
-    queue: Queue, pool: Pool, engine: AsyncEngine
+    queue: Queue, pool: Pool, api_pool: Pool
 ) -> None:
     failed = await failed_item(queue, payload='{"a": [1, null]}', key="k")
     (waiting,) = await queue.add(item(after=(failed,)))
-    before = await shown(engine, queue, failed)
+    before = await shown(api_pool, queue, failed)
 
     assert await queue.archive(days=1) == 0
     assert await queue.archive() == 1
     assert await queue.archive() == 0
 
-    archived = await shown(engine, queue, failed)
+    archived = await shown(api_pool, queue, failed)
     assert {name for name in before if before[name] != archived[name]} == {"archived_at"}
     assert await queue.status(failed, waiting) == ["failed", "pending"]
     assert await pool.fetchval("SELECT count(*) FROM work_attempts") == 0
@@ -208,13 +206,13 @@ async def test_archived_item_keeps_its_place_and_comes_back_whole(
     (claimed,) = await queue.claim(1)
     assert (claimed.payload, claimed.attempt) == ({"a": [1, None]}, 2)
     await queue.complete(claimed.held, usage={"tokens": 1})
-    assert (await shown(engine, queue, failed))["usage"] == {"tokens": 4}
+    assert (await shown(api_pool, queue, failed))["usage"] == {"tokens": 4}
     assert await queue.outcomes(failed) == ["failed", "done"]
     assert await queue.status(waiting) == ["runnable"]
 
 
-async def shown(engine: AsyncEngine, queue: Queue, item_id: UUID) -> dict[str, Any]:
-    async with workspace_transaction(engine, queue.workspace_id) as conn:
+async def shown(api_pool: Pool, queue: Queue, item_id: UUID) -> dict[str, Any]:
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         return await lists.get_item(conn, queue.workspace_id, item_id)
 
 
@@ -230,30 +228,28 @@ async def test_archive_takes_what_ended_in_portions_and_nothing_that_is_under_wa
     assert await pool.fetchval("SELECT count(*) FROM work_item_details") == 2
 
 
-async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(
-    queue: Queue, engine: AsyncEngine
-) -> None:
+async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(queue: Queue, api_pool: Pool) -> None:
     failed = await failed_item(queue, payload='{"doc": 1}', source="doc/1")
     held_by = (await queue.row(failed))["lease_token"]
     (waiting,) = await queue.add(item(after=(failed,)))
 
-    found = await shown(engine, queue, failed)
+    found = await shown(api_pool, queue, failed)
 
     assert (found["status"], found["last_error"], found["payload"]) == ("failed", "it broke", {"doc": 1})
     assert [attempt["outcome"] for attempt in found["attempts"]] == ["failed"]
     assert [letter["reason"] for letter in found["dead_letters"]] == ["permanent"]
-    (dependency,) = (await shown(engine, queue, waiting))["dependencies"]
+    (dependency,) = (await shown(api_pool, queue, waiting))["dependencies"]
     assert (dependency["id"], dependency["status"]) == (failed, "failed")
     assert str(held_by) not in str(found)
 
 
-async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, engine: AsyncEngine) -> None:
+async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_pool: Pool) -> None:
     await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER, lane="extraction"))
     await queue.fail(*(each.held for each in await queue.claim(3)))
     await queue.archive(limit=1)
     wanted = ItemFilter(Which(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1"))
 
-    async with workspace_transaction(engine, queue.workspace_id) as conn:
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         first = await lists.list_items(conn, queue.workspace_id, wanted, PageRequest(limit=2))
         second = await lists.list_items(
             conn, queue.workspace_id, wanted, PageRequest(limit=2, after=first.next)
@@ -296,18 +292,18 @@ async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Po
 
 
 async def test_api_enqueues_retries_and_cancels_in_its_own_workspace_only(
-    queue: Queue, pool: Pool, engine: AsyncEngine
+    queue: Queue, pool: Pool, api_pool: Pool
 ) -> None:
     other = await another_workspace(pool)
     failed = await failed_item(queue)
     await queue.archive()
 
-    async with workspace_transaction(engine, queue.workspace_id) as conn:
-        (made,) = await enqueue(driver(conn), queue.workspace_id, [item(key="k")])
-        await retry(driver(conn), queue.workspace_id, failed, PERSON)
-        await cancel(driver(conn), queue.workspace_id, Which(ids=(made.id,)), PERSON)
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+        (made,) = await enqueue(conn, queue.workspace_id, [item(key="k")])
+        await retry(conn, queue.workspace_id, failed, PERSON)
+        await cancel(conn, queue.workspace_id, Which(ids=(made.id,)), PERSON)
     with pytest.raises(Exception, match="row-level security"):
-        async with workspace_transaction(engine, queue.workspace_id) as conn:
-            await enqueue(driver(conn), other.workspace_id, [item()])
+        async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+            await enqueue(conn, other.workspace_id, [item()])
 
     assert await queue.status(made.id, failed) == ["cancelled", "runnable"]

@@ -6,11 +6,9 @@ from uuid import UUID, uuid4
 
 import pytest
 import pytest_asyncio
-from sqlalchemy.ext.asyncio import AsyncEngine
 
-from runlane.db.engine import open_engine, workspace_transaction
 from runlane.db.paging import PageRequest
-from runlane.db.pool import Pool, open_pool
+from runlane.db.pool import Pool, open_pool, workspace_transaction
 from runlane.db.work import (
     ageing,
     archiving,
@@ -177,14 +175,14 @@ async def test_keys_and_dependents_are_looked_up(pool: Pool, crowded: UUID) -> N
 
 
 async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, settings: Settings) -> None:
-    engine = open_engine(settings.database_system_url, size=1)
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     try:
-        by_status = await _rows_read(engine, crowded, Which(status=WorkStatus.DONE))
-        by_source = await _rows_read(engine, crowded, Which(source="doc/17"))
-        everything = await _rows_read(engine, crowded, Which())
-        recent = await _rows_read(engine, crowded, Which(), since=datetime.now(UTC) - timedelta(hours=1))
+        by_status = await _rows_read(reader, crowded, Which(status=WorkStatus.DONE))
+        by_source = await _rows_read(reader, crowded, Which(source="doc/17"))
+        everything = await _rows_read(reader, crowded, Which())
+        recent = await _rows_read(reader, crowded, Which(), since=datetime.now(UTC) - timedelta(hours=1))
     finally:
-        await engine.dispose()
+        await reader.close()
 
     assert max(by_status, by_source, everything, recent) < 600
     counts = await plan(pool, figures._COUNTS)
@@ -195,15 +193,15 @@ async def test_list_of_a_time_reads_nothing_that_came_before_or_after(
     pool: Pool, crowded: UUID, settings: Settings
 ) -> None:
     """Ids say when an item came: what lies outside is not read row by row to see that it does not fit."""
-    engine = open_engine(settings.database_system_url, size=1)
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     now = datetime.now(UTC)
     wanted = (
         lists.ItemFilter(since=now + timedelta(days=1)), lists.ItemFilter(until=now - timedelta(days=1)),
     )  # fmt: skip
     try:
-        read = [await _read_by(engine, crowded, each) for each in wanted]
+        read = [await _read_by(reader, crowded, each) for each in wanted]
     finally:
-        await engine.dispose()
+        await reader.close()
 
     assert read == [(0, 0), (0, 0)]
 
@@ -214,34 +212,32 @@ async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, 
            SELECT workspace_id, id, 0, 1, kind, 'permanent', 'no' FROM work_items WHERE status = 'done'"""
     )
     await pool.execute("VACUUM ANALYZE work_dead_letters")
-    engine = open_engine(settings.database_system_url, size=1)
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     try:
-        async with workspace_transaction(engine, crowded) as conn:
-            before = (await conn.exec_driver_sql(_READS)).scalar_one()
+        async with workspace_transaction(reader, crowded) as conn:
+            before = await conn.fetchval(_READS)
             page = await letters.list_letters(conn, crowded, letters.WorkLetters(), PageRequest(limit=50))
-            after = (await conn.exec_driver_sql(_READS)).scalar_one()
+            after = await conn.fetchval(_READS)
     finally:
-        await engine.dispose()
+        await reader.close()
 
     assert len(page.items) == 50
     assert after - before < 600
 
 
-async def _rows_read(
-    engine: AsyncEngine, workspace_id: UUID, which: Which, since: datetime | None = None
-) -> int:
+async def _rows_read(reader: Pool, workspace_id: UUID, which: Which, since: datetime | None = None) -> int:
     """Rows and entries that a page of a list reads, as the server's own counters say."""
-    read, shown = await _read_by(engine, workspace_id, lists.ItemFilter(which, since=since))
+    read, shown = await _read_by(reader, workspace_id, lists.ItemFilter(which, since=since))
     assert shown
     return read
 
 
-async def _read_by(engine: AsyncEngine, workspace_id: UUID, wanted: lists.ItemFilter) -> tuple[int, int]:
+async def _read_by(reader: Pool, workspace_id: UUID, wanted: lists.ItemFilter) -> tuple[int, int]:
     """The same, and how many items there were on the page."""
-    async with workspace_transaction(engine, workspace_id) as conn:
-        before = (await conn.exec_driver_sql(_READS)).scalar_one()
+    async with workspace_transaction(reader, workspace_id) as conn:
+        before = await conn.fetchval(_READS)
         page = await lists.list_items(conn, workspace_id, wanted, PageRequest(limit=50))
-        after = (await conn.exec_driver_sql(_READS)).scalar_one()
+        after = await conn.fetchval(_READS)
     return int(after - before), len(page.items)
 
 

@@ -7,10 +7,10 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, func, select
-from sqlalchemy.ext.asyncio import AsyncConnection
 
-from runlane.db.engine import driver
+from runlane.db import query
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import job_histories, run_needs, run_steps, run_targets, targets
 from runlane.db.views.tally import Tallies, Tally
 from runlane.errors import NotFound
@@ -73,7 +73,9 @@ class RunFilter:
     until: datetime | None = None
 
 
-async def list_runs(conn: AsyncConnection, workspace_id: UUID, wanted: RunFilter, page: PageRequest) -> Page:
+async def list_runs(
+    conn: Connection, workspace_id: UUID, wanted: RunFilter, page: PageRequest
+) -> Page[dict[str, object]]:
     """Runs of a workspace but those whose jobs are all pruned. Index: `job_histories_list`."""
     return await fetch_page(conn, run_statement(workspace_id, wanted), RUN_ORDERS, page)
 
@@ -100,16 +102,14 @@ def run_statement(workspace_id: UUID, wanted: RunFilter) -> Statement:
     return select(*_RUN_COLUMNS).where(*conditions)
 
 
-async def get_run(
-    conn: AsyncConnection, workspace_id: UUID, run_id: UUID, tallies: Tallies
-) -> dict[str, object]:
+async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, tallies: Tallies) -> dict[str, object]:
     """One run with its first `targets`, `jobs` by status and `steps` in order, each with `needs` and `jobs`.
 
     Raises:
         NotFound: `run.not_found`.
     """
     row = await _run(conn, workspace_id, run_id)
-    tally = await tallies.tally(driver(conn), workspace_id, run_id)
+    tally = await tallies.tally(conn, workspace_id, run_id)
     steps = await _steps(conn, workspace_id, run_id, tally)
     total, target_ids = await _targets(conn, workspace_id, run_id)
     values = await conn.scalars(
@@ -161,18 +161,16 @@ ORDER BY s.position
 """
 
 
-async def progress_of(
-    conn: AsyncConnection, workspace_id: UUID, run_id: UUID, tallies: Tallies
-) -> RunProgress:
+async def progress_of(conn: Connection, workspace_id: UUID, run_id: UUID, tallies: Tallies) -> RunProgress:
     """Counts the jobs of a run and estimates when it ends.
 
     Raises:
         NotFound: `run.not_found`.
     """
-    rows = await driver(conn).fetch(_PROGRESS, workspace_id, run_id)
+    rows = await conn.fetch(_PROGRESS, workspace_id, run_id)
     if not rows:
         raise NotFound("no such run", code="run.not_found")
-    tally = await tallies.tally(driver(conn), workspace_id, run_id)
+    tally = await tallies.tally(conn, workspace_id, run_id)
     as_of, blocked_by = rows[0]["as_of"], rows[0]["blocked_reason"]
     steps: list[tuple[StepFacts, Estimate]] = []
     for row in rows:
@@ -203,39 +201,39 @@ def _step_progress(facts: StepFacts, estimate: Estimate) -> StepProgress:
     )
 
 
-async def _run(conn: AsyncConnection, workspace_id: UUID, run_id: UUID) -> dict[str, object]:
+async def _run(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, object]:
     of_run = (job_histories.c.workspace_id == workspace_id, job_histories.c.id == run_id)
-    row = (await conn.execute(select(*_RUN_COLUMNS).where(*of_run))).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(select(*_RUN_COLUMNS).where(*of_run)))
     if row is None:
         raise NotFound("no such run", code="run.not_found")
     return dict(row)
 
 
-async def _targets(conn: AsyncConnection, workspace_id: UUID, run_id: UUID) -> tuple[int, list[UUID]]:
+async def _targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> tuple[int, list[UUID]]:
     """How many targets a run has, and the first of them. Index: the primary key of `run_targets`."""
     of_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)
-    total = (await conn.execute(select(func.count()).select_from(run_targets).where(*of_run))).scalar_one()
+    total = await query.count(conn, run_targets, *of_run)
     first = select(run_targets.c.target_id).where(*of_run).order_by(run_targets.c.target_id)
-    return total, list((await conn.execute(first.limit(SHOWN_TARGETS))).scalars())
+    return total, await query.fetch_values(conn, first.limit(SHOWN_TARGETS))
 
 
-async def _steps(
-    conn: AsyncConnection, workspace_id: UUID, run_id: UUID, tally: Tally
-) -> list[dict[str, object]]:
-    edges = await conn.execute(
+async def _steps(conn: Connection, workspace_id: UUID, run_id: UUID, tally: Tally) -> list[dict[str, object]]:
+    edges = await query.fetch_records(
+        conn,
         select(run_needs.c.step_id, run_needs.c.needs)
         .where(run_needs.c.workspace_id == workspace_id, run_needs.c.run_id == run_id)
-        .order_by(run_needs.c.step_id, run_needs.c.needs)
+        .order_by(run_needs.c.step_id, run_needs.c.needs),
     )
     needs: dict[str, list[str]] = {}
     for step_id, need in edges:
         needs.setdefault(step_id, []).append(need)
-    rows = await conn.execute(
+    rows = await query.fetch_records(
+        conn,
         select(*_STEP_COLUMNS)
         .where(run_steps.c.workspace_id == workspace_id, run_steps.c.run_id == run_id)
-        .order_by(run_steps.c.position)
+        .order_by(run_steps.c.position),
     )
     return [
         dict(row) | {"needs": needs.get(row["step_id"], []), "jobs": tally.of_step(row["step_id"])}
-        for row in rows.mappings()
+        for row in rows
     ]

@@ -5,10 +5,10 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy import and_, exists
-from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.sql import select
 
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
+from runlane.db.pool import Connection
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.work.states import WorkStatus
 
@@ -35,8 +35,8 @@ class WorkLetters:
 
 
 async def list_letters(
-    conn: AsyncConnection, workspace_id: UUID, which: WorkLetters, request: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, which: WorkLetters, request: PageRequest
+) -> Page[dict[str, object]]:
     """Lists the dead letters of a workspace. Index: work_dead_letters_list.
 
     Raises:

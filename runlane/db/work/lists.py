@@ -8,9 +8,8 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, func, select
 from sqlalchemy.dialects.postgresql import array
-from sqlalchemy.ext.asyncio import AsyncConnection
 
-from runlane.db.engine import driver
+from runlane.db import query
 from runlane.db.paging import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.pool import Connection
 from runlane.db.tables import (
@@ -94,8 +93,8 @@ async def count_items(conn: Connection, workspace_id: UUID) -> list[dict[str, ob
 
 
 async def list_items(
-    conn: AsyncConnection, workspace_id: UUID, wanted: ItemFilter, request: PageRequest
-) -> Page:
+    conn: Connection, workspace_id: UUID, wanted: ItemFilter, request: PageRequest
+) -> Page[dict[str, object]]:
     """Lists items of a workspace with their last error.
 
     Indexes: work_items_list, work_items_source, work_items_key, work_items_pkey.
@@ -136,19 +135,19 @@ def _first_id(moment: datetime) -> UUID:
     return UUID(int=since_1970 // timedelta(milliseconds=1) << 80)
 
 
-async def get_item(conn: AsyncConnection, workspace_id: UUID, item_id: UUID) -> dict[str, object]:
+async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, object]:
     """Reads an item with its details, attempts, dead letters, and what waits for what, archived or not.
 
     Raises:
         NotFound: `work_item.not_found`.
     """
     statement = select(*_SHOWN).where(work_items.c.workspace_id == workspace_id, work_items.c.id == item_id)
-    row = (await conn.execute(statement)).mappings().one_or_none()
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such work item", code="work_item.not_found")
-    wide = await _wide(driver(conn), workspace_id, item_id)
+    wide = await _wide(conn, workspace_id, item_id)
     letters = await _rows_of(conn, work_dead_letters, workspace_id, item_id)
-    near = await find_neighbours(driver(conn), workspace_id, item_id)
+    near = await find_neighbours(conn, workspace_id, item_id)
     return {**row, **wide, "dead_letters": letters, **near}
 
 
@@ -162,7 +161,7 @@ async def _wide(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str
 
 
 async def _rows_of(
-    conn: AsyncConnection, table: Table, workspace_id: UUID, item_id: UUID
+    conn: Connection, table: Table, workspace_id: UUID, item_id: UUID
 ) -> list[dict[str, object]]:
     """Rows of an item, the oldest first; of very many only the newest."""
     statement = (
@@ -171,7 +170,7 @@ async def _rows_of(
         .order_by(*(table.c[name].desc() for name in ("epoch", "attempt") if name in table.c))
         .limit(MAX_SHOWN)
     )
-    rows = (await conn.execute(statement)).mappings().all()
+    rows = await query.fetch_records(conn, statement)
     return [_shown(dict(row)) for row in reversed(rows)]
 
 

@@ -1,0 +1,213 @@
+"""Run SQLAlchemy Core statements and raw SQL on an asyncpg connection, and return typed rows.
+
+Every function accepts a Core statement, with keyword arguments for its named `bindparam`s, or a SQL string,
+with positional arguments for `$1`, `$2` and so on. SQLAlchemy only compiles; asyncpg executes the statement,
+decodes the result and raises the errors. The caller owns the transaction.
+
+`None` always means SQL NULL, also in a jsonb column. Use `JSONB.NULL` to store a JSON null.
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from enum import Enum
+from functools import cache
+from types import NoneType, UnionType
+from typing import Any, Final, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+
+import orjson
+from sqlalchemy import (
+    ClauseElement,
+    ColumnElement,
+    DateTime,
+    FromClause,
+    Text,
+    any_,
+    func,
+    literal,
+    literal_column,
+    select,
+)
+from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql.asyncpg import PGDialect_asyncpg
+from sqlalchemy.util import LRUCache
+
+from runlane.db.pool import Connection, Record
+from runlane.errors import Defect
+
+RowT = TypeVar("RowT")
+Query: TypeAlias = ClauseElement | str
+Condition: TypeAlias = ColumnElement[bool]
+
+CACHE_SIZE: Final = 1_000
+"""Compiled statements kept per process. The cache is pruned to this size when it is 50% larger."""
+
+# The connection's codec serializes JSON, so values pass through. SQLAlchemy hands `JSONB.NULL` over as None.
+_DIALECT: Final = PGDialect_asyncpg(  # type: ignore[no-untyped-call]
+    json_serializer=lambda value: orjson.Fragment(b"null") if value is None else value
+)
+_CACHE: Final[LRUCache[Any, Any]] = LRUCache(CACHE_SIZE)
+
+
+def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *tuple[Any, ...]]:
+    """Compile a statement to `(sql, *arguments)`, the form that asyncpg's methods accept.
+
+    Statements that differ only in their values are compiled once.
+
+    Raises:
+        Defect: The statement has no place for one of the arguments.
+    """
+    if isinstance(statement, str):
+        if params:
+            raise Defect(f"Raw SQL takes positional arguments, but got {sorted(params)}.")
+        return (statement, *args)
+    if args:
+        raise Defect("A Core statement takes keyword arguments, but got positional ones.")
+    # SQLAlchemy has no public API for cached compilation without an engine. These are the calls that its own
+    # Connection makes; the version is pinned and this function is their only user.
+    compiled: Any
+    compiled, extracted, collected, _ = statement._compile_w_cache(
+        _DIALECT, compiled_cache=_CACHE, column_keys=[]
+    )
+    if unknown := params.keys() - compiled.binds.keys():
+        raise Defect(f"The statement has no parameters named {sorted(unknown)}.")
+    values = compiled.construct_params(params, extracted, escape_names=False, _collected_params=collected)
+    sql, names, processors = compiled.string, compiled.positiontup, compiled._bind_processors
+    if compiled.post_compile_params or compiled.literal_execute_params:
+        expanded = compiled._process_parameters_for_postcompile(values)
+        sql, names, processors = expanded.statement, expanded.positiontup, processors | expanded.processors
+    for name, process in processors.items():
+        if values.get(name) is not None:
+            values[name] = process(values[name])
+    return (sql, *(values[name] for name in names))
+
+
+async def execute(conn: Connection, statement: Query, /, *args: object, **params: object) -> int:
+    """Run a statement and return the number of rows it affected."""
+    status = await conn.execute(*to_sql(statement, *args, **params))
+    affected = status.rpartition(" ")[2]
+    return int(affected) if affected.isdigit() else 0
+
+
+async def fetch_records(
+    conn: Connection, statement: Query, /, *args: object, **params: object
+) -> list[Record]:
+    """Return untyped records, for results that are unpacked on the spot."""
+    return await conn.fetch(*to_sql(statement, *args, **params))
+
+
+async def fetch_all(
+    conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
+) -> list[RowT]:
+    """Return every row as an instance of the dataclass `row_type`; see `to_row`."""
+    return [to_row(record, row_type) for record in await fetch_records(conn, statement, *args, **params)]
+
+
+async def fetch_optional(
+    conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
+) -> RowT | None:
+    """Return the only row, or None if there is none.
+
+    Raises:
+        Defect: The statement returned several rows.
+    """
+    rows = await fetch_all(conn, statement, row_type, *args, **params)
+    if len(rows) > 1:
+        raise Defect(f"Expected one {row_type.__name__} row, but the statement returned {len(rows)}.")
+    return rows[0] if rows else None
+
+
+async def fetch_one(
+    conn: Connection, statement: Query, row_type: type[RowT], /, *args: object, **params: object
+) -> RowT:
+    """Return the only row.
+
+    Raises:
+        Defect: The statement returned no row or several.
+    """
+    row = await fetch_optional(conn, statement, row_type, *args, **params)
+    if row is None:
+        raise Defect(f"Expected one {row_type.__name__} row, but the statement returned none.")
+    return row
+
+
+async def fetch_value(conn: Connection, statement: Query, /, *args: object, **params: object) -> Any:
+    """Return the first column of the first row, or None if there is no row."""
+    return await conn.fetchval(*to_sql(statement, *args, **params))
+
+
+async def fetch_values(conn: Connection, statement: Query, /, *args: object, **params: object) -> list[Any]:
+    """Return the first column of every row."""
+    return [record[0] for record in await fetch_records(conn, statement, *args, **params)]
+
+
+async def exists(conn: Connection, table: FromClause, *conditions: Condition) -> bool:
+    """Return whether any row of a table or join meets all conditions."""
+    return bool(await fetch_value(conn, select(select(1).select_from(table).where(*conditions).exists())))
+
+
+async def count(conn: Connection, table: FromClause, *conditions: Condition) -> int:
+    """Count the rows of a table or join that meet all conditions."""
+    return int(await fetch_value(conn, select(func.count()).select_from(table).where(*conditions)))
+
+
+async def explain(conn: Connection, statement: Query, /, *args: object, **params: object) -> str:
+    """Return the query plan as text, without running the statement."""
+    sql, *arguments = to_sql(statement, *args, **params)
+    return "\n".join(await fetch_values(conn, f"EXPLAIN (COSTS OFF) {sql}", *arguments))
+
+
+def columns(table: FromClause, row_type: type, /, **computed: ColumnElement[Any]) -> list[ColumnElement[Any]]:
+    """Return one column per field of `row_type`: the expression in `computed`, or else the table's column."""
+    stored = [table.c[name] for name in _converters(row_type) if name not in computed]
+    return [*stored, *(expression.label(name) for name, expression in computed.items())]
+
+
+def to_row(record: Record, row_type: type[RowT]) -> RowT:
+    """Build a dataclass from the columns named like its fields. Other columns are ignored.
+
+    Values are converted for fields annotated as an enum, a tuple or a frozenset, optional or not.
+    """
+    values = {}
+    dataclass: type = row_type
+    for name, convert in _converters(dataclass).items():
+        value = record[name]
+        values[name] = value if convert is None or value is None else convert(value)
+    return row_type(**values)
+
+
+@cache
+def _converters(row_type: type) -> dict[str, Callable[[Any], object] | None]:
+    hints = get_type_hints(row_type)
+    return {field.name: _converter(hints[field.name]) for field in dataclasses.fields(row_type) if field.init}
+
+
+def _converter(hint: object) -> Callable[[Any], object] | None:
+    origin: Any = get_origin(hint)
+    members = [member for member in get_args(hint) if member not in (NoneType, ...)]
+    inner = _converter(members[0]) if len(members) == 1 else None
+    if origin in (Union, UnionType):
+        return inner
+    if origin in (tuple, frozenset, list):
+        return lambda values: origin(values if inner is None else map(inner, values))
+    return hint if isinstance(hint, type) and issubclass(hint, Enum) else None
+
+
+def any_of(column: ColumnElement[Any], values: Iterable[object]) -> Condition:
+    """Build `column = ANY($1)`. Unlike `in_`, it is one prepared statement for any list size."""
+    return column == any_(literal(list(values), ARRAY(column.type)))
+
+
+def inline(constant: str) -> ColumnElement[str]:
+    """Write a constant into the SQL text, so that generic plans can use partial indexes. Never pass input."""
+    return literal_column("'" + constant.replace("'", "''") + "'", Text)
+
+
+def clock_timestamp() -> ColumnElement[datetime]:
+    """Build the database's current time, which keeps advancing during a transaction."""
+    return func.clock_timestamp(type_=DateTime(timezone=True))
+
+
+def old(column: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Refer, in RETURNING, to a column's value before the statement. It is NULL for an inserted row."""
+    return literal_column(f'old."{column.name}"', column.type)
