@@ -3,9 +3,9 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import asyncpg
 from temporalio.exceptions import ApplicationError
 
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.errors import RunlaneError, Unavailable
 
 
@@ -16,5 +16,5 @@ async def translated() -> AsyncIterator[None]:
         yield
     except RunlaneError as error:
         raise ApplicationError(error.detail, type=error.code, non_retryable=not error.retryable) from error
-    except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+    except DRIVER_ERRORS as error:
         raise ApplicationError(str(error), type=Unavailable.default_code) from error

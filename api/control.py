@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID, uuid4
 
-import asyncpg
 import orjson
 import structlog
 
 from runlane import names
 from runlane.db import presence
-from runlane.db.notices import listening
+from runlane.db.notices import listen_forever
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Connection, Pool
 from runlane.db.sweeps.silent_workers import note_replica
 from runlane.db.workers import Worker, stale_incarnation
@@ -36,8 +36,6 @@ _BACKLOG: Final = 256
 """Messages that wait for one worker; one that reads slower is cut off, and catches up by heartbeat."""
 
 _REMEMBERED_REJECTIONS: Final = 1000
-_RETRY_S: Final = 0.5
-_DATABASE_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError)
 
 Message = Mapping[str, object]
 
@@ -98,7 +96,10 @@ class ControlHub:
 
     async def start(self) -> None:
         """Starts listening and confirming."""
-        loops: list[Coroutine[None, None, None]] = [self._listen_forever(), self._confirm_forever()]
+        loops: list[Coroutine[None, None, None]] = [
+            listen_forever(self._pool, {names.CONTROL_CHANNEL: self._route}),
+            self._confirm_forever(),
+        ]
         self._loops = [asyncio.create_task(loop) for loop in loops]
 
     def begin_shutdown(self) -> None:
@@ -176,7 +177,7 @@ class ControlHub:
             async with self._pool.acquire() as conn, conn.transaction():
                 if await presence.disconnect_if_gone(conn, worker_id, incarnation):
                     log.warning("worker_disconnected", worker_id=str(worker_id))
-        except _DATABASE_ERRORS as error:
+        except DRIVER_ERRORS as error:
             # Left to the confirming loop: it finds every stream that nobody confirms.
             log.warning("worker_disconnect_unnoted", worker_id=str(worker_id), error=type(error).__name__)
 
@@ -216,23 +217,6 @@ class ControlHub:
         for stream in held:
             if stream.worker_id not in valid:
                 stream.close()
-
-    async def _listen_forever(self) -> None:
-        while True:
-            try:
-                await self._listen()
-            except Exception as error:  # noqa: BLE001  # without this loop no cancel would arrive at once
-                log.warning("control_channel_lost", error=repr(error))
-            await asyncio.sleep(_RETRY_S)
-
-    async def _listen(self) -> None:
-        heard: asyncio.Queue[str | None] = asyncio.Queue()
-        async with self._pool.acquire() as conn, listening(conn, names.CONTROL_CHANNEL, heard.put_nowait):
-            while (text := await heard.get()) is not None:
-                try:
-                    await self._route(text)
-                except ValueError:
-                    log.warning("control_notice_malformed", size_bytes=len(text.encode()))
 
     async def _route(self, text: str) -> None:
         notice: object = orjson.loads(text)

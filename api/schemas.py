@@ -40,7 +40,7 @@ class Request(BaseModel):
 class Answer(BaseModel):
     """Base of everything that is answered."""
 
-    model_config = ConfigDict(frozen=True)
+    model_config = ConfigDict(frozen=True, from_attributes=True)
 
 
 NetworkRef = Annotated[

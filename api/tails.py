@@ -6,29 +6,24 @@ remembers.
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
 import orjson
-import structlog
 
 from runlane import names
 from runlane.db import tails
-from runlane.db.notices import listening
+from runlane.db.notices import listen_forever
 from runlane.db.pool import Pool
 from runlane.errors import Conflict, Unavailable
-
-log = structlog.get_logger(__name__)
 
 MOST_ONLOOKERS: Final = 100
 """Of one process; each holds a connection of a caller."""
 
 _BACKLOG: Final = 256
 """Pieces that wait for one onlooker; one that reads slower misses lines, and sees it by their numbers."""
-
-_RETRY_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +85,9 @@ class TailHub:
             return
         self._onlookers.setdefault(job_id, set()).add(onlooker)
         if self._listening is None:
-            self._listening = asyncio.create_task(self._listen_forever())
+            self._listening = asyncio.create_task(
+                listen_forever(self._pool, {names.TAILS_CHANNEL: self._route})
+            )
         try:
             yield onlooker
         finally:
@@ -123,21 +120,6 @@ class TailHub:
         if not self._onlookers and self._listening is not None:
             self._listening.cancel()
             self._listening = None
-
-    async def _listen_forever(self) -> None:
-        while True:
-            try:
-                await self._listen()
-            except Exception as error:  # noqa: BLE001  # without this loop onlookers would see nothing
-                log.warning("tails_channel_lost", error=repr(error))
-            await asyncio.sleep(_RETRY_S)
-
-    async def _listen(self) -> None:
-        heard: asyncio.Queue[str | None] = asyncio.Queue()
-        async with self._pool.acquire() as conn, listening(conn, names.TAILS_CHANNEL, heard.put_nowait):
-            while (text := await heard.get()) is not None:
-                with suppress(ValueError):
-                    self._route(text)
 
     def _route(self, text: str) -> None:
         notice: object = orjson.loads(text)

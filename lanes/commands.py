@@ -19,10 +19,9 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from lanes.letters import describe
 from runlane import names
-from runlane.backoff import pause
 from runlane.db import commands, schedules
 from runlane.db.commands import Command, CommandKind
-from runlane.db.notices import listening
+from runlane.db.notices import run_on_notify
 from runlane.db.pool import Pool, open_pool
 from runlane.events import scrub_text
 from runlane.settings import Settings
@@ -85,22 +84,10 @@ async def _connect(settings: Settings) -> Client:
 
 
 async def _relay(pool: Pool, client: Client, limits: Limits, stop: asyncio.Event) -> None:
-    wake, deaf = asyncio.Event(), asyncio.Event()
+    async def step() -> bool:
+        return (await relay_once(pool, client, limits)).done > 0
 
-    def hear(notice: str | None) -> None:
-        if notice is None:
-            deaf.set()
-        wake.set()
-
-    async with pool.acquire() as listener, listening(listener, names.COMMANDS_CHANNEL, hear):
-        while not stop.is_set():
-            wake.clear()
-            relayed = await relay_once(pool, client, limits)
-            if deaf.is_set():
-                # The pool mends itself unseen: without this every later command would wait for a poll.
-                raise ConnectionResetError("the connection that hears of commands is gone")
-            if relayed.done == 0:
-                await pause(POLL, wake, stop)
+    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL, stop)
 
 
 async def relay_once(pool: Pool, client: Client, limits: Limits) -> Relayed:

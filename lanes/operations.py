@@ -7,9 +7,8 @@ from typing import Final
 import structlog
 
 from runlane import names
-from runlane.backoff import pause
 from runlane.db import operations
-from runlane.db.notices import listening
+from runlane.db.notices import run_on_notify
 from runlane.db.pool import Pool, open_pool
 from runlane.settings import Settings
 
@@ -26,23 +25,14 @@ async def run_operations(settings: Settings, stop: asyncio.Event) -> None:
         OSError, asyncpg.PostgresError: the database is away, or a deadlock; the supervisor starts it again.
     """
     pool = await open_pool(settings.database_system_url, size=2, name="runlane-operations")
-    wake, deaf = asyncio.Event(), asyncio.Event()
 
-    def hear(notice: str | None) -> None:
-        if notice is None:
-            deaf.set()
-        wake.set()
+    async def step() -> bool:
+        if chunks := await carry_on(pool, stop):
+            log.info("operations_carried_on", chunks=chunks)
+        return False
 
     try:
-        async with pool.acquire() as listener, listening(listener, names.OPERATIONS_CHANNEL, hear):
-            while not stop.is_set():
-                wake.clear()
-                chunks = await carry_on(pool, stop)
-                if deaf.is_set():
-                    raise ConnectionResetError("the connection that hears of operations is gone")
-                if chunks:
-                    log.info("operations_carried_on", chunks=chunks)
-                await pause(POLL, wake, stop)
+        await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, POLL, stop)
     finally:
         await pool.close()
 

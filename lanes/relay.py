@@ -23,6 +23,7 @@ from runlane import names, stream
 from runlane.backoff import pause
 from runlane.db import dead_letters, lanes, outbox
 from runlane.db.locks import RELAY_LEADER, try_hold
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import COMMAND_TIMEOUT_S, Connection, prepare, session_settings
 from runlane.errors import Defect
 from runlane.events import BusEvent
@@ -103,7 +104,7 @@ async def _connection(url: str) -> AsyncIterator[Connection]:
         await prepare(conn)
         yield conn
     finally:
-        with suppress(OSError, asyncpg.PostgresError, asyncpg.InterfaceError):
+        with suppress(*DRIVER_ERRORS):
             await conn.close(timeout=2)
 
 

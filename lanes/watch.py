@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-import asyncpg
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
@@ -14,6 +13,7 @@ from temporalio.service import RPCError
 from lanes.outages import is_transient
 from runlane.backoff import pause
 from runlane.db.losses import begin_outage, end_outages
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Pool, open_pool
 from runlane.settings import Settings
 
@@ -80,7 +80,7 @@ async def _look(pool: Pool, server: str, probe: Probe, sight: Sight) -> None:
                 await begin_outage(conn, server, now - sight.answered_at)
             if is_up:
                 await end_outages(conn, server)
-    except (OSError, TimeoutError, asyncpg.PostgresError, asyncpg.InterfaceError):
+    except DRIVER_ERRORS:
         return
     if is_up:
         sight.answered_at, sight.has_failed, sight.is_settled = now, False, True

@@ -14,7 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import outbox, preparing, scope
+from runlane.db import locks, outbox, preparing, scope
 from runlane.db.guards import step_may
 from runlane.db.pool import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -61,9 +61,6 @@ JOIN tools t ON t.id = s.tool_id
 WHERE s.run_id = $1 AND s.step_id = $2 AND h.closed_at IS NULL
 FOR SHARE OF h FOR NO KEY UPDATE OF s
 """
-
-# Shares of two steps that overlap would keep a cancel, which needs the row alone, from it until all is there.
-_TURN: Final = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _TARGETS = """FROM run_targets r
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL"""
@@ -147,7 +144,8 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admitted:
     One transaction of the caller. Harmless when repeated: it goes on behind the cursor. Steps of one run take
     turns.
     """
-    await conn.execute(_TURN, f"admit/{run_id}")
+    # Admit one step at a time: overlapping shared locks on the run's row would starve a cancel.
+    await locks.lock(conn, f"admit/{run_id}")
     step = await conn.fetchrow(_STEP, run_id, step_id)
     if step is None or step["status"] != StepStatus.RUNNING or step["admitted_at"] is not None:
         return Admitted(0, is_done=True)

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from runlane import names
 from runlane.blackouts import Once, Policy, Weekly, check_window, open_until
-from runlane.db import nudges, outbox
+from runlane.db import locks, nudges, outbox
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.guards import LIVE_JOB, PENDING
 from runlane.db.networks import keep_network
@@ -66,8 +66,6 @@ class OpenWindow:
 
 _COLUMNS: Final = """id, target_id, group_id, tag, network_id, policy, starts_at, ends_at, weekdays, begins,
   ends, time_zone, reason, created_by, created_at"""
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('blackouts/' || $1::uuid::text, 0))"
 
 _COUNT: Final = "SELECT count(*) FROM blackout_windows WHERE workspace_id = $1"
 
@@ -156,7 +154,7 @@ async def add_window(conn: Connection, wanted: NewWindow, act: Act) -> Mapping[s
         network_id = await keep_network(conn, workspace_id, wanted.network)
     if wanted.target_id and not await conn.fetchval(_IS_TARGET, workspace_id, wanted.target_id):
         raise NotFound("no such target", code="target.not_found")
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"blackouts/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_WINDOWS:
         raise Conflict(f"there are {MAX_WINDOWS} windows already", code="blackout.too_many")
     once = (when.starts_at, when.ends_at) if isinstance(when, Once) else (None, None)

@@ -11,7 +11,7 @@ from datetime import timedelta
 from uuid import UUID
 
 from runlane import names
-from runlane.db import blackouts, connectors, limits, outbox, pauses, rates, scope, sharing
+from runlane.db import blackouts, connectors, limits, locks, outbox, pauses, rates, scope, sharing
 from runlane.db.guards import IN_PROGRESS, PENDING, job_may
 from runlane.db.limits import Room
 from runlane.db.pool import Connection, Record
@@ -69,7 +69,7 @@ _RUNNABLE_SHAPE = "j.target_id IS NOT NULL AND j.spec IS NOT NULL"
 # A shared worker stands in the platform's network, where a workspace has no networks of its own; one that is
 # bound to a network contacts nothing else.
 _BEGIN = f"""
-SELECT pg_advisory_xact_lock(hashtextextended($2, 0)), d.workspace_id, d.task_queue, t.toolset, s.tool_id,
+SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_id,
        t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
        CASE WHEN w.scope = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id,

@@ -13,7 +13,7 @@ from sqlalchemy import select
 
 from runlane import names
 from runlane.connectors import Connector
-from runlane.db import connectors
+from runlane.db import connectors, locks
 from runlane.db.acts import Act, Action
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
@@ -46,7 +46,6 @@ class NewProfile:
     options: Mapping[str, object]
 
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('config_profiles/' || $1::uuid::text, 0))"
 _COUNT: Final = "SELECT count(*) FROM config_profiles WHERE workspace_id = $1 AND (tool_id, name) <> ($2, $3)"
 
 _SAVE: Final = """
@@ -80,7 +79,7 @@ async def save_profile(conn: Connection, wanted: NewProfile, act: Act) -> dict[s
     _check(wanted, connector)
     tool_id = wanted.tool_id if connector is None else connector.tool_id
     key = (wanted.workspace_id, tool_id, wanted.name)
-    await conn.execute(_LOCK, wanted.workspace_id)
+    await locks.lock(conn, f"config_profiles/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, *key) >= MAX_PROFILES:
         detail = f"a workspace has at most {MAX_PROFILES} profiles"
         raise Conflict(detail, code="config_profile.too_many")

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from runlane import names
 from runlane.connectors import Connector, Manifest, read_manifest
-from runlane.db import nudges
+from runlane.db import locks, nudges
 from runlane.db.acts import Act, Action
 from runlane.db.pool import Connection, Record
 from runlane.db.rule_deeds import RuleDeed, tell
@@ -38,11 +38,6 @@ class NewConnector:
 
 _COLUMNS: Final = """c.id, c.workspace_id, c.slug, c.tool_id, t.version, t.category, t.fans_out, t.enabled,
        c.image, c.digest, c.manifest, c.created_by, c.created_at, c.updated_at"""
-
-# Additions of one scope follow each other, so that none is counted twice or forgotten.
-_LOCK: Final = """
-SELECT pg_advisory_xact_lock(hashtextextended('connectors/' || coalesce($1::uuid::text, ''), 0))
-"""
 
 _COUNT: Final = "SELECT count(*) FROM connectors WHERE workspace_id IS NOT DISTINCT FROM $1"
 
@@ -114,7 +109,7 @@ async def add_connector(conn: Connection, wanted: NewConnector, act: Act) -> Map
             manifest finds something else or from something else; `connector.too_many`.
     """
     manifest, workspace_id = wanted.manifest, wanted.workspace_id
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"connectors/{workspace_id}")
     found = await conn.fetchrow(_FIND, workspace_id, manifest.slug)
     if found is not None and found["manifest"] == manifest.as_json():
         return {**found, "is_changed": False}

@@ -8,7 +8,7 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane import names
-from runlane.db import connectors, outbox
+from runlane.db import connectors, locks, outbox
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.config_profiles import with_profiles
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
@@ -40,7 +40,6 @@ class Found:
     version: int | None = None
 
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 _COUNT: Final = """
 SELECT count(*)::int FROM workflow_definitions WHERE workspace_id = $1 AND deleted_at IS NULL AND name <> $2
 """
@@ -124,7 +123,7 @@ async def save_definition(
     await with_profiles(conn, workspace_id, definition)
     if definition.name in BUILTIN:
         raise Conflict("a built-in definition has this name", code="definition.builtin")
-    await conn.execute(_LOCK, f"definitions/{workspace_id}")
+    await locks.lock(conn, f"definitions/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id, definition.name) >= MAX_DEFINITIONS:
         detail = f"a workspace has at most {MAX_DEFINITIONS} definitions"
         raise Conflict(detail, code="definition.too_many")

@@ -11,11 +11,10 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import limits, rates
+from runlane.db import limits, locks, rates
 from runlane.db.blackouts import hold_step
 from runlane.db.pauses import is_paused
 from runlane.db.pool import Connection, Record
-from runlane.db.runs import CALLS_LOCK
 from runlane.db.taking import SUSPECT, Group, StepCall, StepTaker, StepWork, has_live_jobs
 from runlane.waiting import tool_off
 
@@ -74,8 +73,6 @@ class Batches:
     dispatches: list[Dispatch] = field(default_factory=list)
     steps: list[StepWork] = field(default_factory=list)
 
-
-_SHARE_CALLS = f"SELECT pg_advisory_xact_lock_shared(hashtextextended({CALLS_LOCK}, 0))"
 
 _REPEATED = """
 SELECT d.id, d.step_id, s.tool_id, d.task_queue, d.priority, d.size, t.timeout_s, t.parallelism
@@ -147,7 +144,7 @@ async def next_batches(conn: Connection, call: NextBatches) -> Batches:
 
     Order: priority, then oldest first, inside each step. Uses the partial index `jobs_dispatchable`.
     """
-    await conn.execute(_SHARE_CALLS, call.run_id)
+    await locks.lock_shared(conn, locks.run_dispatch(call.run_id))
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)
     dispatches = [Dispatch(*row) for row in repeated]
     steps: list[StepWork] = []

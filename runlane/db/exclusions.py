@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import cancel, nudges, outbox, scope
+from runlane.db import cancel, locks, nudges, outbox, scope
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.guards import LIVE_JOB, PENDING
 from runlane.db.networks import keep_network
@@ -39,11 +39,6 @@ class NewExclusion:
 
 
 _COLUMNS: Final = "id, workspace_id, target_id, network_id, kind, value, reason, created_by, created_at"
-
-# Additions of one scope follow each other, so that none is counted twice or forgotten.
-_LOCK: Final = """
-SELECT pg_advisory_xact_lock(hashtextextended('exclusions/' || coalesce($1::uuid::text, ''), 0))
-"""
 
 _COUNT: Final = "SELECT count(*) FROM exclusions WHERE workspace_id IS NOT DISTINCT FROM $1"
 
@@ -96,7 +91,7 @@ async def add_exclusion(conn: Connection, wanted: NewExclusion, act: Act) -> Map
     network_id = None
     if wanted.workspace_id is not None and wanted.network is not None:
         network_id = await keep_network(conn, wanted.workspace_id, wanted.network)
-    await conn.execute(_LOCK, wanted.workspace_id)
+    await locks.lock(conn, f"exclusions/{wanted.workspace_id}")
     where = (wanted.workspace_id, wanted.target_id, network_id, parsed.kind, parsed.value)
     same = await conn.fetchrow(_SAME, *where)
     if same is not None:

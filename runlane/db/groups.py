@@ -12,11 +12,13 @@ from uuid import UUID
 
 from sqlalchemy import func, or_, select
 
+from runlane.db import locks
+from runlane.db.crud import check_version
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.selections import OF_GROUP, missing_targets
 from runlane.db.tables import target_group_members, target_groups, targets
-from runlane.errors import Conflict, Invalid, NotFound, Stale
+from runlane.errors import Conflict, Invalid, NotFound
 from runlane.given_names import check_given_name
 from runlane.tools.target_files import check_tags
 from runlane.tools.targets import parse_target
@@ -48,8 +50,6 @@ class GroupEdit:
     name: str | None = None
     tags: Sequence[str] | None = None
 
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _COUNT: Final = "SELECT count(*)::int FROM target_groups WHERE workspace_id = $1"
 
@@ -132,7 +132,7 @@ async def create_group(
     """
     check_given_name(name)
     rule = _rule(tags)
-    await conn.execute(_LOCK, f"groups/{workspace_id}")
+    await locks.lock(conn, f"groups/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_GROUPS:
         raise Conflict(f"a workspace has at most {MAX_GROUPS} groups", code="group.too_many")
     row = await conn.fetchrow(_INSERT, workspace_id, name, rule, created_by)
@@ -153,12 +153,11 @@ async def edit_group(
         Conflict: `group.duplicate`.
     """
     row = await _hold(conn, workspace_id, group_id)
-    if row["version"] != edit.version:
-        raise Stale(f"the group was changed: it is version {row['version']} now")
+    check_version("group", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
     check_given_name(name)
     rule = row["tags"] if edit.tags is None else _rule(edit.tags)
-    await conn.execute(_LOCK, f"groups/{workspace_id}")
+    await locks.lock(conn, f"groups/{workspace_id}")
     if await conn.fetchval(_IS_TAKEN, workspace_id, name, group_id):
         raise _duplicate()
     (edited,) = await conn.fetch(_EDIT, workspace_id, group_id, name, rule)

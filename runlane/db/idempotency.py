@@ -12,6 +12,7 @@ from uuid import UUID
 import orjson
 
 from runlane import names
+from runlane.db import locks
 from runlane.db.pool import Connection
 from runlane.errors import Conflict, Invalid
 
@@ -69,10 +70,7 @@ async def begin(conn: Connection, request: IdempotentRequest) -> Answer | None:
         InFlight: another transaction holds the key.
         Invalid: the key was used with another body (`idempotency.body_mismatch`).
     """
-    is_ours = await conn.fetchval(
-        "SELECT pg_try_advisory_xact_lock(hashtextextended($1, 0))",
-        f"idempotency/{request.workspace_id}/{request.route}/{request.key}",
-    )
+    is_ours = await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}")
     if not is_ours:
         raise InFlight("a request with this Idempotency-Key is in flight")
     row = await conn.fetchrow(

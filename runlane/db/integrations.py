@@ -12,14 +12,15 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane import names
-from runlane.db import integration_secrets, outbox
+from runlane.db import integration_secrets, locks, outbox
 from runlane.db.acts import Act
 from runlane.db.calling import call
+from runlane.db.crud import check_version
 from runlane.db.integration_secrets import Place
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.tables import integrations
-from runlane.errors import Conflict, Invalid, NotFound, Stale
+from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import EVENT_CATALOG, Severity, envelope
 from runlane.events.delivery_payloads import IntegrationPayload, IntegrationSettingsUpdated
 from runlane.integrations import Kind, filter_faults
@@ -66,8 +67,6 @@ class Edit:
     min_severity: Severity | None = None
     is_ordered: bool | None = None
 
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('integrations/' || $1::uuid::text, 0))"
 
 _COUNT: Final = "SELECT count(*)::int FROM integrations WHERE workspace_id = $1 AND deleted_at IS NULL"
 
@@ -136,7 +135,7 @@ async def connect(conn: Connection, wanted: NewIntegration, keyring: Keyring, ac
         Unavailable: `secret.no_key`.
     """
     _check_events(wanted.kind, wanted.events)
-    await conn.execute(_LOCK, wanted.workspace_id)
+    await locks.lock(conn, f"integrations/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_INTEGRATIONS:
         detail = f"a workspace has at most {MAX_INTEGRATIONS} integrations"
         raise Conflict(detail, code="integration.too_many")
@@ -171,8 +170,7 @@ async def edit(conn: Connection, of: Place, wanted: Edit, keyring: Keyring, act:
         Invalid, Conflict, Unavailable: as `connect`.
     """
     row = await _hold(conn, of)
-    if row["version"] != wanted.version:
-        raise Stale(f"the integration was changed: it is version {row['version']} now")
+    check_version("integration", current=row["version"], expected=wanted.version)
     name, events = wanted.name or row["name"], row["events"] if wanted.events is None else wanted.events
     now = {
         "name": name,
@@ -184,7 +182,7 @@ async def edit(conn: Connection, of: Place, wanted: Edit, keyring: Keyring, act:
     _check_events(Kind(row["kind"]), events)
     if now["config"] != row["config"] and wanted.secrets is None:
         await _check_no_secrets(conn, of)
-    await conn.execute(_LOCK, of.workspace_id)
+    await locks.lock(conn, f"integrations/{of.workspace_id}")
     await _check_name(conn, of.workspace_id, name, of.integration_id)
     (edited,) = await conn.fetch(_EDIT, of.workspace_id, of.integration_id, *now.values())
     if wanted.secrets is not None:

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.db.locks import TRY_LOCK, lane_turn
+from runlane.db.locks import lane_turn, try_lock_sql
 from runlane.db.pool import Connection
 
 INBOX_RETENTION: Final = timedelta(days=8)
@@ -26,7 +26,7 @@ _TAKE_TURN: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
   bus.published_seq, lane.paused_at IS NOT NULL AS is_paused
 FROM lane_checkpoints lane CROSS JOIN bus_state bus
-WHERE lane.lane = $1 AND {TRY_LOCK.format(name="$2")}
+WHERE lane.lane = $1 AND {try_lock_sql("$2")}
 FOR UPDATE OF lane
 """
 

@@ -1,34 +1,69 @@
-"""Advisory locks: who may do what there must be one of. No other module names a lock."""
+"""PostgreSQL advisory locks.
 
+A lock is identified by the 64-bit hash of its name, by convention `<kind>/<id>`. It is released when the
+transaction ends, unless stated otherwise.
+"""
+
+from collections.abc import Iterable
 from typing import Final
+from uuid import UUID
 
 from runlane.db.pool import Connection
-
-_CLASS: Final = 0x52554E4C
-"""First half of the key of all our locks, apart from those of other programs in the same database."""
-
-TRY_LOCK: Final = f"pg_try_advisory_xact_lock({_CLASS}, hashtext({{name}}))"
-"""Condition of a statement that takes a lock until the end of the transaction. Never waits."""
 
 RELAY_LEADER: Final = "relay.leader"
 RELAY_TURN: Final = "relay.turn"
 SUMMARIES: Final = "summaries"
 
-_TRY_LOCK: Final = f"SELECT {TRY_LOCK.format(name='$1')}"
+_INVENTORY_NAMESPACE: Final = 0x494E_5645
 
 
 def lane_turn(lane: str) -> str:
-    """Lock under which one instance at a time drives a lane."""
+    """Name the lock that lets one process at a time consume a lane."""
     return f"lane.{lane}"
 
 
+def run_dispatch(run_id: UUID) -> str:
+    """Name the lock that dispatch calls share and that adopting the run takes exclusively.
+
+    Adoption therefore waits for calls that an earlier workflow left running. Locking the run's row instead
+    would also block result merges, which refer to it.
+    """
+    return f"dispatch/{run_id}"
+
+
+def lock_sql(name_sql: str) -> str:
+    """Return `lock` as a SQL expression, to save a round trip. `name_sql` is an expression such as `$2`."""
+    return f"pg_advisory_xact_lock(hashtextextended({name_sql}, 0))"
+
+
+def try_lock_sql(name_sql: str) -> str:
+    """Return `try_lock` as a SQL condition. `name_sql` is an expression such as `$2`."""
+    return f"pg_try_advisory_xact_lock(hashtextextended({name_sql}, 0))"
+
+
+async def lock(conn: Connection, name: str) -> None:
+    """Wait for an exclusive lock."""
+    await conn.execute(f"SELECT {lock_sql('$1')}", name)
+
+
+async def lock_shared(conn: Connection, name: str) -> None:
+    """Wait for a shared lock."""
+    await conn.execute("SELECT pg_advisory_xact_lock_shared(hashtextextended($1, 0))", name)
+
+
 async def try_lock(conn: Connection, name: str) -> bool:
-    """Takes a lock until the end of the transaction; False when another has it. Never waits."""
-    taken: bool = await conn.fetchval(_TRY_LOCK, name)
-    return taken
+    """Take an exclusive lock without waiting. Return False if another session holds it."""
+    return bool(await conn.fetchval(f"SELECT {try_lock_sql('$1')}", name))
 
 
 async def try_hold(conn: Connection, name: str) -> bool:
-    """Takes a lock for as long as the connection lives; False when another has it. Never waits."""
-    taken: bool = await conn.fetchval("SELECT pg_try_advisory_lock($1, hashtext($2))", _CLASS, name)
-    return taken
+    """Like `try_lock`, but keep the lock until the connection closes."""
+    return bool(await conn.fetchval("SELECT pg_try_advisory_lock(hashtextextended($1, 0))", name))
+
+
+async def lock_inventory(conn: Connection, subject_ids: Iterable[UUID]) -> None:
+    """Lock the inventory of targets and assets, in key order so that concurrent merges cannot deadlock."""
+    # The last four bytes of a UUIDv7 are random.
+    if keys := sorted({int.from_bytes(each.bytes[-4:], signed=True) for each in subject_ids}):
+        statement = "SELECT pg_advisory_xact_lock($1::int4, key) FROM unnest($2::int4[]) AS key"
+        await conn.execute(statement, _INVENTORY_NAMESPACE, keys)

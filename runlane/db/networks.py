@@ -14,12 +14,13 @@ from sqlalchemy import Text, cast, select
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from runlane import names
-from runlane.db import outbox
+from runlane.db import locks, outbox
 from runlane.db.acts import Act, Action, Deed, acted
+from runlane.db.crud import check_version
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.tables import internal_networks as networks
-from runlane.errors import Conflict, NotFound, Stale
+from runlane.errors import Conflict, NotFound
 from runlane.given_names import check_given_name
 from runlane.tools.cidrs import parse_cidrs
 
@@ -53,8 +54,6 @@ class Reach:
 
 
 _COLUMNS: Final = "id, workspace_id, name, cidrs::text[] AS cidrs, version, created_by, created_at"
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _COUNT: Final = "SELECT count(*)::int FROM internal_networks WHERE workspace_id = $1"
 
@@ -141,7 +140,7 @@ async def create_network(
     """
     check_given_name(name)
     parsed = parse_cidrs(cidrs)
-    await conn.execute(_LOCK, f"networks/{workspace_id}")
+    await locks.lock(conn, f"networks/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_NETWORKS:
         raise Conflict(f"a workspace has at most {MAX_NETWORKS} networks", code="network.too_many")
     row = await conn.fetchrow(_INSERT, workspace_id, name, parsed, act.name)
@@ -162,14 +161,13 @@ async def edit_network(
         Conflict: `network.duplicate`; `network.in_use`, targets would be outside of it.
     """
     row = await _hold(conn, workspace_id, network_id)
-    if row["version"] != edit.version:
-        raise Stale(f"the network was changed: it is version {row['version']} now")
+    check_version("network", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
     check_given_name(name)
     cidrs = row["cidrs"] if edit.cidrs is None else parse_cidrs(edit.cidrs)
     if outside := [each["value"] for each in await conn.fetch(_OUTSIDE, workspace_id, network_id, cidrs)]:
         raise Conflict(f"targets would be outside of it: {', '.join(outside)}", code="network.in_use")
-    await conn.execute(_LOCK, f"networks/{workspace_id}")
+    await locks.lock(conn, f"networks/{workspace_id}")
     if await conn.fetchval(_IS_TAKEN, workspace_id, name, network_id):
         raise _duplicate()
     (edited,) = await conn.fetch(_EDIT, workspace_id, network_id, name, cidrs)

@@ -8,7 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import outbox
+from runlane.db import locks, outbox
 from runlane.db.acts import Act, Action, Deed, acted
 from runlane.db.keys import READERS
 from runlane.db.pool import Connection, Record
@@ -53,8 +53,6 @@ _RULE_COLUMNS: Final = """id, name, event_types, min_severity, target_id, group_
   created_by, created_at, updated_at"""
 
 _MUTE_COLUMNS: Final = "id, rule, event_type, target_id, until, reason, created_by, created_at"
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('notifications/' || $1::uuid::text, 0))"
 
 _RULES: Final = f"""
 SELECT workspace_id, {_RULE_COLUMNS} FROM notification_rules
@@ -170,7 +168,7 @@ async def save_rule(conn: Connection, wanted: NewRule, act: Act) -> Mapping[str,
     if strangers := sorted(set(wanted.recipients) - everybody):
         detail = f"no valid key of this name reads notifications: {strangers[0]!r}"
         raise Invalid(detail, code="notification.recipient", fields={"recipients": detail})
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"notifications/{workspace_id}")
     others = [row for row in await conn.fetch(_RULES, [workspace_id]) if row["name"] != wanted.name]
     if len(others) >= MAX_RULES:
         raise Conflict(f"there are {MAX_RULES} rules already", code="notification.too_many_rules")
@@ -215,7 +213,7 @@ async def mute(conn: Connection, wanted: NewMute, act: Act) -> Mapping[str, obje
     rules = {str(row["name"]) for row in await list_rules(conn, workspace_id)}
     if about.rule is not None and about.rule not in rules:
         raise NotFound("no such rule", code="notification.rule_not_found")
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"notifications/{workspace_id}")
     if len(await conn.fetch(_MUTES, [workspace_id])) >= MAX_MUTES:
         raise Conflict(f"there are {MAX_MUTES} mutes already", code="notification.too_many_mutes")
     which = (about.rule, about.type, about.target_id)

@@ -1,4 +1,8 @@
-"""What an error of the database says: that the server was away, full or busy, or that a value is refused."""
+"""Classify database errors: outages, timeouts and rejected values.
+
+Errors raised by work-item handlers are classified separately, by SQLSTATE, in `runlane.work.failures`: they
+can come from any driver or database, and that module must not import asyncpg.
+"""
 
 from typing import Final
 

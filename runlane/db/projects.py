@@ -13,13 +13,14 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane import names
-from runlane.db import outbox
+from runlane.db import locks, outbox
 from runlane.db.acts import Act
+from runlane.db.crud import check_version
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.selections import keep_groups, missing_targets
 from runlane.db.tables import assets, project_assets, projects
-from runlane.errors import Conflict, Invalid, NotFound, Stale
+from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.automation_payloads import ProjectPayload
 from runlane.given_names import check_given_name
@@ -43,8 +44,6 @@ class ProjectEdit:
     name: str | None = None
     rules: Sequence[Rule] | None = None
 
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('projects/' || $1::uuid::text, 0))"
 
 _COUNT: Final = "SELECT count(*)::int FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL"
 
@@ -107,7 +106,7 @@ async def create_project(
     """
     check_given_name(name)
     kept = await _checked(conn, workspace_id, rules)
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"projects/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_PROJECTS:
         raise Conflict(f"a workspace has at most {MAX_PROJECTS} projects", code="project.too_many")
     await _check_name(conn, workspace_id, name, None)
@@ -129,11 +128,10 @@ async def edit_project(
     """
     kept = None if edit.rules is None else await _checked(conn, workspace_id, edit.rules)
     row = await _hold(conn, workspace_id, project_id)
-    if row["version"] != edit.version:
-        raise Stale(f"the project was changed: it is version {row['version']} now")
+    check_version("project", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
     check_given_name(name)
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"projects/{workspace_id}")
     await _check_name(conn, workspace_id, name, project_id)
     (row,) = await conn.fetch(_RENAME, workspace_id, project_id, name)
     if kept is not None:

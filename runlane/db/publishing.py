@@ -9,9 +9,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-import asyncpg
-
 from runlane.db import outbox
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Connection
 from runlane.db.publish_counts import SWALLOWED_EVENTS
 from runlane.errors import TooLarge, UnknownEvent
@@ -30,7 +29,7 @@ async def publish_quietly(conn: Connection, envelopes: Sequence[Envelope]) -> bo
     try:
         async with asyncio.timeout(QUIET_S), conn.transaction():
             await outbox.insert(conn, envelopes)
-    except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, UnknownEvent, TooLarge) as error:
+    except (*DRIVER_ERRORS, UnknownEvent, TooLarge) as error:
         for each in envelopes:
             SWALLOWED_EVENTS.record(each.type, error=str(error), error_type=type(error).__name__)
         return False

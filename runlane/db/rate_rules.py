@@ -6,7 +6,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import nudges
+from runlane.db import locks, nudges
 from runlane.db.acts import Act, Action
 from runlane.db.networks import keep_name
 from runlane.db.pool import Connection, Record
@@ -32,7 +32,6 @@ class NewRate:
 
 _COLUMNS: Final = "id, workspace_id, target_id, network_id, per_second, created_by, created_at"
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('rate_rules/' || $1::uuid::text, 0))"
 _COUNT_OTHERS: Final = """
 SELECT count(*) FROM rates
 WHERE workspace_id = $1 AND (target_id, network_id) IS DISTINCT FROM ($2::uuid, $3::uuid)
@@ -72,7 +71,7 @@ async def set_rate(conn: Connection, wanted: NewRate, act: Act) -> Mapping[str, 
         await keep_name(conn, workspace_id, wanted.network_id)
     where = (workspace_id, wanted.target_id, wanted.network_id)
     if workspace_id is not None:
-        await conn.execute(_LOCK, workspace_id)
+        await locks.lock(conn, f"rate_rules/{workspace_id}")
         if await conn.fetchval(_COUNT_OTHERS, *where) >= MAX_RATES:
             raise Conflict(f"a workspace has at most {MAX_RATES} rates", code="rate.too_many")
     (row,) = await conn.fetch(_SET, *where, wanted.per_second, act.name)

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import nudges, rate_turns, scope
+from runlane.db import locks, nudges, rate_turns, scope
 from runlane.db.guards import LIVE_JOB, PENDING
 from runlane.db.pool import Connection, Record
 from runlane.rates import PACED, SILENT, Division, Rate
@@ -35,8 +35,6 @@ def apply_in(workspace: str, tool: str) -> str:
     return f"""({tool} NOT IN ({silent})
        AND EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace}))"""
 
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('rates/' || $1::uuid::text, 0))"
 
 _COUNTS: Final = f"""(a.ended_at IS NULL OR a.outcome IN ('lost', 'released', 'cancelled')
        AND a.ended_at > clock_timestamp() - make_interval(secs => {LINGER_S}))"""
@@ -208,7 +206,7 @@ async def share_out(
     are skipped. Nothing is given until `keep_shares` writes it; claims of the workspace wait until then, so
     call both in one transaction. Uses `jobs_dispatched`.
     """
-    await conn.execute(_LOCK, workspace_id)
+    await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
     rows = await conn.fetch(_CANDIDATES, dispatch_id)
     if not rows:

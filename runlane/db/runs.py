@@ -6,7 +6,7 @@ from datetime import datetime
 from uuid import UUID
 
 from runlane import names
-from runlane.db import gathering, outbox, project_runs, shards, target_scans, waiting_fires
+from runlane.db import gathering, locks, outbox, project_runs, shards, target_scans, waiting_fires
 from runlane.db.cancel import CAUSE_SCOPE
 from runlane.db.guards import FAILED, IN_PROGRESS, PENDING, is_rerun, job_may, run_may, step_may
 from runlane.db.pool import Connection, Record
@@ -41,12 +41,6 @@ SET status = '{RUNS.target_of(RunVerb.START)}', started_at = clock_timestamp(), 
 WHERE id = $1 AND {run_may(RunVerb.START)}
 RETURNING workspace_id, name, kind, hops
 """
-
-CALLS_LOCK = "'calls of run ' || $1::uuid"
-"""Whoever takes rows for a run shares this lock, and who adopts the run has it alone: a call that an earlier
-workflow left under way ends before. The run's row may be referred to meanwhile, as a merge does."""
-
-_HOLD_CALLS = f"SELECT pg_advisory_xact_lock(hashtextextended({CALLS_LOCK}, 0))"
 
 _ADOPT = """
 WITH held AS (SELECT id FROM job_histories WHERE id = $1 FOR NO KEY UPDATE)
@@ -171,7 +165,7 @@ async def load(conn: Connection, run_id: UUID, owner: Owner) -> RunRead:
         NotFound: there is no such run.
         Conflict: `run.superseded`, a later workflow has adopted it.
     """
-    await conn.execute(_HOLD_CALLS, run_id)
+    await locks.lock(conn, locks.run_dispatch(run_id))
     if await conn.fetchval(_ADOPT, run_id, owner.workflow_run_id, owner.started_at) is None:
         raise await _not_adopted(conn, run_id)
     started = await conn.fetchrow(_START, run_id)

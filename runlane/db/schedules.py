@@ -13,15 +13,16 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane import names
-from runlane.db import outbox, waiting_fires
+from runlane.db import locks, outbox, waiting_fires
 from runlane.db.acts import Act
 from runlane.db.commands import write_schedule
+from runlane.db.crud import check_version
 from runlane.db.definitions import find_definition
 from runlane.db.paging import Orders, Page, PageRequest, fetch_page
 from runlane.db.pool import Connection, Record
 from runlane.db.selections import keep_groups, missing_targets
 from runlane.db.tables import schedule_firings, schedules
-from runlane.errors import Conflict, Invalid, NotFound, Stale
+from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import ScheduleCreated, ScheduleDeleted, ScheduleUpdated
 from runlane.given_names import check_given_name
@@ -74,7 +75,6 @@ class _Change:
 
 
 _NOW: Final = "SELECT clock_timestamp()"
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 _COUNT: Final = "SELECT count(*)::int FROM schedules WHERE workspace_id = $1 AND deleted_at IS NULL"
 _INSERT: Final = """
 INSERT INTO schedules (workspace_id, name, run, spec, created_by) VALUES ($1, $2, $3, $4, $5)
@@ -108,9 +108,9 @@ _EDIT: Final = _Change("edited", _update("name = $2, run = $3, spec = $4, expect
 
 _DELETE: Final = _update("deleted_at = clock_timestamp(), expected_at = NULL")
 
-_TRY: Final = """
+_TRY: Final = f"""
 SELECT id FROM unnest($1::uuid[]) u (id)
-WHERE pg_try_advisory_xact_lock(hashtextextended('schedule/' || id, 0))
+WHERE {locks.try_lock_sql("'schedule/' || id")}
 """
 
 _PLANS: Final = """
@@ -131,7 +131,7 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, act: Act) -> di
     now = await conn.fetchval(_NOW)
     check_given_name(wanted.name)
     run = await _checked(conn, wanted, now)
-    await conn.execute(_LOCK, f"schedules/{wanted.workspace_id}")
+    await locks.lock(conn, f"schedules/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_SCHEDULES:
         raise Conflict(f"a workspace has at most {MAX_SCHEDULES} schedules", code="schedule.too_many")
     row = await conn.fetchrow(_INSERT, wanted.workspace_id, wanted.name, run, dict(wanted.spec), act.name)
@@ -164,15 +164,14 @@ async def edit_schedule(
         Conflict: `schedule.duplicate`, the name is taken.
     """
     row = await _hold(conn, workspace_id, schedule_id)
-    if row["version"] != edit.version:
-        raise Stale(f"the schedule was changed: it is version {row['version']} now")
+    check_version("schedule", current=row["version"], expected=edit.version)
     now = await conn.fetchval(_NOW)
     wanted = NewSchedule(
         workspace_id, edit.name or row["name"], {**row["run"], **edit.run}, {**row["spec"], **edit.spec}
     )
     check_given_name(wanted.name)
     run = await _checked(conn, wanted, now)
-    await conn.execute(_LOCK, f"schedules/{workspace_id}")
+    await locks.lock(conn, f"schedules/{workspace_id}")
     if await conn.fetchval(_IS_TAKEN, workspace_id, wanted.name, schedule_id):
         raise _duplicate()
     expected_at = row["expected_at"]

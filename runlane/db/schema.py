@@ -17,6 +17,7 @@ import asyncpg
 import structlog
 
 from runlane.backoff import Backoff, pause
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Connection
 from runlane.errors import Unavailable
 
@@ -27,7 +28,6 @@ BEHIND: Final = "schema.behind"
 
 _FIRST_PAUSE: Final = timedelta(milliseconds=200)
 _MOST_PAUSE: Final = timedelta(seconds=2)
-_NOT_THERE: Final = (OSError, TimeoutError, asyncpg.PostgresError, asyncpg.InterfaceError)
 
 _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
 _BEFORE: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
@@ -88,7 +88,7 @@ async def until_passed(look: Callable[[], Awaitable[None]], stop: asyncio.Event)
             await look()
         except Unavailable as error:
             log.warning("schema_behind", detail=error.detail)
-        except _NOT_THERE as error:
+        except DRIVER_ERRORS as error:
             log.warning("server_not_there", server="postgresql", error=str(error)[:200])
         else:
             return True

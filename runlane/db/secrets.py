@@ -10,6 +10,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
+from runlane.db import locks
 from runlane.db.acts import Act, Action
 from runlane.db.pool import Connection, Record
 from runlane.db.rule_deeds import RuleDeed, tell
@@ -44,7 +45,6 @@ class Revealed:
 
 _SHOWN: Final = "id, name, key_id, created_at, rotated_at"
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('secrets/' || $1::uuid::text, 0))"
 _COUNT: Final = "SELECT count(*) FROM secrets WHERE workspace_id = $1 AND name <> $2"
 
 _SET: Final = f"""
@@ -81,7 +81,7 @@ async def set_secret(conn: Connection, wanted: NewSecret, keyring: Keyring, act:
         Conflict: `secret.too_many`.
         Unavailable: `secret.no_key`.
     """
-    await conn.execute(_LOCK, wanted.workspace_id)
+    await locks.lock(conn, f"secrets/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id, wanted.name) >= MAX_SECRETS:
         raise Conflict(f"a workspace has at most {MAX_SECRETS} secrets", code="secret.too_many")
     sealed = keyring.seal(wanted.value, _place(wanted.workspace_id, wanted.name))

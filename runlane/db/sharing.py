@@ -11,13 +11,12 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
+from runlane.db import locks
 from runlane.db.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.db.pool import Connection
 
 SHARE_LOOK_S: Final = 300.0
 """A step that its share holds back is looked at again after this; the end of its own batches comes before."""
-
-_LOCK = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _USE = f"""
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
@@ -82,5 +81,5 @@ async def use_of(conn: Connection, sharer: Sharer, *, but: Collection[UUID] = ()
 
 async def use_to_claim(conn: Connection, sharer: Sharer, dispatch_id: UUID) -> SharedUse:
     """As `use_of`, for a claim of one batch: claims on the same queue follow each other until they end."""
-    await conn.execute(_LOCK, names.shared_scan_queue(sharer.toolset))
+    await locks.lock(conn, names.shared_scan_queue(sharer.toolset))
     return await use_of(conn, sharer, but=[dispatch_id])

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from uuid import UUID
 
-from runlane.db import admit, preparing
+from runlane.db import admit, locks, preparing
 from runlane.db.commands import write_start
 from runlane.db.config_profiles import with_profiles
 from runlane.db.pool import Connection
@@ -82,8 +82,6 @@ SELECT w.max_open_runs AS most,
        (SELECT count(*)::int FROM job_histories h WHERE h.workspace_id = w.id AND h.closed_at IS NULL) AS open
 FROM workspaces w WHERE w.id = $1
 """
-
-_LOCK_STARTS = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _FEW_RUNS = 50
 """More than requests are under way at once."""
@@ -194,7 +192,7 @@ async def _require_room(conn: Connection, workspace_id: UUID) -> None:
     """Refuses a run too many. Starts follow each other once there is room for few more only."""
     open_runs = await conn.fetchrow(_OPEN_RUNS, workspace_id)
     if open_runs is not None and open_runs["most"] - open_runs["open"] <= _FEW_RUNS:
-        await conn.execute(_LOCK_STARTS, f"starts/{workspace_id}")
+        await locks.lock(conn, f"starts/{workspace_id}")
         open_runs = await conn.fetchrow(_OPEN_RUNS, workspace_id)
     if open_runs is not None and open_runs["open"] >= open_runs["most"]:
         detail = f"{open_runs['open']} runs of the workspace are open, and {open_runs['most']} may be"

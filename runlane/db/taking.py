@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane import names
-from runlane.db import rates
+from runlane.db import locks, rates
 from runlane.db.guards import LIVE_JOB, PENDING
 from runlane.db.limits import Asker, Room, leave_line, room_to_dispatch, wait_in_line
 from runlane.db.pool import Connection, Record
@@ -67,8 +67,6 @@ SELECT DISTINCT k.key FROM (
 CROSS JOIN LATERAL (VALUES (head.target_id), (head.network_id), ($7::uuid)) AS k (key)
 WHERE k.key = ANY($6::uuid[])
 """
-
-_LOCK_SUSPECTS = "SELECT pg_advisory_xact_lock(hashtextextended($1, 0))"
 
 _IS_SUSPECT_OUT = f"""
 SELECT EXISTS (SELECT 1 FROM jobs o
@@ -282,7 +280,7 @@ class StepTaker:
         if not self._step["has_suspects"]:
             return []
         workspace_id, toolset = self._call.workspace_id, self._step["toolset"]
-        await self._conn.execute(_LOCK_SUSPECTS, f"suspects/{workspace_id}/{toolset}")
+        await locks.lock(self._conn, f"suspects/{workspace_id}/{toolset}")
         if await self._conn.fetchval(_IS_SUSPECT_OUT, workspace_id, toolset):
             return []
         rows = await self._conn.fetch(_TAKE_SUSPECT, *self._open)

@@ -65,13 +65,12 @@ async def add_target(
         NotFound: `network.not_found`.
         Conflict: `target.duplicate`.
     """
-    raw = conn
-    reach = await reach_of(raw, workspace_id, new.network)
+    reach = await reach_of(conn, workspace_id, new.network)
     try:
         target = parse_target(new.text, reach.cidrs, is_bound=reach.is_bound)
     except Invalid as error:
         raise Invalid(error.detail, code=error.code, fields={"value": error.detail}) from error
-    row = await raw.fetchrow(_INSERT, workspace_id, target.kind, target.value, reach.network_id)
+    row = await conn.fetchrow(_INSERT, workspace_id, target.kind, target.value, reach.network_id)
     if row is None:
         detail = f"{target.value} is a target already"
         raise Conflict(detail, code="target.duplicate", fields={"value": detail})
@@ -85,8 +84,8 @@ async def add_target(
         subject=names.target_subject(row["id"]),
         actor=actor,
     )
-    await outbox.insert(raw, [created])
-    await gathering.gather(raw, workspace_id, EVENT_CATALOG.target.created.name, [row["id"]])
+    await outbox.insert(conn, [created])
+    await gathering.gather(conn, workspace_id, EVENT_CATALOG.target.created.name, [row["id"]])
     return dict(row)
 
 

@@ -6,7 +6,7 @@ from ipaddress import ip_network
 from uuid import UUID
 
 from runlane import names
-from runlane.db import nudges, outbox
+from runlane.db import locks, nudges, outbox
 from runlane.db.pool import Connection
 from runlane.errors import Conflict, Invalid, NotFound
 from runlane.events import EVENT_CATALOG, envelope
@@ -30,7 +30,7 @@ async def create_workspace(conn: Connection, name: str, networks: Sequence[str] 
     check_given_name(name)
     cidrs = _parse(networks)
     # One maker of a name at a time: there is no unique index that would say no to the second.
-    await conn.execute("SELECT pg_advisory_xact_lock(hashtextextended($1, 0))", f"workspace/{name}")
+    await locks.lock(conn, f"workspace/{name}")
     if await _find(conn, name) is not None:
         raise Conflict(f"there is a workspace {name} already", code="workspace.duplicate")
     workspace_id: UUID = await conn.fetchval(

@@ -8,18 +8,18 @@ tasks that nobody works on.
 import asyncio
 import hmac
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-import asyncpg
 import structlog
 
 from runlane import names
 from runlane.db import roster as rows
 from runlane.db.keys import digest
-from runlane.db.notices import listening
+from runlane.db.notices import listen_forever
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.pool import Pool
 from runlane.db.roster import Standing
 from runlane.db.workers import worker_id_in
@@ -43,8 +43,6 @@ _STALE_S: Final = 60.0
 
 _FORGET_S: Final = 300.0
 _READ_S: Final = 5.0
-_RETRY_S: Final = 0.5
-_DATABASE_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError)
 
 
 @dataclass(eq=False, slots=True)
@@ -185,7 +183,9 @@ class Roster:
         """Keeps what is known up to date until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._look_forever())
-            group.create_task(self._listen_forever())
+            group.create_task(
+                listen_forever(self._pool, {names.WORKERS_CHANNEL: lambda text: self._look([UUID(text)])})
+            )
 
     async def _fresh(self, worker_id: UUID) -> _Known | None:
         known = self._known.get(worker_id)
@@ -216,7 +216,7 @@ class Roster:
         now_s = _now_s()
         try:
             standing = (await self._read([worker_id])).get(worker_id)
-        except _DATABASE_ERRORS as error:
+        except DRIVER_ERRORS as error:
             raise unavailable("the rows cannot be read") from error
         if standing is None:
             return None  # not remembered: there is no end of ids that are nobody's
@@ -226,7 +226,7 @@ class Roster:
         began_s = _now_s()
         try:
             found = await self._read([worker_id])
-        except _DATABASE_ERRORS as error:
+        except DRIVER_ERRORS as error:
             known.tried_at_s = _now_s()
             log.warning("worker_not_read", worker_id=str(worker_id), error=repr(error))
         else:
@@ -260,21 +260,6 @@ class Roster:
         for worker_id, known in list(self._known.items()):
             if not known.polls and known.called_at_s < before_s:
                 del self._known[worker_id]
-
-    async def _listen_forever(self) -> None:
-        while True:
-            try:
-                await self._listen()
-            except Exception as error:  # noqa: BLE001  # without this loop every change would take a second
-                log.warning("workers_channel_lost", error=repr(error))
-            await asyncio.sleep(_RETRY_S)
-
-    async def _listen(self) -> None:
-        heard: asyncio.Queue[str | None] = asyncio.Queue()
-        async with self._pool.acquire() as conn, listening(conn, names.WORKERS_CHANNEL, heard.put_nowait):
-            while (text := await heard.get()) is not None:
-                with suppress(ValueError):  # whoever may notify may write anything
-                    await self._look([UUID(text)])
 
 
 def fault_of(standing: Standing | None, incarnation: UUID) -> Fault | None:

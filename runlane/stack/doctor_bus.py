@@ -5,6 +5,7 @@ from typing import Final
 import asyncpg
 
 from runlane.db.lane_status import LAGGING_AFTER_S, BusStatus, read_bus
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.settings import Settings
 from runlane.stack.findings import ANSWER_TIMEOUT_S, Check, Level
 
@@ -23,7 +24,7 @@ async def check_bus(settings: Settings) -> list[Check]:
             bus = await read_bus(connection)
         finally:
             await connection.close()
-    except (OSError, TimeoutError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError):
+    except (*DRIVER_ERRORS, ValueError):
         return []  # the check of PostgreSQL itself says so
     return [judge(bus)]
 

@@ -16,6 +16,7 @@ from minio.error import MinioException
 
 from runlane import names
 from runlane.db import schema
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.db.roles import describe_role
 from runlane.settings import Settings
 from runlane.stack.findings import ANSWER_TIMEOUT_S, Check, Level
@@ -72,7 +73,7 @@ async def _role(name: str, url: str, *, may_bypass: bool) -> list[Check]:
         return [Check(title, Level.FAIL, UNSET)]
     try:
         connection = await asyncpg.connect(url, timeout=ANSWER_TIMEOUT_S)
-    except (OSError, TimeoutError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+    except (*DRIVER_ERRORS, ValueError) as error:
         return [Check(title, Level.FAIL, f"unreachable: {error}")]
     try:
         role = await describe_role(connection)
@@ -96,7 +97,7 @@ async def _schema(settings: Settings) -> list[Check]:
             found = await schema.revision_of(connection)
         finally:
             await connection.close()
-    except (OSError, TimeoutError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+    except (*DRIVER_ERRORS, ValueError) as error:
         return [Check("schema", Level.FAIL, f"unknown: {error}")]
     if found is None:
         return [Check("schema", Level.FAIL, "empty database; run `runlane migrate`")]

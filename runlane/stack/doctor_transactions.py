@@ -5,6 +5,7 @@ from typing import Final
 import asyncpg
 
 from runlane.db.horizon import OpenTransaction, oldest_transaction, sees_all
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.settings import Settings
 from runlane.stack.findings import ANSWER_TIMEOUT_S, Check, Level
 
@@ -25,7 +26,7 @@ async def check_transactions(settings: Settings) -> list[Check]:
             oldest, sees = await oldest_transaction(connection), await sees_all(connection)
         finally:
             await connection.close()
-    except (OSError, TimeoutError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError):
+    except (*DRIVER_ERRORS, ValueError):
         return []  # the check of PostgreSQL itself says so
     return [judge(oldest, is_blind=not sees)]
 

@@ -15,6 +15,7 @@ import psutil
 import structlog
 
 from runlane import errors
+from runlane.db.outages import DRIVER_ERRORS
 from runlane.stack import binaries
 from runlane.stack.errors import StackError
 from runlane.stack.privileges import Identity, unprivileged_identity
@@ -152,7 +153,7 @@ class PostgresServer:
                 await connection.fetchval("SELECT 1")
             finally:
                 await connection.close()
-        except (OSError, TimeoutError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+        except DRIVER_ERRORS as error:
             raise errors.Unavailable(f"postgres: {error}") from error
 
     async def _create_cluster(self) -> None:

@@ -4,16 +4,10 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import structlog
-
 from runlane import names
-from runlane.backoff import Backoff
-from runlane.db.notices import listening
-from runlane.db.outages import DRIVER_ERRORS
+from runlane.db.notices import Handler, listen_forever
 from runlane.db.pool import Pool
 from runlane.work_host.parts import new_backoff
-
-log = structlog.get_logger(__name__)
 
 
 class Bell:
@@ -43,32 +37,13 @@ async def hear_notices(pool: Pool, bell: Bell, look: Callable[[], None]) -> None
 
     What is said while the connection is away is made up for when it is back.
     """
-    backoff = new_backoff()
-    while True:
-        try:
-            await _listen(pool, bell, look, backoff)
-        except DRIVER_ERRORS as error:
-            log.warning("work_notices_unheard", error=type(error).__name__)
-        await asyncio.sleep(backoff.next().total_seconds())
 
-
-async def _listen(pool: Pool, bell: Bell, look: Callable[[], None], backoff: Backoff) -> None:
-    deaf = asyncio.Event()
-
-    def work(notice: str | None) -> None:
-        bell.ring()
-        if notice is None:
-            deaf.set()
-
-    def stops(_notice: str | None) -> None:
-        look()
-
-    async with (
-        pool.acquire() as conn,
-        listening(conn, names.WORK_CHANNEL, work),
-        listening(conn, names.WORK_STOPS_CHANNEL, stops),
-    ):
-        backoff.reset()
+    def catch_up() -> None:
         bell.ring()
         look()
-        await deaf.wait()
+
+    handlers: dict[str, Handler] = {
+        names.WORK_CHANNEL: lambda _: bell.ring(),
+        names.WORK_STOPS_CHANNEL: lambda _: look(),
+    }
+    await listen_forever(pool, handlers, on_connect=catch_up, backoff=new_backoff())

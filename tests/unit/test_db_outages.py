@@ -58,3 +58,9 @@ def test_statement_that_does_not_fit_the_schema_blames_neither_server_nor_value(
 
 def test_lanes_wait_for_the_stream_as_well() -> None:
     assert lanes.outages.is_transient(RedisError())
+
+
+def test_only_outages_are_reported_as_unavailable() -> None:
+    misuse = asyncpg.InterfaceError("another operation is in progress")
+    assert all(map(outages.is_unavailable, [*PASSING, TimeoutError()]))
+    assert not any(map(outages.is_unavailable, [asyncpg.QueryCanceledError(), misuse, *OF_VALUES, *DEFECTS]))

@@ -44,3 +44,14 @@ def test_every_module_is_in_a_layer_and_every_rule_in_the_pure_core() -> None:
     assert modules | {"api", "lanes", "workflows", "activities"} == set().union(*layers)
     adapters = next(number for number, layer in enumerate(layers) if "runlane.db" in layer)
     assert set(pure["source_modules"]) == set().union(*layers[adapters + 1 :])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "module"),
+    [
+        (r"pg_(try_)?advisory", "runlane/db/locks.py"),
+        (r"\.add_termination_listener\(", "runlane/db/notices.py"),
+    ],
+)
+def test_shared_mechanism_has_one_implementation(pattern: str, module: str) -> None:
+    assert {place.split(":")[0] for place, line in _lines(*PRODUCT) if re.search(pattern, line)} == {module}

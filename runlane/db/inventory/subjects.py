@@ -11,15 +11,11 @@ from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias, TypeVar
 from uuid import UUID
 
+from runlane.db import locks
 from runlane.db.inventory.sightings import Ledger, MergeJob
 from runlane.db.pool import Connection, Record
 from runlane.tools import Category
 from runlane.tools.hosts import normalise_host
-
-_LOCK_CLASS: Final = 0x494E_5645
-"""Advisory locks of two keys: this one, and 32 random bits of the subject's id."""
-
-_LOCK: Final = "SELECT pg_advisory_xact_lock($1::int4, subject) FROM unnest($2::int4[]) AS subject"
 
 _PIN_TARGETS: Final = """
 SELECT t.workspace_id, t.id, t.kind, t.value
@@ -109,9 +105,7 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
     have no common order.
     """
     ids = {subject_id for category, jobs in groups.items() for _, subject_id in _subjects(category, jobs)}
-    keys = sorted({int.from_bytes(subject_id.bytes[-4:], signed=True) for subject_id in ids})
-    if keys:
-        await conn.fetch(_LOCK, _LOCK_CLASS, keys)
+    await locks.lock_inventory(conn, ids)
 
 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, Target]:

@@ -1,0 +1,73 @@
+"""Checks shared by the create, update and delete operations of all resources.
+
+`resource` is the prefix of the error code, such as `config_profile`. Messages spell it with spaces.
+"""
+
+from dataclasses import dataclass
+from uuid import UUID
+
+from sqlalchemy import Table
+
+from runlane.db import locks, query
+from runlane.db.pool import Connection
+from runlane.db.query import Condition, RowT
+from runlane.errors import Conflict, NotFound, Stale
+
+
+def not_found(resource: str, key: object, hint: str = "") -> NotFound:
+    """Build the error `<resource>.not_found` for an id or name. `hint` is a sentence with a remedy."""
+    detail = f"{_label(resource).capitalize()} '{key}' not found. {hint}"
+    return NotFound(detail.rstrip(), code=f"{resource}.not_found")
+
+
+def require_found(row: RowT | None, resource: str, key: object, hint: str = "") -> RowT:
+    """Return `row`, or raise `not_found` if it is None."""
+    if row is None:
+        raise not_found(resource, key, hint)
+    return row
+
+
+def check_version(resource: str, *, current: int, expected: int) -> None:
+    """Reject an update that is based on another version. The caller must hold the row's lock.
+
+    Raises:
+        Stale: The versions differ.
+    """
+    if current != expected:
+        raise Stale(
+            f"The {_label(resource)} is at version {current}, but this update is based on version "
+            f"{expected}. Fetch it again and retry."
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """The maximum number of rows that one workspace, or the platform (None), may have in a table."""
+
+    resource: str
+    table: Table
+    maximum: int
+
+    async def lock(self, conn: Connection, workspace_id: UUID | None) -> None:
+        """Serialize the workspace's writers to the table until the transaction ends."""
+        await locks.lock(conn, f"quota/{self.table.name}/{workspace_id}")
+
+    async def reserve(self, conn: Connection, workspace_id: UUID | None, *conditions: Condition) -> None:
+        """Take the lock and check that one more row fits. Only rows that meet `conditions` count.
+
+        Raises:
+            Conflict: `<resource>.too_many`.
+        """
+        await self.lock(conn, workspace_id)
+        used = await query.count(conn, self.table, self.table.c.workspace_id == workspace_id, *conditions)
+        if used >= self.maximum:
+            owner = "platform" if workspace_id is None else "workspace"
+            raise Conflict(
+                f"The {owner} has reached its {_label(self.resource)} quota of {self.maximum}. "
+                "Delete one before creating another.",
+                code=f"{self.resource}.too_many",
+            )
+
+
+def _label(resource: str) -> str:
+    return resource.replace("_", " ")
