@@ -245,7 +245,7 @@ async def test_options_of_a_step_are_checked_by_the_manifest_wherever_they_are_g
     assert set(unknown.value.fields) == {"jobs.a.run"}
     assert set(of_profile.value.fields) == {"options.times"}
     assert set(of_run.value.fields) == {"config.a.times"}
-    assert saved["tool_id"] == graph.steps[0].tool_id
+    assert saved.tool_id == graph.steps[0].tool_id
     shared = graph.with_config({"*": {"times": 4}}).steps
     assert [step.config for step in shared] == [{"times": 4}, {"times": 4}]
     assert graph.as_json()["jobs"]["a"]["run"] == "echo"  # type: ignore[index]  # an object
