@@ -36,7 +36,7 @@ async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
 async def delete_job_limit(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
     """Removes a limit of the workspace."""
     act = access.act(reason)
-    row = await limit_rules.remove_limit(access.conn, access.workspace_id, limit_id, act)
+    row = await limit_rules.delete_limit(access.conn, access.workspace_id, limit_id, act)
     return LimitSet.model_validate(row)
 
 
@@ -59,4 +59,4 @@ async def delete_platform_job_limit(
 ) -> LimitSet:
     """Removes a limit of a tool set everywhere. Needs a platform key."""
     act = access.act(reason)
-    return LimitSet.model_validate(await limit_rules.remove_limit(access.conn, None, limit_id, act))
+    return LimitSet.model_validate(await limit_rules.delete_limit(access.conn, None, limit_id, act))

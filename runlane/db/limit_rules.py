@@ -1,28 +1,35 @@
-"""The rows of limits: who may have how much. What they do to dispatch and claims: `runlane.db.limits`."""
+"""Set, list and delete job limits. `runlane.db.limits` enforces them during dispatch and claiming."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import Uuid, delete, literal, or_, select
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane import names
-from runlane.db import nudges
+from runlane.db import nudges, query
 from runlane.db.acts import Act, Action
-from runlane.db.guards import IN_PROGRESS, LIVE_JOB
-from runlane.db.limits import scope_of, uses_of_limits
-from runlane.db.pool import Connection, Record
+from runlane.db.crud import require_found
+from runlane.db.guards import status_in
+from runlane.db.limits import describe_scope, uses_of_limits
+from runlane.db.pool import Connection
 from runlane.db.rule_deeds import RuleDeed, tell
-from runlane.errors import Invalid, NotFound
+from runlane.db.tables import jobs, limit_claims, limits, tools
+from runlane.errors import Invalid
+from runlane.jobs import JobStatus
 
 MAX_LIMIT: Final = 1_000_000
-"""Largest number of a limit; more is as good as none."""
+"""Upper bound for `max_in_progress` and `per_minute`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NewLimit:
-    """What is limited, and to how much; None of both: no limit is meant and it is refused.
+    """A cap on concurrent jobs, on claims per minute, or on both.
 
-    `workspace_id` None: of a tool set in all workspaces together.
+    Without `workspace_id` it is a platform limit, shared by all workspaces. Without `toolset` it covers every
+    tool of the workspace.
     """
 
     workspace_id: UUID | None
@@ -31,83 +38,105 @@ class NewLimit:
     per_minute: int | None
 
 
-_COLUMNS: Final = "id, workspace_id, toolset, max_in_progress, per_minute, created_at"
+@dataclass(frozen=True, slots=True)
+class LimitRow(NewLimit):
+    """A stored limit, unique by workspace and toolset."""
 
-_SET: Final = f"""
-INSERT INTO limits (workspace_id, toolset, max_in_progress, per_minute) VALUES ($1, $2, $3, $4)
-ON CONFLICT (workspace_id, toolset)
-DO UPDATE SET max_in_progress = excluded.max_in_progress, per_minute = excluded.per_minute
-RETURNING {_COLUMNS}, old.id IS NULL AS is_new,
-  (old.max_in_progress, old.per_minute) IS NOT DISTINCT FROM (new.max_in_progress, new.per_minute) AS is_same
-"""
-
-# What is in progress already counts from the start, or a new limit would allow as much again.
-_COUNT_RUNNING: Final = f"""
-INSERT INTO limit_claims (limit_id, workspace_id, job_id, attempt, claimed_at)
-SELECT $1, j.workspace_id, j.id, j.attempt, j.picked_at FROM jobs j
-WHERE j.{LIVE_JOB} AND j.status = {IN_PROGRESS} AND ($2::uuid IS NULL OR j.workspace_id = $2)
-  AND ($3::text IS NULL OR j.toolset = $3)
-ON CONFLICT DO NOTHING
-"""
-
-_LIST: Final = f"""
-SELECT {_COLUMNS} FROM limits
-WHERE workspace_id = $1 OR workspace_id IS NULL
-ORDER BY workspace_id NULLS FIRST, toolset NULLS FIRST
-"""
-
-_REMOVE: Final = f"""
-DELETE FROM limits WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 RETURNING {_COLUMNS}
-"""
-
-_IS_TOOLSET: Final = "SELECT EXISTS (SELECT FROM tools WHERE toolset = $1)"
+    id: UUID
+    created_at: datetime
 
 
-async def set_limit(conn: Connection, wanted: NewLimit, act: Act) -> Mapping[str, object]:
-    """Sets what a workspace, a tool set in it or a tool set everywhere may have. Repeatable.
+@dataclass(frozen=True, slots=True)
+class LimitWithUsage(LimitRow):
+    """A limit with the number of jobs now in progress and of claims in the last minute."""
+
+    in_progress: int
+    last_minute: int
+
+
+_COLUMNS: Final = query.columns(limits, LimitRow)
+
+
+async def set_limit(conn: Connection, request: NewLimit, act: Act) -> LimitRow:
+    """Create a limit or replace its values. Idempotent: only a change is audited.
 
     Raises:
-        Invalid: `limit.empty`, neither number was given; `toolset.unknown`.
+        Invalid: `limit.empty`, if neither value is set; `toolset.unknown`.
     """
-    if wanted.max_in_progress is None and wanted.per_minute is None:
-        detail = "say how many may be in progress, how many may be claimed a minute, or both"
-        raise Invalid(detail, code="limit.empty", fields={"max_in_progress": detail})
-    if wanted.toolset is not None and not await conn.fetchval(_IS_TOOLSET, wanted.toolset):
-        raise Invalid("no tool is in that set", code="toolset.unknown", fields={"toolset": "unknown"})
-    where = (wanted.workspace_id, wanted.toolset)
-    (row,) = await conn.fetch(_SET, *where, wanted.max_in_progress, wanted.per_minute)
-    if row["is_new"]:
-        await conn.execute(_COUNT_RUNNING, row["id"], *where)
-    if row["is_new"] or not row["is_same"]:
-        await _follow_up(conn, row, act, Action.LIMIT)
-    return dict(row)
+    await _validate(conn, request)
+    caps = {"max_in_progress": request.max_in_progress, "per_minute": request.per_minute}
+    is_new = query.old(limits.c.id).is_(None)
+    is_changed = or_(*(query.old(limits.c[name]).is_distinct_from(limits.c[name]) for name in caps))
+    (record,) = await query.fetch_records(
+        conn,
+        insert(limits)
+        .values(workspace_id=request.workspace_id, toolset=request.toolset, **caps)
+        .on_conflict_do_update(index_elements=["workspace_id", "toolset"], set_=caps)
+        .returning(*_COLUMNS, is_new.label("is_new"), is_changed.label("is_changed")),
+    )
+    limit = query.to_row(record, LimitRow)
+    if record["is_new"]:
+        await _count_running_jobs(conn, limit)
+    if record["is_changed"]:
+        await _announce_change(conn, limit, act, Action.LIMIT)
+    return limit
 
 
-async def remove_limit(
-    conn: Connection, workspace_id: UUID | None, limit_id: UUID, act: Act
-) -> Mapping[str, object]:
-    """Removes a limit; a limit of a tool set everywhere is not one of a workspace.
+async def delete_limit(conn: Connection, workspace_id: UUID | None, limit_id: UUID, act: Act) -> LimitRow:
+    """Delete a workspace's own limit, or a platform limit if `workspace_id` is None.
 
     Raises:
         NotFound: `limit.not_found`.
     """
-    row = await conn.fetchrow(_REMOVE, limit_id, workspace_id)
-    if row is None:
-        raise NotFound("no such limit", code="limit.not_found")
-    await _follow_up(conn, row, act, Action.LIMIT_REMOVE)
-    return dict(row)
+    statement = delete(limits).where(limits.c.workspace_id == workspace_id, limits.c.id == limit_id)
+    row = await query.fetch_optional(conn, statement.returning(*_COLUMNS), LimitRow)
+    limit = require_found(row, "limit", limit_id)
+    await _announce_change(conn, limit, act, Action.LIMIT_REMOVE)
+    return limit
 
 
-async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[dict[str, object]]:
-    """Limits that count in a workspace, and what is used of each; None: those of tool sets everywhere."""
-    rows = await conn.fetch(_LIST, workspace_id)
-    uses = await uses_of_limits(conn, [row["id"] for row in rows])
-    return [{**row, **uses[row["id"]]} for row in rows]
+async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[LimitWithUsage]:
+    """Return the platform's limits followed by the workspace's own, with their current usage."""
+    statement = (
+        select(*_COLUMNS)
+        .where(or_(limits.c.workspace_id == workspace_id, limits.c.workspace_id.is_(None)))
+        .order_by(limits.c.workspace_id.nulls_first(), limits.c.toolset.nulls_first())
+    )
+    rows = await query.fetch_all(conn, statement, LimitRow)
+    usage = await uses_of_limits(conn, [row.id for row in rows])
+    return [LimitWithUsage(**asdict(row), **usage[row.id]) for row in rows]
 
 
-async def _follow_up(conn: Connection, row: Record, act: Act, action: Action) -> None:
-    """Nudges runs that may have waited for it, and says who did it in each workspace that it concerns."""
-    await nudges.nudge_blocked(conn, row["workspace_id"])
-    numbers = f"{row['max_in_progress'] or '-'} in progress, {row['per_minute'] or '-'} a minute"
-    value = f"{scope_of(row)}: {numbers}"
-    await tell(conn, act, RuleDeed(action, row["workspace_id"], names.limit_subject(row["id"]), value))
+async def _validate(conn: Connection, request: NewLimit) -> None:
+    if request.max_in_progress is None and request.per_minute is None:
+        detail = "Set `max_in_progress`, `per_minute`, or both."
+        raise Invalid(detail, code="limit.empty", fields={"max_in_progress": detail})
+    if request.toolset is not None and not await query.exists(
+        conn, tools, tools.c.toolset == request.toolset
+    ):
+        detail = f"Unknown toolset '{request.toolset}'. Use the toolset of a built-in tool or a connector."
+        raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
+
+
+async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
+    """Count jobs already in progress against a new limit, which would otherwise start out unused."""
+    running = select(
+        literal(limit.id, Uuid), jobs.c.workspace_id, jobs.c.id, jobs.c.attempt, jobs.c.picked_at
+    ).where(
+        jobs.c.completed_at.is_(None),  # Redundant, but it selects the partial index of live jobs.
+        status_in(jobs, JobStatus.IN_PROGRESS),
+    )
+    if limit.workspace_id is not None:
+        running = running.where(jobs.c.workspace_id == limit.workspace_id)
+    if limit.toolset is not None:
+        running = running.where(jobs.c.toolset == limit.toolset)
+    columns = ["limit_id", "workspace_id", "job_id", "attempt", "claimed_at"]
+    await query.execute(conn, insert(limit_claims).from_select(columns, running).on_conflict_do_nothing())
+
+
+async def _announce_change(conn: Connection, limit: LimitRow, act: Act, action: Action) -> None:
+    """Wake runs that the limit may have blocked, and audit the change in every affected workspace."""
+    await nudges.nudge_blocked(conn, limit.workspace_id)
+    caps = f"{limit.max_in_progress or '-'} in progress, {limit.per_minute or '-'} a minute"
+    summary = f"{describe_scope(limit.workspace_id, limit.toolset)}: {caps}"
+    await tell(conn, act, RuleDeed(action, limit.workspace_id, names.limit_subject(limit.id), summary))

@@ -237,21 +237,25 @@ async def uses_of(conn: Connection, workspace_id: UUID, toolset: str) -> Uses:
     used = {row["id"]: row for row in await conn.fetch(_USED, [row["id"] for row in rows])}
     return Uses(
         per_minute=[
-            LimitUse(scope_of(r), used[r["id"]]["recent"], r["per_minute"]) for r in rows if r["per_minute"]
+            LimitUse(_scope_of(r), used[r["id"]]["recent"], r["per_minute"]) for r in rows if r["per_minute"]
         ],
         in_progress=[
-            LimitUse(scope_of(r), used[r["id"]]["running"], r["max_in_progress"])
+            LimitUse(_scope_of(r), used[r["id"]]["running"], r["max_in_progress"])
             for r in rows
             if r["max_in_progress"]
         ],
     )
 
 
-def scope_of(limit: Record) -> str:
-    """What a limit is of, as a person says it."""
-    if limit["workspace_id"] is None:
-        return f"the tool set {limit['toolset']} everywhere"
-    return f"the tool set {limit['toolset']}" if limit["toolset"] else "the workspace"
+def describe_scope(workspace_id: UUID | None, toolset: str | None) -> str:
+    """Describe a limit's scope for use in a message."""
+    if workspace_id is None:
+        return f"the tool set {toolset} everywhere"
+    return f"the tool set {toolset}" if toolset else "the workspace"
+
+
+def _scope_of(limit: Record) -> str:
+    return describe_scope(limit["workspace_id"], limit["toolset"])
 
 
 async def uses_of_limits(conn: Connection, limit_ids: Sequence[UUID]) -> Mapping[UUID, Mapping[str, int]]:
@@ -290,6 +294,6 @@ def _room(limit: Record, used: Record, asking: int) -> Room:
         return Room(jobs, most=most)
     if claims is not None and claims <= 0:
         wait_s = max(1.0, used["wait_s"] or 0.0) if used["recent"] else LOOK_S
-        told = f"{per_minute} of {per_minute} claimed in the last minute for {scope_of(limit)}"
+        told = f"{per_minute} of {per_minute} claimed in the last minute for {_scope_of(limit)}"
         return Room(0, wait_s, most, told)
-    return Room(0, LOOK_S, most, f"{in_progress} of {in_progress} in progress for {scope_of(limit)}")
+    return Room(0, LOOK_S, most, f"{in_progress} of {in_progress} in progress for {_scope_of(limit)}")

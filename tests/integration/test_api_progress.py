@@ -5,10 +5,10 @@ from uuid import UUID
 
 import asyncpg
 import pytest
-from runlane.db.query import explain
 from sqlalchemy import desc
 
 from runlane.db.pool import Pool
+from runlane.db.query import explain
 from runlane.db.views import tally
 from runlane.db.views.runs import RunFilter, run_statement
 from runlane.db.views.tally import Tallies
