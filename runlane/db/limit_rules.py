@@ -104,7 +104,7 @@ async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[Limit
     )
     rows = await query.fetch_all(conn, statement, LimitRow)
     usage = await uses_of_limits(conn, [row.id for row in rows])
-    return [LimitWithUsage(**asdict(row), **usage[row.id]) for row in rows]
+    return [LimitWithUsage(**dict(asdict(row), **usage[row.id])) for row in rows]
 
 
 async def _validate(conn: Connection, request: NewLimit) -> None:

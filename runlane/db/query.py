@@ -44,7 +44,8 @@ CACHE_SIZE: Final = 1_000
 
 # The connection's codec serializes JSON, so values pass through. SQLAlchemy hands `JSONB.NULL` over as None.
 _DIALECT: Final = PGDialect_asyncpg(  # type: ignore[no-untyped-call]
-    json_serializer=lambda value: orjson.Fragment(b"null") if value is None else value
+    json_serializer=lambda value: orjson.Fragment(b"null") if value is None else value,
+    use_insertmanyvalues=False,
 )
 _CACHE: Final[LRUCache[Any, Any]] = LRUCache(CACHE_SIZE)
 
@@ -65,9 +66,10 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
         raise Defect("A Core statement takes keyword arguments, but got positional ones.")
     # SQLAlchemy has no public API for cached compilation without an engine. These are the calls that its own
     # Connection makes; the version is pinned and this function is their only user.
+    # `for_executemany` stops it from adding RETURNING to inserts, which would need the right to read the row.
     compiled: Any
     compiled, extracted, collected, _ = statement._compile_w_cache(
-        _DIALECT, compiled_cache=_CACHE, column_keys=[]
+        _DIALECT, compiled_cache=_CACHE, column_keys=[], for_executemany=True
     )
     if unknown := params.keys() - compiled.binds.keys():
         raise Defect(f"The statement has no parameters named {sorted(unknown)}.")

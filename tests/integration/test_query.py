@@ -201,3 +201,7 @@ async def test_status_guard_uses_a_partial_index(conn: Connection) -> None:
     await conn.execute("CREATE INDEX only_pending ON samples (id) WHERE status = 'pending'")
     await conn.execute("SET LOCAL enable_seqscan = off")
     assert "only_pending" in await query.explain(conn, IDS.where(status_in(samples, JobStatus.PENDING)))
+
+
+def test_insert_has_no_implicit_returning_clause() -> None:
+    assert "RETURNING" not in query.to_sql(insert(samples).values(status="a"))[0]

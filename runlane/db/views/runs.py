@@ -112,16 +112,17 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, tallies: T
     tally = await tallies.tally(conn, workspace_id, run_id)
     steps = await _steps(conn, workspace_id, run_id, tally)
     total, target_ids = await _targets(conn, workspace_id, run_id)
-    values = await conn.scalars(
+    values = await query.fetch_values(
+        conn,
         select(targets.c.value)
         .where(targets.c.workspace_id == workspace_id, targets.c.id.in_(target_ids[:SHOWN_TARGET_VALUES]))
-        .order_by(targets.c.id)
+        .order_by(targets.c.id),
     )
     return row | {
         "jobs": tally.by_status(),
         "steps": steps,
         "targets": target_ids,
-        "target_values": list(values),
+        "target_values": values,
         "targets_total": total,
     }
 
