@@ -25,6 +25,7 @@ from runlane.events import Actor
 
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 
+PLATFORM_ROOT: Final = "/v1/platform/"
 SECURITY_SCHEME: Final = "ApiKey"
 
 _bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description="`rl_…`, an API key")
@@ -58,6 +59,7 @@ class PlatformAccess:
 
     conn: Connection
     principal: Principal
+    workspace_id: None = None
 
     def act(self, reason: str | None) -> Act:
         """What the caller does, and why."""
@@ -143,6 +145,20 @@ async def _open_platform(
         yield PlatformAccess(conn, principal)
 
 
+def _scoped_access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access | PlatformAccess]]:
+    async def access_of(
+        request: Request, principal: Annotated[Principal, caller_with(scope)]
+    ) -> AsyncIterator[Access | PlatformAccess]:
+        if request.scope["path"].startswith(PLATFORM_ROOT):
+            async with asynccontextmanager(_open_platform)(request, principal) as platform:
+                yield platform
+        else:
+            async with open_access(request, principal, scope) as access:
+                yield access
+
+    return access_of
+
+
 # Scope "function": the commit comes before the answer, so what was answered is true.
 ReadTargets = Annotated[Access, Depends(_access(Scope.TARGETS_READ), scope="function")]
 WriteTargets = Annotated[Access, Depends(_access(Scope.TARGETS_WRITE), scope="function")]
@@ -167,6 +183,17 @@ ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope=
 WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
 
 ForPlatform = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
+
+# For handlers with two paths: platform access under `PLATFORM_ROOT`, workspace access elsewhere.
+ScopedReadRuns = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_READ), scope="function")
+]
+ScopedWriteRuns = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_WRITE), scope="function")
+]
+ScopedWriteWorkers = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.WORKERS_WRITE), scope="function")
+]
 
 Opened = Annotated[Resources, Depends(resources_of)]
 

@@ -4,8 +4,9 @@ from typing import Any, Final
 
 from fastapi import FastAPI
 
-from api.deps import SECURITY_SCHEME
+from api.deps import PLATFORM_ROOT, SECURITY_SCHEME
 from api.problems import MEDIA_TYPE, Responses
+from runlane.db.keys import Scope
 
 DESCRIPTION: Final = """\
 A durable job registry, event bridge and work queue on Temporal.
@@ -105,7 +106,7 @@ def _extend(document: dict[str, Any]) -> None:
         if path.startswith("/v1/"):
             for operation in operations.values():
                 _reference_errors(operation)
-                _describe_scopes(operation)
+                _describe_scopes(path, operation)
 
 
 def _reference_errors(operation: dict[str, Any]) -> None:
@@ -118,8 +119,10 @@ def _reference_errors(operation: dict[str, Any]) -> None:
         operation["responses"][status] = {"$ref": f"#/components/responses/{_ERRORS[status][0]}"}
 
 
-def _describe_scopes(operation: dict[str, Any]) -> None:
+def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
     """Repeat the scopes in the description, because Swagger UI shows them only for OAuth."""
     (requirement,) = operation["security"]
+    if path.startswith(PLATFORM_ROOT):  # a handler with two paths declares only its workspace scope
+        requirement[SECURITY_SCHEME] = [Scope.PLATFORM_ADMIN.value]
     scopes = ", ".join(f"`{scope}`" for scope in requirement[SECURITY_SCHEME])
     operation["description"] += f"\n\nRequired scope: {scopes}."

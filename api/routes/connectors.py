@@ -6,7 +6,7 @@ from fastapi import APIRouter, Path
 
 from api.action_schemas import Why, reason_of
 from api.connector_schemas import Connector, ConnectorChanged, Connectors, NewConnector
-from api.deps import ForPlatform, ReadRuns, WriteRuns
+from api.deps import ReadRuns, ScopedReadRuns, ScopedWriteRuns
 from api.problems import problems
 from runlane.connectors import Manifest, load_manifest, read_manifest
 from runlane.db import connectors
@@ -20,18 +20,20 @@ Slug = Annotated[
 
 
 @router.get("/connectors")
-async def list_connectors(access: ReadRuns) -> Connectors:
-    """Lists the connectors that steps of the workspace may name, those of the platform included."""
+@router.get("/platform/connectors", name="list_platform_connectors")
+async def list_connectors(access: ScopedReadRuns) -> Connectors:
+    """List connectors. A workspace also sees the platform's connectors."""
     found = await connectors.list_connectors(access.conn, access.workspace_id)
     return Connectors.model_validate({"items": found})
 
 
 @router.post("/connectors", responses=problems(Conflict))
-async def save_connector(access: WriteRuns, body: NewConnector) -> ConnectorChanged:
-    """Adds a connector of the workspace, or puts a new manifest in place of its old one.
+@router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
+async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> ConnectorChanged:
+    """Create a connector or replace its manifest. Idempotent.
 
-    The same once more changes nothing. Only the workspace's own workers run it, and only where the host's
-    operator has allowed its digest.
+    A workspace's connector runs only on its own workers, and only where the host's operator has allowed the
+    image digest. Platform connectors are available to every workspace.
     """
     wanted = connectors.NewConnector(access.workspace_id, _manifest(body))
     row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
@@ -46,52 +48,24 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
 
 
 @router.post("/connectors/{slug}/disable", responses=problems(NotFound))
-async def disable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
-    """Switches a connector of the workspace off: nothing new of it is begun, what runs is finished."""
+@router.post(
+    "/platform/connectors/{slug}/disable", name="disable_platform_connector", responses=problems(NotFound)
+)
+async def disable_connector(access: ScopedWriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+    """Disable a connector. Running jobs finish, and no new ones start."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=False)
     return ConnectorChanged.model_validate(row)
 
 
 @router.post("/connectors/{slug}/enable", responses=problems(NotFound))
-async def enable_connector(access: WriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
-    """Switches a connector of the workspace on again: jobs that waited go on."""
+@router.post(
+    "/platform/connectors/{slug}/enable", name="enable_platform_connector", responses=problems(NotFound)
+)
+async def enable_connector(access: ScopedWriteRuns, slug: Slug, body: Why | None = None) -> ConnectorChanged:
+    """Enable a connector, so that its pending jobs can start."""
     act = access.act(reason_of(body))
     row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=True)
-    return ConnectorChanged.model_validate(row)
-
-
-@router.get("/platform/connectors")
-async def list_platform_connectors(access: ForPlatform) -> Connectors:
-    """Lists the connectors that every workspace has; needs a platform key."""
-    return Connectors.model_validate({"items": await connectors.list_connectors(access.conn, None)})
-
-
-@router.post("/platform/connectors", responses=problems(Conflict))
-async def save_platform_connector(access: ForPlatform, body: NewConnector) -> ConnectorChanged:
-    """Adds a connector for every workspace, as above. Needs a platform key."""
-    wanted = connectors.NewConnector(None, _manifest(body))
-    row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
-    return ConnectorChanged.model_validate(row)
-
-
-@router.post("/platform/connectors/{slug}/disable", responses=problems(NotFound))
-async def disable_platform_connector(
-    access: ForPlatform, slug: Slug, body: Why | None = None
-) -> ConnectorChanged:
-    """Switches a connector of the platform off, in every workspace. Needs a platform key."""
-    act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, None, slug, act, enabled=False)
-    return ConnectorChanged.model_validate(row)
-
-
-@router.post("/platform/connectors/{slug}/enable", responses=problems(NotFound))
-async def enable_platform_connector(
-    access: ForPlatform, slug: Slug, body: Why | None = None
-) -> ConnectorChanged:
-    """Switches a connector of the platform on again. Needs a platform key."""
-    act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, None, slug, act, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 

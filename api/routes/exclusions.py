@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path
 
 from api.action_schemas import ReasonQuery
-from api.deps import ForPlatform, ReadRuns, WriteRuns
+from api.deps import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.exclusion_schemas import Exclusion, Exclusions, ExclusionSet, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from runlane.db import exclusions
@@ -18,8 +18,9 @@ ExclusionId = Annotated[UUID, Path(description="id of an exclusion")]
 
 
 @router.get("/exclusions")
-async def list_exclusions(access: ReadRuns) -> Exclusions:
-    """Lists what the workspace does not scan, the exclusions of the platform included."""
+@router.get("/platform/exclusions", name="list_platform_exclusions")
+async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
+    """List exclusions. A workspace also sees the platform's exclusions."""
     found = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": found})
 
@@ -37,19 +38,18 @@ async def create_exclusion(access: WriteRuns, body: NewExclusion) -> ExclusionSe
 
 
 @router.delete("/exclusions/{exclusion_id}", responses=problems(NotFound))
+@router.delete(
+    "/platform/exclusions/{exclusion_id}",
+    name="delete_platform_exclusion",
+    responses=problems(NotFound),
+)
 async def delete_exclusion(
-    access: WriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None
+    access: ScopedWriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
-    """Removes an exclusion of the workspace. Jobs that it ended stay ended."""
+    """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
     act = access.act(reason)
     row = await exclusions.remove_exclusion(access.conn, access.workspace_id, exclusion_id, act)
     return Exclusion.model_validate(row)
-
-
-@router.get("/platform/exclusions")
-async def list_platform_exclusions(access: ForPlatform) -> Exclusions:
-    """Lists what no workspace may scan; needs a platform key."""
-    return Exclusions.model_validate({"items": await exclusions.list_exclusions(access.conn, None)})
 
 
 @router.post("/platform/exclusions", responses=problems(Conflict))
@@ -59,15 +59,3 @@ async def create_platform_exclusion(access: ForPlatform, body: NewPlatformExclus
     return ExclusionSet.model_validate(
         await exclusions.add_exclusion(access.conn, wanted, access.act(body.reason))
     )
-
-
-@router.delete(
-    "/platform/exclusions/{exclusion_id}",
-    responses=problems(NotFound),
-)
-async def delete_platform_exclusion(
-    access: ForPlatform, exclusion_id: ExclusionId, reason: ReasonQuery = None
-) -> Exclusion:
-    """Removes an exclusion of the platform. Needs a platform key."""
-    act = access.act(reason)
-    return Exclusion.model_validate(await exclusions.remove_exclusion(access.conn, None, exclusion_id, act))

@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path
 
 from api.action_schemas import ReasonQuery
-from api.deps import ForPlatform, ReadRuns, WriteRuns
+from api.deps import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.limit_schemas import Limits, LimitSet, NewLimit, NewToolsetLimit
 from api.problems import problems
 from runlane.db import limit_rules
@@ -18,8 +18,9 @@ LimitId = Annotated[UUID, Path(description="id of a limit")]
 
 
 @router.get("/job-limits")
-async def list_job_limits(access: ReadRuns) -> Limits:
-    """Lists the limits that count in the workspace, those of tool sets everywhere included."""
+@router.get("/platform/job-limits", name="list_platform_job_limits")
+async def list_job_limits(access: ScopedReadRuns) -> Limits:
+    """List job limits and their current usage. A workspace also sees the platform's limits."""
     found = await limit_rules.list_limits(access.conn, access.workspace_id)
     return Limits.model_validate({"items": found})
 
@@ -33,17 +34,16 @@ async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
 
 
 @router.delete("/job-limits/{limit_id}", responses=problems(NotFound))
-async def delete_job_limit(access: WriteRuns, limit_id: LimitId, reason: ReasonQuery = None) -> LimitSet:
-    """Removes a limit of the workspace."""
+@router.delete(
+    "/platform/job-limits/{limit_id}", name="delete_platform_job_limit", responses=problems(NotFound)
+)
+async def delete_job_limit(
+    access: ScopedWriteRuns, limit_id: LimitId, reason: ReasonQuery = None
+) -> LimitSet:
+    """Delete a job limit."""
     act = access.act(reason)
     row = await limit_rules.delete_limit(access.conn, access.workspace_id, limit_id, act)
     return LimitSet.model_validate(row)
-
-
-@router.get("/platform/job-limits")
-async def list_platform_job_limits(access: ForPlatform) -> Limits:
-    """Lists the limits of tool sets everywhere; needs a platform key."""
-    return Limits.model_validate({"items": await limit_rules.list_limits(access.conn, None)})
 
 
 @router.put("/platform/job-limits")
@@ -51,12 +51,3 @@ async def set_platform_job_limit(access: ForPlatform, body: NewToolsetLimit) -> 
     """Limits a tool set in all workspaces together. Needs a platform key."""
     wanted = limit_rules.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return LimitSet.model_validate(await limit_rules.set_limit(access.conn, wanted, access.act(body.reason)))
-
-
-@router.delete("/platform/job-limits/{limit_id}", responses=problems(NotFound))
-async def delete_platform_job_limit(
-    access: ForPlatform, limit_id: LimitId, reason: ReasonQuery = None
-) -> LimitSet:
-    """Removes a limit of a tool set everywhere. Needs a platform key."""
-    act = access.act(reason)
-    return LimitSet.model_validate(await limit_rules.delete_limit(access.conn, None, limit_id, act))

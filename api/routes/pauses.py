@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path
 
 from api.action_schemas import Pause, Pauses, PauseToolset, ReasonQuery, Why, reason_of
-from api.deps import ForPlatform, ReadRuns, WriteRuns
+from api.deps import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.problems import problems
 from runlane.db import pauses
 from runlane.db.pauses import NewPause
@@ -18,8 +18,9 @@ PauseId = Annotated[UUID, Path(description="id of a pause")]
 
 
 @router.get("/pauses")
-async def list_pauses(access: ReadRuns) -> Pauses:
-    """Lists the pauses in force, those of everything included."""
+@router.get("/platform/pauses", name="list_platform_pauses")
+async def list_pauses(access: ScopedReadRuns) -> Pauses:
+    """List active pauses. A workspace also sees the platform's pauses."""
     found = await pauses.active(access.conn, access.workspace_id)
     return Pauses.model_validate({"items": found})
 
@@ -34,29 +35,16 @@ async def create_pause(access: WriteRuns, body: PauseToolset | None = None) -> P
 
 
 @router.delete("/pauses/{pause_id}", responses=problems(NotFound))
-async def delete_pause(access: WriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
-    """Lets dispatch go on, unless another pause still stops it."""
+@router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
+async def delete_pause(access: ScopedWriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
+    """End a pause. Dispatch resumes unless another pause applies."""
     act = access.act(reason)
     done = await pauses.lift(access.conn, access.workspace_id, pause_id, act)
     return Pause.model_validate(done.row)
-
-
-@router.get("/platform/pauses")
-async def list_platform_pauses(access: ForPlatform) -> Pauses:
-    """Lists the pauses of everything; needs a platform key."""
-    return Pauses.model_validate({"items": await pauses.active(access.conn, None)})
 
 
 @router.post("/platform/pauses")
 async def create_platform_pause(access: ForPlatform, body: Why | None = None) -> Pause:
     """Stops dispatch in every workspace, for maintenance; what runs is finished. Needs a platform key."""
     done = await pauses.pause(access.conn, NewPause(None), access.act(reason_of(body)))
-    return Pause.model_validate(done.row)
-
-
-@router.delete("/platform/pauses/{pause_id}", responses=problems(NotFound))
-async def delete_platform_pause(access: ForPlatform, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
-    """Ends the maintenance. Needs a platform key."""
-    act = access.act(reason)
-    done = await pauses.lift(access.conn, None, pause_id, act)
     return Pause.model_validate(done.row)

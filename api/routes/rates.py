@@ -8,7 +8,7 @@ from fastapi import APIRouter, Path
 from pydantic import Field, model_validator
 
 from api.action_schemas import ReasonQuery, Why
-from api.deps import ForPlatform, ReadRuns, WriteRuns
+from api.deps import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.problems import problems
 from api.schemas import Answer
 from runlane.db import rate_rules
@@ -59,8 +59,9 @@ class Rates(Answer):
 
 
 @router.get("/rate-limits")
-async def list_rate_limits(access: ReadRuns) -> Rates:
-    """Lists the rates that count in the workspace, that of the platform included."""
+@router.get("/platform/rate-limits", name="list_platform_rate_limits")
+async def list_rate_limits(access: ScopedReadRuns) -> Rates:
+    """List rate limits. A workspace also sees the platform's limit."""
     found = await rate_rules.list_rates(access.conn, access.workspace_id)
     return Rates.model_validate({"items": found})
 
@@ -74,17 +75,14 @@ async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
 
 
 @router.delete("/rate-limits/{rate_id}", responses=problems(NotFound))
-async def delete_rate_limit(access: WriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
-    """Removes a rate of the workspace."""
+@router.delete(
+    "/platform/rate-limits/{rate_id}", name="delete_platform_rate_limit", responses=problems(NotFound)
+)
+async def delete_rate_limit(access: ScopedWriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
+    """Delete a rate limit."""
     act = access.act(reason)
     row = await rate_rules.remove_rate(access.conn, access.workspace_id, rate_id, act)
     return Rate.model_validate(row)
-
-
-@router.get("/platform/rate-limits")
-async def list_platform_rate_limits(access: ForPlatform) -> Rates:
-    """Shows what every target is sent at most; needs a platform key."""
-    return Rates.model_validate({"items": await rate_rules.list_rates(access.conn, None)})
 
 
 @router.put("/platform/rate-limits")
@@ -92,12 +90,3 @@ async def set_platform_rate_limit(access: ForPlatform, body: NewPlatformRate) ->
     """Sets what every single target is sent at most, which no workspace lifts. Needs a platform key."""
     wanted = rate_rules.NewRate(None, body.per_second)
     return Rate.model_validate(await rate_rules.set_rate(access.conn, wanted, access.act(body.reason)))
-
-
-@router.delete("/platform/rate-limits/{rate_id}", responses=problems(NotFound))
-async def delete_platform_rate_limit(
-    access: ForPlatform, rate_id: RateId, reason: ReasonQuery = None
-) -> Rate:
-    """Removes the rate of the platform. Needs a platform key."""
-    act = access.act(reason)
-    return Rate.model_validate(await rate_rules.remove_rate(access.conn, None, rate_id, act))

@@ -6,7 +6,11 @@ from uuid import UUID
 from fastapi import APIRouter, Path
 
 from api.action_schemas import Why, reason_of
-from api.deps import ForPlatform, Paging, ReadWorkers, WriteWorkers
+from api.deps import (
+    Paging,
+    ReadWorkers,
+    ScopedWriteWorkers,
+)
 from api.problems import problems
 from api.schemas import PageOf, Worker, WorkerDetail, WorkerRotation
 from runlane.db import queries
@@ -36,23 +40,16 @@ async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rotate_worker_token(
-    access: WriteWorkers, worker_id: WorkerId, body: Why | None = None
-) -> WorkerRotation:
-    """Has a worker take a new credential within seconds, or when it is back. Repeated, it changes nothing."""
-    act = access.act(reason_of(body))
-    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, act)
-    return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
-
-
 @router.post(
     "/platform/workers/{worker_id}/rotate",
+    name="rotate_platform_worker_token",
     status_code=202,
     responses=problems(NotFound, Conflict),
 )
-async def rotate_platform_worker_token(
-    access: ForPlatform, worker_id: WorkerId, body: Why | None = None
+async def rotate_worker_token(
+    access: ScopedWriteWorkers, worker_id: WorkerId, body: Why | None = None
 ) -> WorkerRotation:
-    """The same of a shared worker; needs a platform key."""
-    requested_at = await ask_rotation(access.conn, None, worker_id, access.act(reason_of(body)))
+    """Request that a worker replace its token, now or when it reconnects. Idempotent."""
+    act = access.act(reason_of(body))
+    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, act)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
