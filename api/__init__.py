@@ -1,1 +1,1 @@
-"""The HTTP interface: REST under `/v1`, one module per resource."""
+"""The HTTP interface: REST under `/v1`, with one package per resource."""

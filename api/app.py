@@ -10,47 +10,35 @@ from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
 
 from api import openapi, problems
-from api.deps import reject_unknown_query
-from api.gate import OPENAPI, Gate
+from api.authentication import OPENAPI, AuthenticationMiddleware
+from api.blackouts.routes import router as blackouts
+from api.connectors.routes import router as connectors
+from api.definitions.routes import router as definitions
+from api.dependencies import reject_unknown_query
+from api.events.routes import router as events
+from api.exclusions.routes import router as exclusions
+from api.health.routes import metrics_router
+from api.health.routes import router as health
+from api.integrations.routes import router as integrations
+from api.inventory.routes import router as inventory
+from api.jobs.routes import router as jobs
+from api.limits.routes import router as limits
 from api.mcp.server import McpEndpoint
 from api.middleware import BodyLimit, RequestId
+from api.networks.routes import router as networks
+from api.notifications.routes import router as notifications
+from api.pauses.routes import router as pauses
+from api.projects.routes import router as projects
 from api.resources import open_resources
-from api.routes import (
-    blackouts,
-    config_profiles,
-    connectors,
-    dead_letters,
-    definitions,
-    deliveries,
-    events,
-    exclusions,
-    feeds,
-    figures,
-    groups,
-    health,
-    integrations,
-    inventory,
-    jobs,
-    limits,
-    networks,
-    notifications,
-    operations,
-    pauses,
-    projects,
-    rates,
-    runs,
-    schedules,
-    screenshots,
-    secrets,
-    statistics,
-    steps,
-    targets,
-    views,
-    work_items,
-    worker,
-    worker_acts,
-    workers,
-)
+from api.runs.routes import router as runs
+from api.schedules.routes import router as schedules
+from api.secrets.routes import router as secrets
+from api.statistics.routes import router as statistics
+from api.streaming.routes import router as streaming
+from api.targets.routes import router as targets
+from api.work_items.routes import router as work_items
+from api.worker.routes import router as worker
+from api.workers.routes import router as workers
 from runlane import names
 from runlane.errors import Forbidden, Invalid, Unauthenticated, Unavailable
 from runlane.settings import Settings
@@ -73,10 +61,10 @@ def create_app(settings: Settings) -> FastAPI:
     )
     # What is added last is outermost: every refusal becomes a problem and has its request's id.
     app.add_middleware(BodyLimit, limit_bytes=settings.body_limit_bytes)
-    app.add_middleware(Gate)
+    app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestId)
-    app.include_router(health.router)
+    app.include_router(health)
     app.include_router(_v1())
     agents = McpEndpoint(limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, agents, methods=["POST"]))
@@ -88,43 +76,33 @@ def create_app(settings: Settings) -> FastAPI:
 def _v1() -> APIRouter:
     always = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
     router = APIRouter(prefix="/v1", responses=always)
-    # routes are tried in order: what every batch calls comes first
-    router.include_router(worker.router)
+    # Routes match in order: the busy worker protocol first, and `/events/stream` before `/events/{sequence}`.
+    router.include_router(worker)
     for resource in (
-        feeds,
+        streaming,
         targets,
         networks,
-        groups,
         projects,
         runs,
         definitions,
-        config_profiles,
         connectors,
         secrets,
         integrations,
-        deliveries,
         schedules,
-        steps,
         jobs,
-        operations,
         notifications,
         pauses,
         limits,
-        rates,
         exclusions,
         blackouts,
-        views,
         inventory,
         statistics,
         events,
-        dead_letters,
-        figures,
-        screenshots,
         workers,
-        worker_acts,
         work_items,
+        metrics_router,
     ):
-        router.include_router(resource.router, dependencies=[Depends(reject_unknown_query)])
+        router.include_router(resource, dependencies=[Depends(reject_unknown_query)])
     return router
 
 

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from fastapi import FastAPI
 
-from api.deps import PLATFORM_ROOT, SECURITY_SCHEME
+from api.dependencies import PLATFORM_ROOT, SECURITY_SCHEME
 from api.problems import MEDIA_TYPE, Responses
 from runlane.db.keys import Scope
 
@@ -16,20 +16,17 @@ act on the key's workspace. Errors are RFC 9457 problem documents with a stable 
 """
 
 TAGS: Final = {
-    "targets": "Domains, addresses and address ranges to scan.",
-    "target groups": "Named sets of targets for runs, schedules and blackout windows.",
+    "targets": "Domains, addresses and address ranges to scan, and named groups of them.",
     "networks": "Internal networks that only their own workers can reach.",
     "projects": "Sets of assets selected by rules.",
     "definitions": "Saved scan definitions and tool configuration profiles.",
     "connectors": "Scan tools packaged as container images.",
     "secrets": "Encrypted, write-only values for scan tools.",
     "runs": "Start, inspect and control scan runs and their steps.",
-    "jobs": "Inspect, cancel and rerun the jobs of a run.",
-    "operations": "Track and abort bulk operations.",
+    "jobs": "Inspect, cancel and rerun jobs, individually or in bulk operations.",
     "schedules": "Start runs on a cron expression or an interval.",
     "pauses": "Temporarily stop dispatching jobs.",
-    "job limits": "Limit job concurrency and start rate.",
-    "rate limits": "Limit the packets or requests sent per second.",
+    "limits": "Limit job concurrency, job start rate, and packets or requests per second.",
     "exclusions": "Domains, hosts, networks and ports that must never be scanned.",
     "blackouts": "Time windows in which scanning is not allowed.",
     "workers": "Inspect, drain and revoke scan workers.",

@@ -8,11 +8,11 @@ from typing import Final
 
 from temporalio.client import Client
 
-from api.control import ControlHub
-from api.feeds import FeedHub
-from api.schema_gate import SchemaGate
-from api.starter import Starter
-from api.tails import TailHub
+from api.migration_check import MigrationCheck
+from api.runs.starter import Starter
+from api.streaming.feed_hub import FeedHub
+from api.streaming.tail_hub import TailHub
+from api.worker.control import ControlHub
 from runlane.db.feeds import BusFeed, NotificationFeed
 from runlane.db.keys import check_pepper
 from runlane.db.pool import Pool, open_pool
@@ -43,7 +43,7 @@ class Resources:
     """Role runlane_api: every request of a workspace."""
     system_pool: Pool
     """Role runlane_system: keys, and the worker endpoints."""
-    schema: SchemaGate
+    schema: MigrationCheck
     storage: Storage
     pictures: Storage
     temporal: Client
@@ -83,7 +83,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             settings.database_system_url, size=SYSTEM_POOL_SIZE, name="runlane-api-system", at_once=0
         )
         stack.push_async_callback(pool.close)
-        schema = SchemaGate(pool)
+        schema = MigrationCheck(pool)
         temporal = await Client.connect(
             settings.temporal_address, namespace=settings.temporal_namespace, lazy=True
         )
@@ -121,6 +121,6 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         )
 
 
-async def _begin(control: ControlHub, schema: SchemaGate) -> None:
+async def _begin(control: ControlHub, schema: MigrationCheck) -> None:
     await schema.until_current()
     await control.start()

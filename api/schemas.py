@@ -1,14 +1,13 @@
-"""What the API takes and gives, as JSON. Times are UTC, ids are UUIDs, a `null` field does not apply."""
+"""Base models and field types that several resources share. Times are UTC and ids are UUIDs."""
 
 from datetime import datetime
-from typing import Annotated, Generic, Literal, TypeVar
+from typing import Annotated, Final, Generic, TypeVar
 from uuid import UUID
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
+from fastapi import Query
+from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field, StringConstraints
 
-from runlane.jobs import JobStatus, Outcome, Priority, RunStatus, StepStatus
 from runlane.storable import find_losses
-from runlane.tools.target_files import FileFormat
 
 ItemT = TypeVar("ItemT")
 
@@ -49,26 +48,6 @@ NetworkRef = Annotated[
 ]
 
 
-class NewTarget(Request):
-    """What to scan from now on."""
-
-    value: str = Field(
-        max_length=1000, description="a domain, an address or a network", examples=["example.com"]
-    )
-    network: NetworkRef = None
-
-
-class TargetImport(Request):
-    """A file of targets."""
-
-    format: FileFormat = FileFormat.NDJSON
-    network: NetworkRef = None
-    text: str = Field(
-        description="the file: CSV lines of a target and its tags, or NDJSON of `value` and `tags`",
-        examples=['{"value": "example.com", "tags": ["shop"]}'],
-    )
-
-
 DefinitionSource = Annotated[
     Annotated[str, StringConstraints(max_length=65_536)] | JsonObject,
     Field(
@@ -90,18 +69,6 @@ StepOptions = Annotated[
 ]
 
 
-class NewRun(Request):
-    """What to run on which targets: those that `targets`, `groups` or `tags` name when the run starts."""
-
-    definition: DefinitionSource
-    targets: TargetIds = Field(default_factory=list)
-    groups: GroupNames = Field(default_factory=list)
-    tags: TagNames = Field(default_factory=list)
-    name: Name | None = Field(None, description="for people; default: the definition's name")
-    priority: Priority = Priority.NORMAL
-    config: StepOptions = Field(default_factory=dict)
-
-
 class PageOf(Answer, Generic[ItemT]):
     """One page of a list."""
 
@@ -109,203 +76,37 @@ class PageOf(Answer, Generic[ItemT]):
     next: str | None = Field(description="give it as `after` to get the next page; null at the end")
 
 
-class Target(Answer):
-    """A target."""
-
-    id: UUID
-    kind: str
-    value: str
-    network_id: UUID | None = Field(description="internal network that it is in")
-    tags: list[str]
-    created_at: datetime
+StepName = Annotated[str, Field(max_length=64, pattern=r"^[a-z0-9_-]+$")]
+ToolId = Annotated[str, Field(max_length=80, pattern=r"^[a-z0-9_-]+$")]
+Reason = Annotated[Printable, StringConstraints(max_length=1000)]
+ReasonQuery = Annotated[Reason | None, Query(description="Reason to record in the audit log.")]
 
 
-class LineFault(Answer):
-    """What is wrong with a line of a file; the first line is 1."""
+class ReasonRequest(Request):
+    """Why it is done, for those who ask later."""
 
-    line: int
-    code: str
-    detail: str
+    reason: Reason | None = None
 
 
-class TargetsImported(Answer):
-    """What an import did: nothing, if it has faults."""
-
-    added: int
-    known: int = Field(description="were targets already")
-    tagged: int = Field(description="known targets that got more tags")
-    faults: list[LineFault]
+def reason_of(body: ReasonRequest | None) -> str | None:
+    """What a request that need not have a body says of why."""
+    return body.reason if body is not None else None
 
 
-class RunRef(Answer):
-    """A run that was accepted, or whose state was changed."""
-
-    run_id: UUID
-    status: RunStatus
+_YEARS: Final = range(1970, 9000)
 
 
-class RunCancelled(RunRef):
-    """What a cancel did."""
-
-    jobs: int = Field(description="jobs that were cancelled; 0 when the run had been cancelled before")
-
-
-class Run(Answer):
-    """A run in a list."""
-
-    id: UUID
-    name: str
-    kind: str
-    status: RunStatus
-    trigger: str
-    priority: int
-    rerun_of: UUID | None
-    definition_id: UUID | None = Field(description="the saved definition that it was started from")
-    definition_version: int | None
-    project_id: UUID | None = Field(description="the project that it is for")
-    created_by: str | None
-    blocked_reason: str | None = Field(description="what only a person can give and the run waits for")
-    created_at: datetime
-    started_at: datetime | None
-    closed_at: datetime | None
+def _validate_year(moment: datetime) -> datetime:
+    if moment.year not in _YEARS:
+        raise ValueError("a moment of our time is required")
+    return moment
 
 
-class Step(Answer):
-    """A step of a run."""
-
-    step_id: str
-    name: str
-    tool_id: str
-    status: StepStatus
-    needs: list[str]
-    jobs: dict[JobStatus, int]
-    opened_at: datetime | None
-    closed_at: datetime | None
+Moment = Annotated[AwareDatetime, AfterValidator(_validate_year)]
+"""A moment with its zone, that a database can compare."""
 
 
-class RunDetail(Run):
-    """A run with its steps, and its jobs counted by status."""
+class Items(Answer, Generic[ItemT]):
+    """A list that is short enough to be given whole."""
 
-    targets: list[UUID] = Field(description="the first 1,000")
-    target_values: list[str] = Field(description="Domains, addresses or networks of the first 10 targets.")
-    targets_total: int
-    jobs: dict[JobStatus, int]
-    steps: list[Step]
-
-
-class Job(Answer):
-    """A job in a list."""
-
-    id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    category: str
-    status: JobStatus
-    priority: int
-    target_id: UUID | None
-    asset_id: UUID | None
-    service_id: UUID | None
-    host: str | None = Field(description="Host name, address or network that the job scans.")
-    port: int | None = Field(description="Port, if the job scans a single service.")
-    attempt: int
-    failures: int = Field(description="attempts charged to its retry budget")
-    free_attempts: int = Field(description="attempts that nobody is to blame for")
-    reason: str | None
-    retry_of: UUID | None
-    worker_id: UUID | None
-    created_at: datetime
-    due_at: datetime
-    picked_at: datetime | None
-    completed_at: datetime | None
-
-
-class Attempt(Answer):
-    """One claim of a job and how it ended."""
-
-    attempt: int
-    worker_id: UUID
-    claimed_at: datetime
-    staged_at: datetime | None
-    ended_at: datetime | None
-    outcome: Outcome | None
-    charged: bool
-    summary: dict[str, object] | None
-    argv: list[str] | None
-    tool_version: str | None
-
-
-class JobError(Answer):
-    """An error of a job; the same one again counts up."""
-
-    attempt: int
-    outcome: str
-    message: str
-    partial: str | None
-    occurrences: int
-    created_at: datetime
-    last_occurred_at: datetime
-
-
-class JobDetail(Job):
-    """A job with its input, attempts and errors."""
-
-    spec: dict[str, object]
-    attempts: list[Attempt]
-    errors: list[JobError]
-
-
-class Worker(Answer):
-    """A scan worker."""
-
-    id: UUID
-    name: str
-    status: str
-    network_id: UUID | None = Field(description="internal network that it is bound to")
-    drained_at: datetime | None = Field(description="a person has it take nothing new since then")
-    toolsets: list[str]
-    slots: dict[str, int]
-    tools: dict[str, str] = Field(description="versions of the tools that are foreign programs")
-    version: str | None
-    protocol: int | None = Field(description="version of what it and the API say to each other")
-    token_issued_at: datetime = Field(description="age of its credential")
-    rotation_requested_at: datetime | None = Field(description="it is to get a new credential since then")
-    heartbeat_at: datetime | None
-    stream_seen_at: datetime | None
-    joined_at: datetime
-    left_at: datetime | None
-    not_polling: list[str] = Field(description="tool sets for which it takes no work though some waits")
-    not_polling_since: datetime | None
-
-
-class WorkerDetail(Worker):
-    """A scan worker with what it does now."""
-
-    jobs: int = Field(description="jobs that it has in progress")
-    deleted_at: datetime | None = Field(description="it is kept because attempts refer to it")
-
-
-class WorkerActed(Answer):
-    """What an act did to a worker; `changed`: it was not so before."""
-
-    worker_id: UUID
-    changed: bool
-
-
-class WorkerRotation(Answer):
-    """A worker that is to get a new credential."""
-
-    worker_id: UUID
-    rotation_requested_at: datetime
-
-
-class Health(Answer):
-    """Whether the process lives, or may be given requests."""
-
-    status: Literal["ok", "unavailable"]
-
-
-class Readiness(Health):
-    """Whether the process may be given requests, and what waits for somebody, if anything does."""
-
-    warnings: list[str] = Field(default=[], description="codes, such as `lane.paused`")
+    items: list[ItemT]

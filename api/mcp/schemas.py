@@ -10,9 +10,8 @@ from typing import Final
 import orjson
 from pydantic import Field
 
-from api.action_schemas import Why
-from api.schemas import Answer, Request
-from api.work_schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
+from api.schemas import Answer, ReasonRequest, Request
+from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 
 MAX_LISTED: Final = 50
 """Items of a page."""
@@ -39,7 +38,7 @@ class ItemAsked(Request):
     id: ItemId = Field(description="id of the item, as `work_item:<uuid>` or `<uuid>`")
 
 
-class RetryAsked(ItemAsked, Why):
+class RetryAsked(ItemAsked, ReasonRequest):
     """Which failed work item is tried again, and why."""
 
 

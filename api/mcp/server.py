@@ -30,8 +30,8 @@ from mcp_types import (
 from pydantic import ValidationError
 from starlette.types import Receive, Scope, Send
 
-from api.deps import admitted, open_access
-from api.gate import principal_of
+from api.authentication import principal_of
+from api.dependencies import admitted, open_access
 from api.mcp.tools import TOOLS, AgentTool
 from api.middleware import request_id_of
 from api.problems import problem_of

@@ -6,7 +6,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from pydantic import BaseModel
 
-from api.deps import Access
+from api.dependencies import Access
 from api.mcp.schemas import (
     ItemAsked,
     ItemQueued,
@@ -18,7 +18,7 @@ from api.mcp.schemas import (
     shorten_entry,
 )
 from api.schemas import Answer
-from api.work_schemas import WorkItemDetail
+from api.work_items.schemas import WorkItemDetail
 from runlane.db.keys import Scope
 from runlane.db.work import lists, retrying
 from runlane.work.states import WorkStatus

@@ -9,7 +9,7 @@ import pytest_asyncio
 from fastapi.routing import APIRoute
 from starlette.types import Message
 
-from api.routes import worker
+from api.worker import routes as worker_routes
 from runlane import names
 from runlane.db.pool import Pool
 from runlane.db.workers import Home, Life, enrol
@@ -36,7 +36,7 @@ def routes_of(api: ApiWorld) -> Iterator[tuple[str, str]]:
         if path.startswith("/v1/"):
             for method in methods:
                 yield method.upper(), path.replace("{", "").replace("}", "")
-    for route in worker.router.routes:
+    for route in worker_routes.router.routes:
         assert isinstance(route, APIRoute)
         for method in route.methods or ():
             yield method, f"/v1{route.path}"

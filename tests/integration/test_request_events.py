@@ -11,10 +11,10 @@ import asyncpg
 import pytest
 from prometheus_client import CollectorRegistry, Counter
 
-from api.deps import Access
-from api.emitting import Mirror, emits
-from api.routes.groups import router
+from api.dependencies import Access
+from api.request_events import Mirror, emits
 from api.schemas import Answer
+from api.targets.routes import router
 from runlane import names
 from runlane.db import outbox
 from runlane.db.pool import Pool

@@ -5,7 +5,7 @@ from typing import Any, get_args
 
 import pytest
 
-from api import inventory_schemas
+from api.inventory import schemas as inventory_schemas
 from runlane.db.commands import CommandKind
 from runlane.db.guards import LIVE_JOB
 from runlane.db.judging import FindingStatus

@@ -12,8 +12,8 @@ import httpx2
 import orjson
 import pytest
 
-from api import feeds, sse, streams
-from api.feeds import FeedHub
+from api.streaming import feed_hub, feed_stream, sse
+from api.streaming.feed_hub import FeedHub
 from runlane.db.keys import revoke_key
 from runlane.db.pool import Pool
 from runlane.db.sweeps import pruning
@@ -32,7 +32,7 @@ NOTIFICATIONS = "/v1/notifications/stream"
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feeds, "LOOK_S", 0.02)
+    monkeypatch.setattr(feed_hub, "LOOK_S", 0.02)
 
 
 @dataclass(slots=True)
@@ -262,7 +262,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
 async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "BACKLOG", 300)
+    monkeypatch.setattr(feed_hub, "BACKLOG", 300)
     monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
     key = await add_key(pool, settings, workspace_id, "ann")
     hub = api.app.state.resources.events
@@ -286,7 +286,7 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
 async def test_stream_ends_when_its_key_is_revoked(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "KEY_S", 0.05)
+    monkeypatch.setattr(feed_stream, "KEY_S", 0.05)
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
@@ -321,7 +321,7 @@ async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_f
 async def test_idle_stream_says_how_far_the_feed_has_come(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "PING_S", 0.05)
+    monkeypatch.setattr(feed_stream, "PING_S", 0.05)
     theirs = await insert_workspace(pool, "theirs")
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
@@ -338,7 +338,7 @@ async def test_idle_stream_says_how_far_the_feed_has_come(
 async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeds, "MOST_OF_WORKSPACE", 1)
+    monkeypatch.setattr(feed_hub, "MOST_OF_WORKSPACE", 1)
     key = await add_key(pool, settings, workspace_id, "ann")
     jobs = await add_key(pool, settings, workspace_id, "jobs", ["jobs:read"])
     async with served(api.app) as url, api.anybody(key) as http, api.anybody(jobs) as stranger:

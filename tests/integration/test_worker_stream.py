@@ -6,7 +6,7 @@ from uuid import uuid4
 import orjson
 import pytest
 
-from api import control
+from api.worker import control
 from runlane import names
 from runlane.db.cancel import cancel_run
 from runlane.db.keys import NewKey, Scope, create_key

@@ -5,7 +5,7 @@ from uuid import uuid4
 import asyncpg
 import pytest
 
-from api.tails import MOST_ONLOOKERS, Onlooker, Piece, TailHub
+from api.streaming.tail_hub import MOST_ONLOOKERS, Onlooker, Piece, TailHub
 from runlane.errors import Conflict, Unavailable
 
 

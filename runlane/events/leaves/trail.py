@@ -12,7 +12,7 @@ _NO_PEOPLE: Final = (
     "who may do something is an API key with scopes: there are no members and groups of rights"
 )
 _NO_REPORTS: Final = "nothing makes reports"
-_GROUPS: Final = "api.routes.groups"
+_GROUPS: Final = "api.targets.routes"
 
 
 class _WorkspaceConfig:

@@ -1,0 +1,78 @@
+"""Routes for connectors."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Path
+
+from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewConnector
+from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWriteRuns
+from api.problems import problems
+from api.schemas import ReasonRequest, reason_of
+from runlane.connectors import Manifest, load_manifest, read_manifest
+from runlane.db import connectors
+from runlane.errors import Conflict, NotFound
+
+router = APIRouter(tags=["connectors"])
+
+Slug = Annotated[
+    str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="name of a connector, as steps use it")
+]
+
+
+@router.get("/connectors")
+@router.get("/platform/connectors", name="list_platform_connectors")
+async def list_connectors(access: ScopedReadRuns) -> Connectors:
+    """List connectors. A workspace also sees the platform's connectors."""
+    found = await connectors.list_connectors(access.conn, access.workspace_id)
+    return Connectors.model_validate({"items": found})
+
+
+@router.post("/connectors", responses=problems(Conflict))
+@router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
+async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> ConnectorChanged:
+    """Create a connector or replace its manifest. Idempotent.
+
+    A workspace's connector runs only on its own workers, and only where the host's operator has allowed the
+    image digest. Platform connectors are available to every workspace.
+    """
+    wanted = connectors.NewConnector(access.workspace_id, _manifest(body))
+    row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
+    return ConnectorChanged.model_validate(row)
+
+
+@router.get("/connectors/{slug}", responses=problems(NotFound))
+async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
+    """Shows the connector that steps of the workspace mean by a name."""
+    row = await connectors.show_connector(access.conn, access.workspace_id, slug)
+    return Connector.model_validate(row)
+
+
+@router.post("/connectors/{slug}/disable", responses=problems(NotFound))
+@router.post(
+    "/platform/connectors/{slug}/disable", name="disable_platform_connector", responses=problems(NotFound)
+)
+async def disable_connector(
+    access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
+) -> ConnectorChanged:
+    """Disable a connector. Running jobs finish, and no new ones start."""
+    act = access.act(reason_of(body))
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=False)
+    return ConnectorChanged.model_validate(row)
+
+
+@router.post("/connectors/{slug}/enable", responses=problems(NotFound))
+@router.post(
+    "/platform/connectors/{slug}/enable", name="enable_platform_connector", responses=problems(NotFound)
+)
+async def enable_connector(
+    access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
+) -> ConnectorChanged:
+    """Enable a connector, so that its pending jobs can start."""
+    act = access.act(reason_of(body))
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=True)
+    return ConnectorChanged.model_validate(row)
+
+
+def _manifest(body: NewConnector) -> Manifest:
+    source = body.manifest
+    return read_manifest(load_manifest(source) if isinstance(source, str) else source)

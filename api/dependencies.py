@@ -1,0 +1,271 @@
+"""Route dependencies: scope checks, tenant-scoped transactions, idempotency keys and paging."""
+
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+from typing import Annotated, Final
+from uuid import UUID
+
+import structlog
+from fastapi import Depends, Header, Query, Request, Security, params
+from fastapi.dependencies.utils import get_flat_params
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
+from pydantic import BaseModel, ConfigDict, Field
+
+from api.authentication import principal_of
+from api.resources import Resources
+from runlane.db.acts import Act
+from runlane.db.idempotency import IdempotentRequest, hash_body
+from runlane.db.keys import Principal, Scope
+from runlane.db.paging import MAX_LIMIT, PageRequest
+from runlane.db.pool import Connection, workspace_transaction
+from runlane.errors import Forbidden, Invalid
+from runlane.events import Actor
+
+_TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
+
+PLATFORM_ROOT: Final = "/v1/platform/"
+SECURITY_SCHEME: Final = "ApiKey"
+
+_bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description="`rl_…`, an API key")
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """A caller inside a workspace, and the open transaction of the request.
+
+    It commits when the route has returned and before anything is answered; an error rolls it back.
+    """
+
+    conn: Connection
+    workspace_id: UUID
+    principal: Principal
+    traceparent: str | None = None
+
+    @property
+    def actor(self) -> Actor:
+        """The caller as events name it."""
+        return Actor(str(self.principal.key_id), "api_key", self.traceparent)
+
+    def act(self, reason: str | None) -> Act:
+        """What the caller does, and why."""
+        return Act(self.actor, self.principal.name, reason)
+
+
+@dataclass(frozen=True, slots=True)
+class PlatformAccess:
+    """A caller with the platform's key, and the open transaction of the request as the system role."""
+
+    conn: Connection
+    principal: Principal
+    workspace_id: None = None
+
+    def act(self, reason: str | None) -> Act:
+        """What the caller does, and why."""
+        return Act(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
+
+
+def traceparent_of(request: Request) -> str | None:
+    """The trace context that the caller sent, if it is one (W3C Trace Context); its events carry it on."""
+    given = request.headers.get("traceparent", "")
+    return given if _TRACEPARENT.fullmatch(given) else None
+
+
+def resources_of(request: Request) -> Resources:
+    """What the application opened at its start."""
+    resources: Resources = request.app.state.resources
+    return resources
+
+
+def admitted(request: Request) -> Principal:
+    """The owner of the request's key, whose ids are on its log lines from now on.
+
+    Raises:
+        Unauthenticated: `key.invalid`, there is none.
+    """
+    principal = principal_of(request)
+    structlog.contextvars.bind_contextvars(
+        key_id=str(principal.key_id), workspace_id=str(principal.workspace_id)
+    )
+    return principal
+
+
+def workspace_of(principal: Principal, scope: Scope) -> UUID:
+    """The workspace in which the key carries the scope.
+
+    Raises:
+        Forbidden: `key.scope`, it does not, or is a platform key.
+    """
+    principal.require(scope)
+    if principal.workspace_id is None:
+        raise Forbidden("a platform key has no workspace", code="key.scope")
+    return principal.workspace_id
+
+
+@asynccontextmanager
+async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
+    """The transaction of a request for which the key must carry the scope.
+
+    Raises:
+        Forbidden: as `workspace_of`.
+    """
+    workspace_id = workspace_of(principal, scope)
+    async with workspace_transaction(resources_of(request).api_pool, workspace_id) as conn:
+        yield Access(conn, workspace_id, principal, traceparent_of(request))
+
+
+async def _admitted(
+    request: Request,
+    _documented: Annotated[HTTPAuthorizationCredentials | None, Security(_bearer)],
+) -> Principal:
+    return admitted(request)
+
+
+def caller_with(scope: Scope) -> params.Security:
+    """Return a dependency on the authenticated caller that lists `scope` in the OpenAPI document."""
+    return params.Security(_admitted, scopes=[scope.value])
+
+
+def _access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access]]:
+    async def access_of(
+        request: Request, principal: Annotated[Principal, caller_with(scope)]
+    ) -> AsyncIterator[Access]:
+        async with open_access(request, principal, scope) as access:
+            yield access
+
+    return access_of
+
+
+async def _open_platform(
+    request: Request, principal: Annotated[Principal, caller_with(Scope.PLATFORM_ADMIN)]
+) -> AsyncIterator[PlatformAccess]:
+    principal.require(Scope.PLATFORM_ADMIN)
+    async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
+        yield PlatformAccess(conn, principal)
+
+
+def _scoped_access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access | PlatformAccess]]:
+    async def access_of(
+        request: Request, principal: Annotated[Principal, caller_with(scope)]
+    ) -> AsyncIterator[Access | PlatformAccess]:
+        if request.scope["path"].startswith(PLATFORM_ROOT):
+            async with asynccontextmanager(_open_platform)(request, principal) as platform:
+                yield platform
+        else:
+            async with open_access(request, principal, scope) as access:
+                yield access
+
+    return access_of
+
+
+# Scope "function": the commit comes before the answer, so what was answered is true.
+ReadTargets = Annotated[Access, Depends(_access(Scope.TARGETS_READ), scope="function")]
+WriteTargets = Annotated[Access, Depends(_access(Scope.TARGETS_WRITE), scope="function")]
+ReadRuns = Annotated[Access, Depends(_access(Scope.RUNS_READ), scope="function")]
+WriteRuns = Annotated[Access, Depends(_access(Scope.RUNS_WRITE), scope="function")]
+ReadJobs = Annotated[Access, Depends(_access(Scope.JOBS_READ), scope="function")]
+WriteJobs = Annotated[Access, Depends(_access(Scope.JOBS_WRITE), scope="function")]
+ReadEvents = Annotated[Access, Depends(_access(Scope.EVENTS_READ), scope="function")]
+WriteEvents = Annotated[Access, Depends(_access(Scope.EVENTS_WRITE), scope="function")]
+WriteSecrets = Annotated[Access, Depends(_access(Scope.SECRETS_WRITE), scope="function")]
+ReadInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_READ), scope="function")]
+WriteInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_WRITE), scope="function")]
+ReadNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_READ), scope="function")]
+WriteNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_WRITE), scope="function")]
+ReadWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_READ), scope="function")]
+WriteWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_WRITE), scope="function")]
+
+ReadIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_READ), scope="function")]
+WriteIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_WRITE), scope="function")]
+
+ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope="function")]
+WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
+
+ForPlatform = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
+
+# For handlers with two paths: platform access under `PLATFORM_ROOT`, workspace access elsewhere.
+ScopedReadRuns = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_READ), scope="function")
+]
+ScopedWriteRuns = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_WRITE), scope="function")
+]
+ScopedWriteWorkers = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.WORKERS_WRITE), scope="function")
+]
+
+AppResources = Annotated[Resources, Depends(resources_of)]
+
+IdempotencyKey = Annotated[
+    str | None,
+    Header(
+        alias="Idempotency-Key",
+        pattern=r"^[\x21-\x7e]{1,200}$",
+        description="the same request with the same key is done once and answered alike for 24 hours",
+    ),
+]
+
+
+def keyed(access: Access, route: str, key: str | None, body: BaseModel) -> IdempotentRequest | None:
+    """The request as idempotency knows it; None without a key."""
+    if key is None:
+        return None
+    return IdempotentRequest(access.workspace_id, route, key, hash_body(body.model_dump(mode="json")))
+
+
+class PageQuery(BaseModel):
+    """Query of every list. A parameter that a list does not know is refused."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    limit: int = Field(50, ge=1, le=MAX_LIMIT, description="rows of a page")
+    after: str | None = Field(None, max_length=2000, description="`next` of the page before")
+    sort: str | None = Field(None, max_length=50, description="an order of the list; `-` for descending")
+
+    @property
+    def page(self) -> PageRequest:
+        """The page that is asked for."""
+        return PageRequest(self.limit, self.after, self.sort)
+
+
+Paging = Annotated[PageQuery, Query()]
+
+
+async def reject_unknown_query(request: Request) -> None:
+    """Reject query parameters that the matched route does not declare, so that a typo is never ignored.
+
+    Raises:
+        Invalid: `request.invalid`.
+    """
+    if not request.query_params:
+        return
+    declared = get_flat_params(request.scope["route"].dependant)
+    known = {
+        field.alias for field in declared if not isinstance(field.field_info, params.Path | params.Header)
+    }
+    if fields := {name[:64]: "unknown parameter" for name in request.query_params if name not in known}:
+        raise Invalid(
+            "Remove the unknown query parameters listed in `fields`.", code="request.invalid", fields=fields
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JobReader:
+    """A caller who may read jobs of a workspace."""
+
+    resources: Resources
+    workspace_id: UUID
+
+    def transaction(self) -> AbstractAsyncContextManager[Connection]:
+        """One transaction that sees the rows of the caller's workspace."""
+        return workspace_transaction(self.resources.api_pool, self.workspace_id)
+
+
+def _job_reader(
+    principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], opened: AppResources
+) -> JobReader:
+    return JobReader(opened, workspace_of(principal, Scope.JOBS_READ))
+
+
+JobReading = Annotated[JobReader, Depends(_job_reader)]

@@ -1,0 +1,1 @@
+"""The API for events, lanes and dead letters."""

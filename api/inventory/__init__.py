@@ -1,0 +1,1 @@
+"""The API for assets, services, URLs, findings and screenshots."""

@@ -1,0 +1,1 @@
+"""The API for jobs, their results, pending reasons and bulk operations."""

@@ -1,0 +1,256 @@
+"""Routes for jobs, their results, pending reasons and bulk operations."""
+
+import asyncio
+from typing import Annotated, Final
+from uuid import UUID
+
+from fastapi import APIRouter, Path, Query, Response
+
+from api.dependencies import (
+    AppResources,
+    IdempotencyKey,
+    JobReader,
+    JobReading,
+    Paging,
+    ReadJobs,
+    ReadRuns,
+    WriteJobs,
+    WriteRuns,
+    keyed,
+)
+from api.jobs.schemas import (
+    AttemptDetail,
+    CancelJobs,
+    Job,
+    JobCancelled,
+    JobDetail,
+    JobErrorDetail,
+    JobQuery,
+    JobWhy,
+    Operation,
+    RerunJob,
+    ResultQuery,
+    RunWhy,
+    WaitingHead,
+    WhyQuery,
+)
+from api.openapi import binary_response
+from api.problems import problems
+from api.runs.reruns import Reruns
+from api.runs.schemas import NewPriority, Prioritised, Rerun
+from api.schemas import Items, PageOf, ReasonRequest, reason_of
+from runlane.db import cancel, idempotency, operations, priorities, queries, remerge, reruns
+from runlane.db.idempotency import Answer
+from runlane.db.operations import Which
+from runlane.db.views.evidence import KeptResult, attempts_of_job, errors_of_job, gone, kept_result
+from runlane.db.views.heads import heads
+from runlane.db.views.why import why_job, why_run
+from runlane.errors import Conflict, NotFound
+from runlane.jobs import JobStatus
+from runlane.storage import CorruptObject
+from runlane.tools.staged import TooManyBytes, own_lines
+
+router = APIRouter(tags=["jobs"])
+
+JobId = Annotated[UUID, Path(description="id of a job")]
+
+
+@router.get("/jobs")
+async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
+    """Lists jobs; sorts by `created_at`, `due_at` or `priority`."""
+    page = await queries.list_jobs(access.conn, access.workspace_id, query.wanted, query.page)
+    return PageOf[Job].model_validate(page, from_attributes=True)
+
+
+@router.post("/jobs/cancel", status_code=202, responses=problems(NotFound, Conflict))
+async def cancel_jobs(
+    access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
+) -> Operation:
+    """Cancels every job that fits and has not ended, in portions; `Location` shows how far it is."""
+    conn = access.conn
+    which = Which(body.run, body.step, body.tool, body.target, body.status)
+
+    async def begin() -> Answer:
+        row = await operations.begin_cancel(conn, access.workspace_id, which, access.act(body.reason))
+        return Answer(202, Operation.model_validate(row).model_dump(mode="json"))
+
+    answer = await idempotency.once(conn, keyed(access, "POST /v1/jobs/cancel", key, body), begin)
+    operation = Operation.model_validate(answer.response)
+    response.headers["Location"] = f"/v1/operations/{operation.id}"
+    return operation
+
+
+@router.get("/jobs/{job_id}", responses=problems(NotFound))
+async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
+    """Shows one job with its input, its attempts and its errors."""
+    return JobDetail.model_validate(await queries.get_job(access.conn, access.workspace_id, job_id))
+
+
+@router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
+async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
+    """Cancels a job, final at once. Its process dies; others of its batch go on."""
+    act = access.act(reason_of(body))
+    is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, act)
+    return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
+
+
+@router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
+async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
+    """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
+    act = access.act(body.reason)
+    done = await priorities.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, act)
+    return Prioritised(run_id=done.run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
+
+
+@router.post(
+    "/jobs/{job_id}/remerge",
+    status_code=202,
+    responses=problems(NotFound, Conflict),
+)
+async def remerge_job(
+    access: WriteRuns,
+    job_id: JobId,
+    rerunner: Reruns,
+    body: ReasonRequest | None = None,
+    key: IdempotencyKey = None,
+) -> Rerun:
+    """Merges the kept result of a job anew whose merge had failed, as a new job; nothing is scanned."""
+    wanted = body or ReasonRequest()
+    conn, act = access.conn, access.act(wanted.reason)
+    request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
+
+    return await rerunner.answer(
+        conn, request, lambda: remerge.remerge_job(conn, access.workspace_id, job_id, act)
+    )
+
+
+@router.post(
+    "/jobs/{job_id}/rerun",
+    status_code=202,
+    responses=problems(NotFound, Conflict),
+)
+async def rerun_job(
+    access: WriteRuns,
+    job_id: JobId,
+    rerunner: Reruns,
+    body: RerunJob | None = None,
+    key: IdempotencyKey = None,
+) -> Rerun:
+    """Does a job once more that has ended: in its run if its step is open, else in a new run."""
+    wanted = body or RerunJob()
+    conn, act = access.conn, access.act(wanted.reason)
+    request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
+
+    return await rerunner.answer(
+        conn, request, lambda: reruns.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
+    )
+
+
+MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
+"""Lines of one job; twice what a scan worker keeps of it."""
+
+
+@router.get("/jobs/{job_id}/attempts", responses=problems(NotFound))
+async def list_job_attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
+    """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
+    rows = await attempts_of_job(access.conn, access.workspace_id, job_id)
+    return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
+
+
+@router.get("/jobs/{job_id}/errors", responses=problems(NotFound))
+async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
+    """Lists the errors of a job, the last first, with what it had found until then."""
+    rows = await errors_of_job(access.conn, access.workspace_id, job_id)
+    return Items[JobErrorDetail].model_validate({"items": [dict(row) for row in rows]})
+
+
+@router.get(
+    "/jobs/{job_id}/result",
+    response_class=Response,
+    responses=binary_response("application/x-ndjson") | problems(NotFound, Conflict),
+)
+async def download_job_result(
+    reader: JobReading, job_id: JobId, query: Annotated[ResultQuery, Query()]
+) -> Response:
+    """Downloads what an attempt staged, as it is, while it is kept: lines of this job only."""
+    async with reader.transaction() as conn:
+        kept = await kept_result(conn, reader.workspace_id, job_id, query.attempt)
+    async with reader.resources.downloads:
+        body = await _lines(reader, kept)
+    name = f"job-{job_id}-attempt-{kept.attempt}.ndjson"
+    headers = {
+        "Content-Disposition": f'attachment; filename="{name}"',
+        # whatever a target said is in it: no browser may take it for a page
+        "X-Content-Type-Options": "nosniff",
+        "Content-Security-Policy": "sandbox",
+    }
+    return Response(body, media_type="application/x-ndjson", headers=headers)
+
+
+async def _lines(reader: JobReader, kept: KeptResult) -> bytes:
+    body = kept.body or b""
+    try:
+        if kept.object_key is not None:
+            storage = reader.resources.storage
+            body = await storage.load(kept.object_key, size_bytes=kept.size_bytes, sha256=kept.sha256)
+        lines = await asyncio.to_thread(own_lines, body, kept.begins, MAX_DOWNLOAD_BYTES)
+    except (CorruptObject, TooManyBytes) as error:
+        raise Conflict("the kept result cannot be read", code="result.unreadable") from error
+    if not lines:
+        raise gone()
+    return lines
+
+
+RunId = Annotated[UUID, Path(description="id of a run")]
+
+
+@router.get("/jobs/{job_id}/pending-reasons", responses=problems(NotFound))
+async def get_job_pending_reasons(access: ReadJobs, opened: AppResources, job_id: JobId) -> JobWhy:
+    """Says why a job is pending: one reason, and everything that was looked at."""
+    async with opened.system_pool.acquire() as conn:
+        found = await why_job(conn, access.workspace_id, job_id)
+    return JobWhy.model_validate(found, from_attributes=True)
+
+
+@router.get("/backlog")
+async def get_backlog(access: ReadJobs) -> Items[WaitingHead]:
+    """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
+    found = await heads(access.conn, access.workspace_id)
+    return Items(items=[WaitingHead.model_validate(each, from_attributes=True) for each in found])
+
+
+@router.get("/runs/{run_id}/pending-reasons", responses=problems(NotFound))
+async def get_run_pending_reasons(
+    access: ReadRuns, opened: AppResources, run_id: RunId, query: Annotated[WhyQuery, Query()]
+) -> RunWhy:
+    """Says what the pending jobs of a run wait for, step by step."""
+    async with opened.system_pool.acquire() as conn:
+        found = await why_run(conn, access.workspace_id, run_id, query.step)
+    return RunWhy.model_validate(found, from_attributes=True)
+
+
+OperationId = Annotated[UUID, Path(description="id of an operation")]
+
+
+@router.get("/operations")
+async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
+    """Lists operations; sorts by `created_at`."""
+    page = await operations.list_operations(access.conn, access.workspace_id, query.page)
+    return PageOf[Operation].model_validate(page, from_attributes=True)
+
+
+@router.get("/operations/{operation_id}", responses=problems(NotFound))
+async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
+    """Shows one operation and how far it has come."""
+    found = await operations.get_operation(access.conn, access.workspace_id, operation_id)
+    return Operation.model_validate(found)
+
+
+@router.post("/operations/{operation_id}/abort", responses=problems(NotFound, Conflict))
+async def abort_operation(
+    access: WriteJobs, operation_id: OperationId, body: ReasonRequest | None = None
+) -> Operation:
+    """Ends an operation before its time; what it has done stays done."""
+    act = access.act(reason_of(body))
+    done = await operations.abort(access.conn, access.workspace_id, operation_id, act)
+    return Operation.model_validate(done)

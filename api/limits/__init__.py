@@ -1,0 +1,1 @@
+"""The API for job limits and rate limits."""

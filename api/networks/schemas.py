@@ -1,0 +1,41 @@
+"""Request and response models for internal networks."""
+
+from datetime import datetime
+from typing import Annotated
+from uuid import UUID
+
+from pydantic import Field, StringConstraints
+
+from api.schemas import Answer, Printable, Request
+from runlane.tools.cidrs import MAX_CIDRS
+
+NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
+Cidrs = Annotated[
+    list[Annotated[Printable, StringConstraints(max_length=50)]],
+    Field(min_length=1, max_length=MAX_CIDRS, description="all addresses that workers of it may contact"),
+]
+
+
+class NewNetwork(Request):
+    """A network to be made."""
+
+    name: NetworkName
+    cidrs: Cidrs = Field(examples=[["10.1.0.0/16"]])
+
+
+class EditedNetwork(Request):
+    """What is to be changed; what is left out stays."""
+
+    name: NetworkName | None = None
+    cidrs: Cidrs | None = None
+
+
+class Network(Answer):
+    """An internal network."""
+
+    id: UUID
+    name: str
+    cidrs: list[str]
+    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    created_by: str | None
+    created_at: datetime

@@ -1,0 +1,1 @@
+"""The API for notifications, their rules and mutes."""

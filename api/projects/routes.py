@@ -1,0 +1,89 @@
+"""Routes for projects."""
+
+from typing import Annotated
+from uuid import UUID
+
+from fastapi import APIRouter, Path, Response
+
+from api.dependencies import Paging, ReadTargets, WriteTargets
+from api.etags import IfMatch, etag, version_in
+from api.problems import problems
+from api.projects.schemas import EditedProject, NewProject, Project, ProjectAsset, ProjectDetail, ProjectRule
+from api.schemas import PageOf, ReasonQuery
+from runlane.db import projects
+from runlane.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.projects import Rule
+
+router = APIRouter(tags=["projects"])
+
+ProjectId = Annotated[UUID, Path(description="id of a project")]
+
+
+@router.get("/projects")
+async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
+    """Lists projects; sorts by `created_at` or `name`."""
+    page = await projects.list_projects(access.conn, access.workspace_id, query.page)
+    return PageOf[Project].model_validate(page, from_attributes=True)
+
+
+@router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))
+async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
+    """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
+    conn, act = access.conn, access.act(None)
+    made = await projects.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
+    return _tagged(made, response)
+
+
+@router.get("/projects/{project_id}", responses=problems(NotFound))
+async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
+    """Shows one project."""
+    found = await projects.get_project(access.conn, access.workspace_id, project_id)
+    return _tagged(found, response)
+
+
+@router.patch(
+    "/projects/{project_id}",
+    responses=problems(NotFound, Conflict, Stale, Unconditional),
+)
+async def update_project(
+    access: WriteTargets,
+    project_id: ProjectId,
+    body: EditedProject,
+    response: Response,
+    if_match: IfMatch = None,
+) -> ProjectDetail:
+    """Renames a project, or gives it other rules. `If-Match` is its `ETag`."""
+    rules = None if body.rules is None else _rules(body.rules)
+    wanted = projects.ProjectEdit(version_in(if_match), body.name, rules)
+    conn, act = access.conn, access.act(None)
+    return _tagged(await projects.edit_project(conn, access.workspace_id, project_id, wanted, act), response)
+
+
+@router.delete("/projects/{project_id}", responses=problems(NotFound))
+async def delete_project(
+    access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
+) -> ProjectDetail:
+    """Deletes a project; its assets and its runs stay."""
+    act = access.act(reason)
+    done = await projects.delete_project(access.conn, access.workspace_id, project_id, act)
+    return ProjectDetail.model_validate(done)
+
+
+@router.get("/projects/{project_id}/assets", responses=problems(NotFound))
+async def list_project_assets(
+    access: ReadTargets, project_id: ProjectId, query: Paging
+) -> PageOf[ProjectAsset]:
+    """Lists the assets that are in a project now; sorts by `value` or `since`."""
+    await projects.get_project(access.conn, access.workspace_id, project_id)
+    page = await projects.list_assets_of(access.conn, access.workspace_id, project_id, query.page)
+    return PageOf[ProjectAsset].model_validate(page, from_attributes=True)
+
+
+def _rules(said: list[ProjectRule]) -> list[Rule]:
+    return [Rule(rule.kind, rule.value) for rule in said]
+
+
+def _tagged(row: dict[str, object], response: Response) -> ProjectDetail:
+    shown = ProjectDetail.model_validate(row)
+    response.headers["ETag"] = etag(shown.version)
+    return shown

@@ -1,1 +1,0 @@
-"""Routes: each parses, calls one thing and returns."""

@@ -1,0 +1,56 @@
+"""Routes for statistics and summaries."""
+
+from typing import Annotated
+from uuid import UUID
+
+from fastapi import APIRouter, Path, Query
+
+from api.dependencies import ForPlatform, ReadInventory
+from api.problems import problems
+from api.statistics.schemas import Rebuilt, StatisticQuery, Statistics, TargetSummary, WorkspaceSummary
+from runlane.db import statistics, summaries
+from runlane.db.pool import Record
+from runlane.errors import NotFound
+from runlane.statistics import choose
+
+router = APIRouter(tags=["statistics"])
+
+TargetId = Annotated[UUID, Path(description="id of a target")]
+
+_SEVERITIES = ("info", "low", "medium", "high", "critical")
+
+
+@router.get("/statistics")
+async def get_statistics(access: ReadInventory, query: Annotated[StatisticQuery, Query()]) -> Statistics:
+    """Lists what was counted on each day, week or month."""
+    asked = statistics.Asked(choose(query.metric), query.days, query.until, query.by)
+    points = await statistics.read(access.conn, access.workspace_id, asked)
+    return Statistics.model_validate({"items": points}, from_attributes=True)
+
+
+@router.get("/workspace/summary")
+async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
+    """Says what is known of the workspace: live assets, open findings, jobs of today by outcome."""
+    conn = access.conn
+    row = await summaries.of_workspace(conn, access.workspace_id)
+    today = await statistics.read_today(conn, access.workspace_id, choose(["jobs"]))
+    return WorkspaceSummary.model_validate({**row, "findings": _findings(row), "today": today})
+
+
+@router.get("/targets/{target_id}/summary", responses=problems(NotFound))
+async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
+    """Says what is known of a target: live assets, open findings, its newest run."""
+    row = await summaries.of_target(access.conn, access.workspace_id, target_id)
+    run = {name: row[f"run_{name}"] for name in ("name", "status", "created_at", "closed_at")}
+    last_run = run | {"run_id": row["run_id"]} if row["run_id"] else None
+    return TargetSummary.model_validate({**row, "findings": _findings(row), "last_run": last_run})
+
+
+@router.post("/platform/summaries/rebuild")
+async def rebuild_summaries(access: ForPlatform) -> Rebuilt:
+    """Has the summaries of all targets of all workspaces made anew; needs a platform key. Repeatable."""
+    return Rebuilt(marked=await summaries.rebuild(access.conn))
+
+
+def _findings(row: Record) -> dict[str, object]:
+    return {severity: row[severity] for severity in _SEVERITIES}

@@ -1,0 +1,1 @@
+"""The API for work items."""

@@ -1,0 +1,124 @@
+"""Routes for work items."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Path, Query
+
+from api.dependencies import AppResources, IdempotencyKey, ReadWorkItems, WriteWorkItems, keyed
+from api.problems import problems
+from api.schemas import Items, PageOf, ReasonRequest, reason_of
+from api.work_items.schemas import (
+    EnqueuedItems,
+    FailedWork,
+    ItemId,
+    LettersOfWork,
+    NewWorkItems,
+    OpenWork,
+    WorkCounts,
+    WorkItem,
+    WorkItemChanged,
+    WorkItemDetail,
+    WorkItemsChanged,
+    WorkKind,
+    WorkLetter,
+    WorkQuery,
+)
+from api.work_items.validation import kinds_of, new_items
+from runlane.db import idempotency
+from runlane.db.idempotency import Answer
+from runlane.db.work import asking, cancelling, letters, lists, retrying
+from runlane.errors import Conflict, NotFound
+from runlane.work.states import WorkStatus
+
+router = APIRouter(tags=["work items"])
+
+ItemPath = Annotated[ItemId, Path(description="id of a work item, or `work_item:` and its id")]
+
+
+@router.get("/work-items")
+async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
+    """Lists work items; sorts by `created_at`."""
+    page = await lists.list_items(access.conn, access.workspace_id, query.wanted, query.page)
+    return PageOf[WorkItem].model_validate(page, from_attributes=True)
+
+
+@router.post("/work-items", status_code=201, responses=problems(Conflict))
+async def enqueue_work_items(
+    access: WriteWorkItems, opened: AppResources, body: NewWorkItems, key: IdempotencyKey = None
+) -> EnqueuedItems:
+    """Enqueues work items with what they wait for, all of them or none; answers in their order."""
+    conn = access.conn
+
+    async def ask() -> Answer:
+        items = new_items(opened.registry, body.items, access)
+        made = await asking.ask(conn, access.workspace_id, items, access.act(body.reason))
+        answer = EnqueuedItems.model_validate({"items": made}, from_attributes=True)
+        return Answer(201, answer.model_dump(mode="json"))
+
+    answer = await idempotency.once(conn, keyed(access, "POST /v1/work-items", key, body), ask)
+    return EnqueuedItems.model_validate(answer.response)
+
+
+@router.get("/work-items/counts")
+async def count_work_items(access: ReadWorkItems) -> WorkCounts:
+    """Counts all work items by lane, kind and state."""
+    found = await lists.count_items(access.conn, access.workspace_id)
+    return WorkCounts.model_validate({"items": found})
+
+
+@router.get("/work-items/kinds")
+async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkKind]:
+    """Lists the kinds of work that this installation knows, and whether it does them."""
+    return Items(items=kinds_of(opened.registry, opened.settings.work_limits))
+
+
+@router.get("/work-items/dead-letters")
+async def list_work_dead_letters(
+    access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]
+) -> PageOf[WorkLetter]:
+    """Lists each time that an item failed for good; sorts by `created_at`. A retry is the redrive."""
+    page = await letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
+    return PageOf[WorkLetter].model_validate(page, from_attributes=True)
+
+
+@router.post("/work-items/retry")
+async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
+    """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
+    act = access.act(body.reason)
+    done = await retrying.retry_many(access.conn, access.workspace_id, body.which, act)
+    return WorkItemsChanged(items=len(done))
+
+
+@router.post("/work-items/cancel")
+async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
+    """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
+    act = access.act(body.reason)
+    done = await cancelling.cancel(access.conn, access.workspace_id, body.which, act)
+    return WorkItemsChanged(items=len(done))
+
+
+@router.get("/work-items/{item_id}", responses=problems(NotFound))
+async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
+    """Shows a work item with its history, what it waits for and what holds it up, archived or not."""
+    found = await lists.get_item(access.conn, access.workspace_id, item_id)
+    return WorkItemDetail.model_validate(found)
+
+
+@router.post("/work-items/{item_id}/retry", responses=problems(NotFound, Conflict))
+async def retry_work_item(
+    access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
+) -> WorkItemChanged:
+    """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
+    act = access.act(reason_of(body))
+    await retrying.retry(access.conn, access.workspace_id, item_id, act)
+    return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
+
+
+@router.post("/work-items/{item_id}/cancel", responses=problems(NotFound, Conflict))
+async def cancel_work_item(
+    access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
+) -> WorkItemChanged:
+    """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
+    act = access.act(reason_of(body))
+    is_changed = await cancelling.cancel_one(access.conn, access.workspace_id, item_id, act)
+    return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

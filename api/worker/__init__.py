@@ -1,0 +1,1 @@
+"""The protocol that scan workers call. Worker administration is in `api.workers`."""

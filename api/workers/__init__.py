@@ -1,0 +1,1 @@
+"""The API for scan worker administration."""
