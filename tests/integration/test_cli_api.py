@@ -209,7 +209,7 @@ async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) 
         "integration",
         "operation",
         "worker",
-        "queue",
+        "work",
         "dlq",
     )
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]

@@ -324,10 +324,10 @@ async def test_groups_schedules_and_windows_from_the_command_line(
                 "target tag eu ^prod --group shops",
                 "run start --group shops --definition domain_discovery",
                 "schedule create nightly --group shops --tag lab --cron @daily",
-                "schedule edit nightly --every 7200 --name often",
+                "schedule update nightly --every 7200 --name often",
                 "schedule run often",
                 "blackout once 2099-01-01T00:00:00Z 2099-01-02T00:00:00Z --group shops --cancel",
-                "group edit shops --name stores --no-tags",
+                "group update shops --name stores --no-tags",
                 "run plan --tag lab",
             )
         ]

@@ -25,7 +25,6 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
-from runlane.work.states import WorkStatus
 
 app = typer.Typer(no_args_is_help=True, help="Enqueue and manage background work items.")
 
@@ -79,12 +78,6 @@ KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
 LaneName = Annotated[str | None, typer.Option("--lane", help="One of: extraction or general.")]
 Source = Annotated[str | None, typer.Option("--source", help="Filter by source.")]
 POLL_INTERVAL_S: Final = 0.5
-
-_EXIT_CODES: Final[Mapping[object, ExitCode]] = {
-    WorkStatus.DONE: ExitCode.OK,
-    WorkStatus.FAILED: ExitCode.RUN_FAILED,
-    WorkStatus.CANCELLED: ExitCode.RUN_CANCELLED,
-}
 
 
 @app.command("list")
@@ -325,10 +318,17 @@ def wait_for_item(read: Callable[[], Json], timeout_s: float | None) -> WaitResu
 
 
 def _wait_result(item: Json) -> WaitResult:
+    from runlane.work.states import WorkStatus
+
+    exit_codes: dict[object, ExitCode] = {
+        WorkStatus.DONE: ExitCode.OK,
+        WorkStatus.FAILED: ExitCode.RUN_FAILED,
+        WorkStatus.CANCELLED: ExitCode.RUN_CANCELLED,
+    }
     status = item["status"]
-    barriers = [each for each in get_field(item, "blocked_by", list[Json]) if _EXIT_CODES.get(each["status"])]
+    barriers = [each for each in get_field(item, "blocked_by", list[Json]) if exit_codes.get(each["status"])]
     if status == WorkStatus.PENDING and barriers:
         first = barriers[0]
         message = f"Item {item['id']} is blocked by {first['kind']} {first['id']}: {first['status']}"
-        return WaitResult(item, message, _EXIT_CODES[first["status"]])
-    return WaitResult(item, f"Item {item['id']}: {status}", _EXIT_CODES.get(status, ExitCode.TIMED_OUT))
+        return WaitResult(item, message, exit_codes[first["status"]])
+    return WaitResult(item, f"Item {item['id']}: {status}", exit_codes.get(status, ExitCode.TIMED_OUT))
