@@ -20,7 +20,7 @@ from runlane.events import BusEvent, Lane, is_subscribed
 from runlane.integrations import fits, may_leave
 from runlane.notifications import About, Audience, is_echo, loudness, may_notify, recipients_of
 from runlane.statistics import METRICS as STATISTICS
-from runlane.statistics import Kind, count
+from runlane.statistics import StatisticKind, count
 from tests.chaos.bus_publishers import Ledger
 from tests.chaos.bus_tenants import Post, Tenant
 
@@ -183,7 +183,7 @@ async def _lane_faults(conn: Connection, tally: Tally, cap: int) -> list[str]:
 
 
 async def _effect_faults(conn: Connection, tally: Tally) -> list[str]:
-    counters = [metric for metric, kind in STATISTICS.items() if kind is Kind.COUNTER]
+    counters = [metric for metric, kind in STATISTICS.items() if kind is StatisticKind.COUNTER]
     rows = await conn.fetch(
         "SELECT workspace_id, day, metric, value FROM daily_statistics WHERE metric = ANY($1::text[])",
         counters,
