@@ -17,16 +17,17 @@ from httpx2 import AsyncClient
 from temporalio import activity
 
 from activities.failures import translated
+from activities.fair_semaphore import FairRoom
 from activities.heartbeats import beating
-from activities.rooms import FairRoom
-from runlane.db.calling import call
-from runlane.db.pool import Pool
-from runlane.db.pumping import Attempted, Load, Taken, settle, take
-from runlane.errors import RunlaneError
+from runlane.core.crypto import Keyring
+from runlane.core.errors import RunlaneError
+from runlane.db.connection import Pool
 from runlane.events import scrub_text
-from runlane.integrations import LONGEST_BREAK, Answer, Kind, judge
-from runlane.keyring import Keyring
-from runlane.outbound.transport import (
+from runlane.integrations.deliveries import call
+from runlane.integrations.model import LONGEST_BREAK, Answer, Kind, judge
+from runlane.integrations.sender import Attempted, Load, Taken, settle, take
+from runlane.integrations.transports.formatting import plain
+from runlane.integrations.transports.transport import (
     MAX_EXCERPT,
     TOTAL_S,
     Endpoint,
@@ -35,7 +36,6 @@ from runlane.outbound.transport import (
     Rejected,
     Transport,
 )
-from runlane.outbound.wording import plain
 
 log = structlog.get_logger(__name__)
 

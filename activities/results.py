@@ -16,19 +16,25 @@ import asyncpg
 import structlog
 from temporalio import activity
 
-from activities.bodies import NOTHING, Found, fitting, read_bodies
 from activities.failures import translated
 from activities.heartbeats import beating
-from activities.pictures import put_pictures, unwanted
-from activities.verdicts import events_of
-from runlane.db import gathering, inventory, limits, losses, outbox, rates, settle
-from runlane.db.gathering import Finder
-from runlane.db.inventory import MergeJob, MergeSummary
-from runlane.db.pool import Connection, Pool
-from runlane.db.settle import Attempt, Decision, Ending
-from runlane.errors import Unavailable
+from activities.job_events import events_of
+from activities.screenshots import put_pictures, unwanted
+from activities.staged_results import NOTHING, Found, fitting, read_bodies
+from runlane.bus import outbox
+from runlane.core.errors import Unavailable
+from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope, scrub_text
-from runlane.jobs import MAX_LOSSES, Outcome
+from runlane.registry.definitions import trigger_queue
+from runlane.registry.definitions.trigger_queue import Finder
+from runlane.registry.fleet import presence
+from runlane.registry.inventory import merge
+from runlane.registry.inventory.observations import MergeJob, MergeSummary
+from runlane.registry.inventory.subjects import lock_subjects
+from runlane.registry.jobs import finalization
+from runlane.registry.jobs.finalization import Attempt, Decision, Ending
+from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome
+from runlane.registry.policies import concurrency, rate_limits
 from runlane.storage import Storage
 from runlane.tools import Category, Parsed
 
@@ -89,10 +95,10 @@ class ResultActivities:
         async with self._pool.acquire() as conn:
             attempts = [
                 attempt
-                for attempt in await settle.attempts_of(conn, list(endings))
+                for attempt in await finalization.attempts_of(conn, list(endings))
                 if attempt.staged is not None or endings[attempt.dispatch_id] is not Ending.RUNNING
             ]
-            staged = await settle.bodies_of(conn, attempts)
+            staged = await finalization.bodies_of(conn, attempts)
         bodies = fitting(staged)
         left = {body.result_id for body in staged[len(bodies) :]}
         waiting = {attempt.dispatch_id for attempt in attempts if attempt.result_id in left}
@@ -100,10 +106,10 @@ class ResultActivities:
         found, corrupt = await read_bodies(self._storage, bodies, attempts)
         pictures = await put_pictures(self._pictures, attempts, found)
         async with self._pool.acquire() as conn, conn.transaction():
-            locked = await settle.lock(conn, attempts)
+            locked = await finalization.lock(conn, attempts)
             merge = _Merge(conn, found, corrupt)
             decisions = await merge.decide_all(locked, endings)
-            await settle.write(conn, decisions)
+            await finalization.write(conn, decisions)
             await outbox.insert(conn, events_of(decisions, datetime.now(UTC)))
             again = {attempt.dispatch_id for attempt in merge.failed}
             late = waiting | _staged_late(attempts, locked) - again
@@ -112,13 +118,15 @@ class ResultActivities:
                 ended = [i for i, ending in over.items() if (ending is Ending.LOST) is is_lost]
                 closed = [i for i in ended if i not in again | late]
                 if closed:
-                    late |= await settle.close(conn, closed, is_lost=is_lost)
-            await rates.call_waiting(conn, list(endings))
+                    late |= await finalization.close(conn, closed, is_lost=is_lost)
+            await rate_limits.call_waiting(conn, list(endings))
             if decisions:
-                await limits.call_first_after(conn, list(endings))
+                await concurrency.call_first_after(conn, list(endings))
             else:  # they were cancelled, and what they held under limits is free
-                await limits.call_first(conn)
-            keys = await settle.discard_results(conn, [body.result_id for body in bodies], list(endings))
+                await concurrency.call_first(conn)
+            keys = await finalization.discard_results(
+                conn, [body.result_id for body in bodies], list(endings)
+            )
         await _discard(self._storage, keys)
         await _discard(self._pictures, unwanted(pictures, decisions))
         return SettleResult(
@@ -154,7 +162,7 @@ def _delay_s(failed: Sequence[Attempt]) -> float:
 
 
 def _outcome_of(attempt: Attempt, endings: Mapping[UUID, Ending]) -> Outcome:
-    return settle.unstaged_outcome(endings[attempt.dispatch_id])
+    return finalization.unstaged_outcome(endings[attempt.dispatch_id])
 
 
 class _Merge:
@@ -175,13 +183,13 @@ class _Merge:
             if attempt.staged is Outcome.COMPLETED:
                 to_merge[Category(attempt.category)].append(attempt)
             elif attempt.staged is not None:
-                decision = settle.decide(attempt, attempt.staged, attempt.error or attempt.staged)
+                decision = finalization.decide(attempt, attempt.staged, attempt.error or attempt.staged)
                 decisions.append(self._with_partial(decision))
             else:
                 outcome = _outcome_of(attempt, endings)
                 lost_in = lives.get(attempt.job_id, 0)
-                decisions.append(settle.decide(attempt, outcome, lives_lost=lost_in))
-        await inventory.lock_subjects(self._conn, to_merge)
+                decisions.append(finalization.decide(attempt, outcome, lives_lost=lost_in))
+        await lock_subjects(self._conn, to_merge)
         for category, members in sorted(to_merge.items()):
             decisions += await self._merge_category(category, members)
         return decisions
@@ -190,8 +198,8 @@ class _Merge:
         self, lost: Sequence[Attempt], endings: Mapping[UUID, Ending]
     ) -> Mapping[UUID, int]:
         gone = [attempt.worker_id for attempt in lost if endings[attempt.dispatch_id] is Ending.LOST]
-        await losses.note_losses(self._conn, gone)
-        return await losses.lives_lost(
+        await presence.note_losses(self._conn, gone)
+        return await presence.lives_lost(
             self._conn, [attempt.job_id for attempt in lost if attempt.losses + 1 >= MAX_LOSSES]
         )
 
@@ -224,12 +232,12 @@ class _Merge:
             for finder, members in _by_finder(attempts).items():
                 jobs = [_merge_job(attempt, parsed[attempt.job_id]) for attempt in members]
                 announce = partial(self._announce, finder)
-                summaries = await inventory.merge(self._conn, category, jobs, announce)
+                summaries = await merge.merge(self._conn, category, jobs, announce)
                 decisions += [_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
         return decisions
 
     async def _announce(self, finder: Finder, envelopes: Sequence[Envelope]) -> None:
-        await gathering.gather_found(self._conn, finder, envelopes)
+        await trigger_queue.gather_found(self._conn, finder, envelopes)
         await outbox.insert(self._conn, envelopes)
 
     def _of(self, attempt: Attempt) -> Found:
@@ -238,12 +246,14 @@ class _Merge:
     async def _count_failures(
         self, attempts: Sequence[Attempt], reasons: Mapping[UUID, str]
     ) -> list[Decision]:
-        final = [a for a in attempts if a.merge_failures + 1 >= settle.MAX_MERGE_FAILURES]
+        final = [a for a in attempts if a.merge_failures + 1 >= finalization.MAX_MERGE_FAILURES]
         again = [a for a in attempts if a not in final]
         if attempts:
-            await settle.count_merge_failure(self._conn, attempts)
+            await finalization.count_merge_failure(self._conn, attempts)
         self.failed += again
-        return [self._with_partial(settle.decide(a, Outcome.MERGE_FAILED, reasons[a.job_id])) for a in final]
+        return [
+            self._with_partial(finalization.decide(a, Outcome.MERGE_FAILED, reasons[a.job_id])) for a in final
+        ]
 
 
 def _by_finder(attempts: Sequence[Attempt]) -> Mapping[Finder, list[Attempt]]:
@@ -273,7 +283,7 @@ def _merge_job(attempt: Attempt, parsed: Parsed) -> MergeJob:
 
 
 def _completed(attempt: Attempt, parsed: Parsed, counts: MergeSummary | None) -> Decision:
-    decision = settle.decide(attempt, Outcome.COMPLETED)
+    decision = finalization.decide(attempt, Outcome.COMPLETED)
     summary: dict[str, object] = {"records": len(parsed.records)}
     if attempt.error:
         summary["note"] = attempt.error

@@ -15,11 +15,13 @@ from temporalio import activity
 
 from activities.failures import translated
 from activities.heartbeats import beating
-from runlane.db import admit, cancel, dispatch, runs, shards
-from runlane.db.acts import Act
-from runlane.db.pool import Connection, Pool
-from runlane.jobs import RunVerb
-from runlane.runs import Step, start_to_close
+from runlane.bus.audit import Act
+from runlane.db.connection import Connection, Pool
+from runlane.registry.jobs import admission, dispatch
+from runlane.registry.lifecycle.states import RunVerb
+from runlane.registry.lifecycle.step_graph import Step, start_to_close
+from runlane.registry.runs import cancel, shards
+from runlane.registry.runs import service as run_service
 
 ADMIT_TURN_S: Final = 5.0
 """No chunk is begun in a turn of admission that has lasted this long: then its workflow looks what came."""
@@ -190,27 +192,27 @@ class RunActivities:
     @activity.defn
     async def load_run(self, request: AdoptInput) -> RunView:
         """Starts or adopts a run from its rows; repeated before the first dispatch, it finds the same."""
-        owner = runs.Owner(request.workflow_run_id, request.started_at)
+        owner = run_service.Owner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
-            return _run_view(await runs.load(conn, UUID(request.run_id), owner))
+            return _run_view(await run_service.load(conn, UUID(request.run_id), owner))
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
         """Reads a run again and which of this workflow's batches lost their worker; changes one flag."""
         async with self._transaction() as conn:
-            return _run_view(await runs.resync(conn, UUID(ref.run_id), ref.workflow_id))
+            return _run_view(await run_service.resync(conn, UUID(ref.run_id), ref.workflow_id))
 
     @activity.defn
     async def open_step(self, ref: StepRef) -> None:
         """Opens a waiting step; an open one stays as it is."""
         async with self._transaction() as conn:
-            await admit.open_step(conn, UUID(ref.run_id), ref.step_id)
+            await admission.open_step(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
     async def admit_chunk(self, ref: StepRef) -> AdmittedChunk:
         """Admits up to 1,000 jobs behind the step's cursor; a repeated chunk goes on behind it."""
         async with self._transaction() as conn:
-            admitted = await admit.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
+            admitted = await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
         return AdmittedChunk(admitted.jobs, admitted.is_done)
 
     @activity.defn
@@ -233,25 +235,25 @@ class RunActivities:
     async def close_step(self, ref: StepRef) -> str:
         """Closes a step whose jobs have ended and answers its status; a closed one answers the same."""
         async with self._transaction() as conn:
-            return await runs.close_step(conn, UUID(ref.run_id), ref.step_id)
+            return await run_service.close_step(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
     async def skip_steps(self, request: SkipInput) -> None:
         """Skips waiting steps; those skipped already stay so."""
         async with self._transaction() as conn:
-            await runs.skip_steps(conn, UUID(request.run_id), request.step_ids)
+            await run_service.skip_steps(conn, UUID(request.run_id), request.step_ids)
 
     @activity.defn
     async def close_run(self, request: CloseInput) -> str:
         """Closes a run without live jobs and answers its status; a closed one answers the same."""
         async with self._transaction() as conn:
-            return await runs.close_run(conn, UUID(request.run_id), RunVerb(request.verb))
+            return await run_service.close_run(conn, UUID(request.run_id), RunVerb(request.verb))
 
     @activity.defn
     async def cancel_run(self, ref: RunRef) -> None:
         """Cancels a run whose workflow was cancelled in Temporal; a closed run stays as it is."""
         async with self._transaction() as conn:
-            read = await runs.resync(conn, UUID(ref.run_id), ref.workflow_id)
+            read = await run_service.resync(conn, UUID(ref.run_id), ref.workflow_id)
             if not read.is_closed:
                 act = Act(reason="cancelled in Temporal")
                 await cancel.cancel_run(conn, read.workspace_id, read.run_id, act)
@@ -305,7 +307,7 @@ class RunActivities:
             await shards.close_shard(conn, ref.workflow_id)
 
 
-def _run_view(read: runs.RunRead) -> RunView:
+def _run_view(read: run_service.RunRead) -> RunView:
     return RunView(
         run_id=str(read.run_id),
         workspace_id=str(read.workspace_id),

@@ -20,26 +20,19 @@ from temporalio.service import RPCError, RPCStatusCode
 from activities.failures import translated
 from activities.heartbeats import beating
 from activities.results import EndedBatch, ResultActivities, SettleInput
-from runlane import names
-from runlane.archive import ARCHIVE_EVENTS, archive_of
-from runlane.db import calling, fires, slow_batches, uploads
-from runlane.db.outages import is_unavailable
-from runlane.db.pool import Connection, Pool
-from runlane.db.settle import Ending
-from runlane.db.sweeps import (
-    events,
-    failed_merges,
-    far_off,
-    missing_polls,
-    pruning,
-    runs,
-    silent_workers,
-    staged,
-)
-from runlane.db.work import ageing, archiving
-from runlane.errors import RunlaneError, Unavailable
+from runlane.bus.audit_log import ARCHIVE_EVENTS, archive_of
+from runlane.core import names
+from runlane.core.errors import RunlaneError, Unavailable
+from runlane.db.connection import Connection, Pool
+from runlane.db.errors import is_unavailable
+from runlane.integrations import deliveries
+from runlane.maintenance import recovery, retention, workers
+from runlane.maintenance.model import Bounds, Part, Report
+from runlane.registry.automation import firings
+from runlane.registry.jobs import finalization, staging
+from runlane.registry.jobs.finalization import Ending
 from runlane.storage import Storage, older, workspace_of_key
-from runlane.sweeps import Bounds, Part, Report
+from runlane.work import retention as work_retention
 
 log = structlog.get_logger(__name__)
 
@@ -100,27 +93,25 @@ class SweepActivities:
         self._settling = ResultActivities(pool, buckets.results)
         self._keep = keep = bounds.keep
         self._parts: Mapping[Part, Callable[[str], Awaitable[SweepAnswer]]] = {
-            Part.SILENT_WORKERS: partial(
-                self._pages, silent_workers.find_silent, silent_workers.take_off_line
-            ),
+            Part.SILENT_WORKERS: partial(self._pages, workers.find_silent, workers.take_off_line),
             Part.MISSING_POLLS: partial(
                 self._pages,
-                partial(missing_polls.find_idle, poll_s=bounds.poll_s),
-                partial(missing_polls.tell_or_take_off, poll_s=bounds.poll_s),
+                partial(workers.find_idle, poll_s=bounds.poll_s),
+                partial(workers.tell_or_take_off, poll_s=bounds.poll_s),
             ),
             Part.LATE_NUDGES: self._repeat_nudges,
             Part.LOST_WORKFLOWS: self._start_lost,
             Part.ORPHANED_JOBS: self._look_after_orphans,
             Part.SLOW_BATCHES: self._settle_early,
-            Part.FAILED_MERGES: partial(self._pages, failed_merges.find_failed_merges, failed_merges.rerun),
+            Part.FAILED_MERGES: partial(self._pages, recovery.find_failed_merges, recovery.rerun),
             Part.FAR_OFF: self._bring_back,
             Part.STALLED_RUNS: self._advance_stalled,
-            Part.LATE_DELIVERIES: partial(self._pages, calling.find_unheard, calling.call_again),
-            Part.MISSED_FIRES: partial(self._pages, fires.find_overdue, fires.note_missed),
+            Part.LATE_DELIVERIES: partial(self._pages, deliveries.find_unheard, deliveries.call_again),
+            Part.MISSED_FIRES: partial(self._pages, firings.find_overdue, firings.note_missed),
             Part.OLD_JOBS: partial(
                 self._pages,
-                partial(pruning.find_old_jobs, days=keep.jobs_days),
-                partial(pruning.prune_jobs, days=keep.jobs_days),
+                partial(retention.find_old_jobs, days=keep.jobs_days),
+                partial(retention.prune_jobs, days=keep.jobs_days),
             ),
             Part.STAGED_RESULTS: self._remove_results,
             Part.STAGED_OBJECTS: self._remove_objects,
@@ -131,13 +122,13 @@ class SweepActivities:
             Part.OLD_ROWS: self._prune_rows,
             Part.WAITING_WORK: partial(
                 self._pages,
-                partial(ageing.find_overdue, rule=bounds.ageing),
-                partial(ageing.age, rule=bounds.ageing),
+                partial(work_retention.find_overdue, rule=bounds.ageing),
+                partial(work_retention.age, rule=bounds.ageing),
             ),
             Part.ENDED_WORK: partial(
                 self._pages,
-                partial(archiving.find_ended, days=keep.work_days),
-                partial(archiving.archive, days=keep.work_days),
+                partial(work_retention.find_ended, days=keep.work_days),
+                partial(work_retention.archive, days=keep.work_days),
             ),
         }
 
@@ -194,21 +185,21 @@ class SweepActivities:
 
     async def _repeat_nudges(self, _cursor: str) -> SweepAnswer:
         async with self._pool.acquire() as conn, conn.transaction():
-            repeated = await runs.repeat_nudges(conn, PAGE)
+            repeated = await recovery.repeat_nudges(conn, PAGE)
         return _answer(Report(repeated, repeated))
 
     async def _bring_back(self, cursor: str) -> SweepAnswer:
         """Makes due what a clock that had jumped put off: commands, then jobs of open runs."""
         async with self._pool.acquire() as conn, conn.transaction():
-            count = await far_off.bring_back_commands(conn, PAGE)
-        answer = await self._pages(far_off.find_far_off, far_off.bring_back, cursor)
+            count = await recovery.bring_back_commands(conn, PAGE)
+        answer = await self._pages(recovery.find_far_off, recovery.bring_back, cursor)
         answer.examined, answer.changed = answer.examined + count, answer.changed + count
         return answer
 
     async def _settle_early(self, _cursor: str) -> SweepAnswer:
         """Has workflows settle what their slow batches have staged; the settle itself is theirs."""
         async with self._pool.acquire() as conn, conn.transaction():
-            asked = await slow_batches.nudge_slow(conn, PAGE)
+            asked = await finalization.nudge_slow(conn, PAGE)
         return _answer(Report(asked, asked))
 
     async def _start_lost(self, cursor: str) -> SweepAnswer:
@@ -217,7 +208,7 @@ class SweepActivities:
         The list of what runs is a little behind, so it only says whom to ask about.
         """
         async with self._pool.acquire() as conn:
-            found = await runs.find_open_runs(conn, _after(cursor), PAGE)
+            found = await recovery.find_open_runs(conn, _after(cursor), PAGE)
         if not found:
             return SweepAnswer()
         query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
@@ -226,7 +217,7 @@ class SweepActivities:
         gate = asyncio.Semaphore(DESCRIBED_AT_ONCE)
         is_there = await asyncio.gather(*(self._has_workflow(run_id, gate) for run_id in doubtful))
         lost = [run_id for run_id, runs_on in zip(doubtful, is_there, strict=True) if not runs_on]
-        started, failed = await self._each(lost, runs.start_again)
+        started, failed = await self._each(lost, recovery.start_again)
         return _page(found, Report(len(found), len(started), failed))
 
     async def _has_workflow(self, run_id: UUID, gate: asyncio.Semaphore) -> bool:
@@ -245,8 +236,8 @@ class SweepActivities:
     async def _look_after_orphans(self, cursor: str) -> SweepAnswer:
         """Has the workflows look whose worker is gone, and settles what no workflow waits for."""
         async with self._pool.acquire() as conn, conn.transaction():
-            asked = 0 if cursor else await runs.nudge_unowned(conn, PAGE)
-            found = await runs.find_orphaned(conn, _after(cursor), PAGE)
+            asked = 0 if cursor else await recovery.nudge_unowned(conn, PAGE)
+            found = await recovery.find_orphaned(conn, _after(cursor), PAGE)
         report = Report(asked, asked)
         for start in range(0, len(found), SETTLED_AT_ONCE):
             report += await self._settle(found[start : start + SETTLED_AT_ONCE])
@@ -255,25 +246,25 @@ class SweepActivities:
     async def _settle(self, dispatch_ids: Sequence[UUID]) -> Report:
         """What a workflow would have asked for, had one waited; then the runs are asked to advance."""
         async with self._pool.acquire() as conn:
-            of_runs = await runs.runs_of(conn, dispatch_ids)
+            of_runs = await recovery.runs_of(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), Ending.RELEASED) for dispatch_id in dispatch_ids]
         settled = await self._settling.settle_batches(SettleInput(batches))
-        await self._in_transaction(of_runs, runs.nudge)
+        await self._in_transaction(of_runs, recovery.nudge)
         left = len(settled.again)
         return Report(len(batches), len(batches) - left, left)
 
     async def _advance_stalled(self, _cursor: str) -> SweepAnswer:
         async with self._pool.acquire() as conn:
-            found = await runs.find_stalled(conn)
-        asked, failed = await self._each(found, runs.nudge)
+            found = await recovery.find_stalled(conn)
+        asked, failed = await self._each(found, recovery.nudge)
         return _answer(Report(len(found), len(asked), failed))
 
     async def _remove_results(self, cursor: str) -> SweepAnswer:
         """Rows first, their objects after each commit: a crash in between leaves orphans of the bucket."""
         days = self._keep.results_days
         async with self._pool.acquire() as conn:
-            found = await staged.find_orphans(conn, _after(cursor), PAGE, days)
-        keys, failed = await self._each(found, partial(staged.remove, days=days))
+            found = await retention.find_orphans(conn, _after(cursor), PAGE, days)
+        keys, failed = await self._each(found, partial(retention.remove, days=days))
         await self._storage.discard([key for key in keys if key])
         return _page(found, Report(len(found), len(keys), failed))
 
@@ -281,10 +272,10 @@ class SweepActivities:
         """Objects that no row refers to. One whose age cannot be told, or that is none of ours, stays."""
         objects = await self._storage.page(cursor, PAGE)
         async with self._pool.acquire() as conn, conn.transaction():
-            bound = await staged.days_ago(conn, self._keep.results_days)
+            bound = await retention.days_ago(conn, self._keep.results_days)
             of = {key: owner for key in older(objects, bound) if (owner := workspace_of_key(key))}
-            orphans = await staged.unreferred(conn, list(of))
-            await staged.announce(conn, {key: of[key] for key in orphans})
+            orphans = await staging.unreferred(conn, list(of))
+            await retention.announce(conn, {key: of[key] for key in orphans})
         await self._storage.discard(orphans)
         report = Report(len(objects), len(orphans))
         return _answer(report, objects[-1].key if len(objects) == PAGE else "")
@@ -292,8 +283,8 @@ class SweepActivities:
     async def _remove_uploads(self, cursor: str) -> SweepAnswer:
         """Rows first, their objects after each commit: a crash in between leaves orphans of the bucket."""
         async with self._pool.acquire() as conn:
-            found = await uploads.find_expired(conn, _after(cursor), PAGE)
-        keys, failed = await self._each(found, uploads.forget)
+            found = await staging.find_expired(conn, _after(cursor), PAGE)
+        keys, failed = await self._each(found, staging.forget)
         await self._storage.discard(keys)
         return _page(found, Report(len(found), len(found) - failed, failed))
 
@@ -301,15 +292,15 @@ class SweepActivities:
         """Pictures that no row refers to. One of unknown age stays; a young one may be on its way."""
         objects = await self._pictures.page(cursor, PAGE)
         async with self._pool.acquire() as conn:
-            bound = await staged.days_ago(conn, self._keep.results_days)
-            orphans = await staged.unreferred(conn, older(objects, bound))
+            bound = await retention.days_ago(conn, self._keep.results_days)
+            orphans = await staging.unreferred(conn, older(objects, bound))
         await self._pictures.discard(orphans)
         return _answer(Report(len(objects), len(orphans)), objects[-1].key if len(objects) == PAGE else "")
 
     async def _archive_audit(self, _cursor: str) -> SweepAnswer:
         """Archives the oldest events and deletes them; the archive is there before the rows are gone."""
         async with self._pool.acquire() as conn:
-            rows = await events.oldest_audit(conn, ARCHIVE_EVENTS, self._keep.audit_days)
+            rows = await retention.oldest_audit(conn, ARCHIVE_EVENTS, self._keep.audit_days)
         if not rows:
             return SweepAnswer()
         archive = await asyncio.to_thread(archive_of, [dict(row) for row in rows])
@@ -317,9 +308,11 @@ class SweepActivities:
         for key, body in ((archive.key, archive.body), (archive.manifest_key, archive.manifest)):
             await self._archive.put(key, body)
         await self._archive.load(archive.key, size_bytes=len(archive.body), sha256=archive.sha256)
-        archived = events.Archived(archive.first_id, archive.last_id, len(rows), archive.key, archive.sha256)
+        archived = retention.Archived(
+            archive.first_id, archive.last_id, len(rows), archive.key, archive.sha256
+        )
         async with self._pool.acquire() as conn, conn.transaction():
-            await events.drop_audit(conn, archived)
+            await retention.drop_audit(conn, archived)
         report = Report(len(rows), len(rows))
         return _answer(report, str(archive.last_id) if len(rows) == ARCHIVE_EVENTS else "")
 
@@ -327,21 +320,21 @@ class SweepActivities:
         """Days of the outbox, then what is left outside of them; a busy one is tried by the next sweep."""
         report = Report()
         async with self._pool.acquire() as conn:
-            for day in [] if cursor else await events.old_days(conn):
-                is_gone = await events.drop_day(conn, day)
+            for day in [] if cursor else await retention.old_days(conn):
+                is_gone = await retention.drop_day(conn, day)
                 report += Report(1, int(is_gone is True), int(is_gone is None))
                 if is_gone is None:
                     break  # each try holds up those who write events
-            strays = await events.drop_strays(conn, PAGE)
+            strays = await retention.drop_strays(conn, PAGE)
         return _answer(report + Report(strays, strays), "strays" if strays == PAGE else "")
 
     async def _prune_rows(self, cursor: str) -> SweepAnswer:
         """A page of one rule in each turn; a table that cannot be pruned does not keep the others."""
-        rules = pruning.rules(self._keep)
+        rules = retention.rules(self._keep)
         at = int(cursor or 0)
         try:
             async with self._pool.acquire() as conn, conn.transaction():
-                pruned = await pruning.prune_rows(conn, rules[at], PAGE)
+                pruned = await retention.prune_rows(conn, rules[at], PAGE)
         except asyncpg.PostgresError as error:
             if _is_away(error):
                 raise

@@ -9,8 +9,8 @@ from temporalio import activity
 
 from activities.failures import translated
 from activities.heartbeats import beating
-from runlane.backoff import pause
-from runlane.work_host.host import Host
+from runlane.core.backoff import pause
+from runlane.work.runner.executor import Host
 
 TURN_S: Final = 60.0
 """Nothing more is claimed in a turn that has lasted this long."""

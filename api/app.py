@@ -39,8 +39,8 @@ from api.targets.routes import router as targets
 from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
-from runlane import names
-from runlane.errors import Forbidden, Invalid, Unauthenticated, Unavailable
+from runlane.core import names
+from runlane.core.errors import Forbidden, Invalid, Unauthenticated, Unavailable
 from runlane.settings import Settings
 
 

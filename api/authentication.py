@@ -11,12 +11,14 @@ from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.resources import Resources
-from runlane import names
-from runlane.db import credentials, keys, workers
-from runlane.db.keys import Principal
-from runlane.db.pool import Connection
-from runlane.db.workers import Presented, Worker
-from runlane.errors import Unauthenticated
+from runlane.core import names
+from runlane.core.errors import Unauthenticated
+from runlane.db.connection import Connection
+from runlane.registry.fleet import credentials
+from runlane.registry.fleet import service as fleet_service
+from runlane.registry.fleet.service import Presented, Worker
+from runlane.workspaces import api_keys
+from runlane.workspaces.api_keys import Principal
 
 ROOT: Final = "/v1/"
 """Below it every path is closed, those that do not exist included."""
@@ -94,15 +96,15 @@ async def _authenticate(path: str, presented: str, resources: Resources) -> Call
     is_of_worker = path.startswith(WORKER_ROOT)
     if not presented:
         raise _no_token() if is_of_worker else _no_key()
-    is_enrolment = path == _JOIN and not presented.startswith(workers.TOKEN_START)
+    is_enrolment = path == _JOIN and not presented.startswith(fleet_service.TOKEN_START)
     async with resources.system_pool.acquire() as conn:
         if is_of_worker and not is_enrolment:
             return await _worker(conn, presented, path, resources.pepper)
-        return await keys.authenticate(conn, presented, resources.pepper)
+        return await api_keys.authenticate(conn, presented, resources.pepper)
 
 
 async def _worker(conn: Connection, presented: str, path: str, pepper: bytes) -> Worker:
-    worker = await workers.authenticate(conn, presented, pepper)
+    worker = await fleet_service.authenticate(conn, presented, pepper)
     if path == _JOIN:
         credentials.require_newest(worker)
     if worker.presented is Presented.NEXT:

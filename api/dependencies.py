@@ -15,13 +15,13 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.authentication import principal_of
 from api.resources import Resources
-from runlane.db.acts import Act
+from runlane.bus.audit import Act
+from runlane.core.errors import Forbidden, Invalid
+from runlane.db.connection import Connection, workspace_transaction
 from runlane.db.idempotency import IdempotentRequest, hash_body
-from runlane.db.keys import Principal, Scope
-from runlane.db.paging import MAX_LIMIT, PageRequest
-from runlane.db.pool import Connection, workspace_transaction
-from runlane.errors import Forbidden, Invalid
+from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.events import Actor
+from runlane.workspaces.api_keys import Principal, Scope
 
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 

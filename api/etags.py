@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from fastapi import Header
 
-from runlane.errors import Stale, Unconditional
+from runlane.core.errors import Stale, Unconditional
 
 _TAG: Final = re.compile(r'"(\d{1,9})"\Z')
 

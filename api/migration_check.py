@@ -6,8 +6,8 @@ and everything else says 503.
 
 import asyncio
 
-from runlane.db.pool import Pool
-from runlane.db.schema import require_current, until_passed
+from runlane.db.connection import Pool
+from runlane.db.migrate import require_current, until_passed
 
 
 class MigrationCheck:

@@ -6,7 +6,7 @@ from fastapi import FastAPI
 
 from api.dependencies import PLATFORM_ROOT, SECURITY_SCHEME
 from api.problems import MEDIA_TYPE, Responses
-from runlane.db.keys import Scope
+from runlane.workspaces.api_keys import Scope
 
 DESCRIPTION: Final = """\
 A durable job registry, event bridge and work queue on Temporal.

@@ -19,10 +19,10 @@ from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 
 from api.middleware import request_id_of
-from runlane import names
+from runlane.core import names
+from runlane.core.errors import Conflict, Invalid, Refused, RunlaneError, Unavailable
+from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import InFlight
-from runlane.db.outages import DRIVER_ERRORS, is_missing_reference, is_unavailable
-from runlane.errors import Conflict, Invalid, Refused, RunlaneError, Unavailable
 from runlane.events import scrub_text
 
 MEDIA_TYPE: Final = "application/problem+json"

@@ -19,8 +19,8 @@ from uuid import UUID
 from pydantic import BaseModel, JsonValue
 
 from api.dependencies import Access
-from runlane.db import outbox
-from runlane.errors import Defect
+from runlane.bus import outbox
+from runlane.core.errors import Defect
 from runlane.events import Leaf, envelope, scrub_text
 from runlane.events.sizes import fit
 from runlane.events.trail_payloads import RequestPayload

@@ -13,20 +13,20 @@ from api.runs.starter import Starter
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
 from api.worker.control import ControlHub
-from runlane.db.feeds import BusFeed, NotificationFeed
-from runlane.db.keys import check_pepper
-from runlane.db.pool import Pool, open_pool
-from runlane.db.views.tally import Tallies
-from runlane.integrations import Kind
-from runlane.keyring import Keyring
-from runlane.outbound.reach import Reach
-from runlane.outbound.transport import Transport
-from runlane.outbound.transports import transports
+from runlane.core.crypto import Keyring
+from runlane.db.connection import Pool, open_pool
+from runlane.integrations.model import Kind
+from runlane.integrations.transports.egress_policy import Reach
+from runlane.integrations.transports.registry import transports
+from runlane.integrations.transports.transport import Transport
+from runlane.notifications.feeds import BusFeed, NotificationFeed
+from runlane.registry.runs.progress import Tallies
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.work import Registry
 from runlane.work.packages import load_registry
-from workflows.dispatching import Limits
+from runlane.workspaces.api_keys import check_pepper
+from workflows.dispatcher import Limits
 
 API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10

@@ -7,7 +7,7 @@ from uuid import UUID
 from fastapi import Query
 from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field, StringConstraints
 
-from runlane.storable import find_losses
+from runlane.core.json_values import find_losses
 
 ItemT = TypeVar("ItemT")
 

@@ -39,7 +39,7 @@ from benchmarks import (
 from benchmarks.registry import Load
 from benchmarks.report import Bare, Bound, Result
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.db.pool import open_pool
+from runlane.db.connection import open_pool
 
 LOADS = (Load(1, 500), Load(25, 5_000, steps=2), Load(100, 10_000))
 WARM_UP = Load(25, 500)

@@ -21,20 +21,20 @@ from redis.asyncio import Redis
 
 from benchmarks.growth import own_database
 from benchmarks.report import Bound
-from lanes import ordered
-from lanes.audit import AuditSink
-from lanes.loop import LaneConfig, run_lane
-from lanes.ordered import OrderedLoop
-from lanes.relay import RelayConfig, run_relay
+from lanes.consumer import ordered
+from lanes.consumer.counters import Tally
+from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.ordered import OrderedLoop
+from lanes.consumer.reader import open_bus
+from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import supervise
-from lanes.tally import Tally
-from lanes.turns import open_bus
-from runlane import names, stream
-from runlane.db import lanes, outbox
-from runlane.db.pool import Connection, Pool
+from lanes.sinks.audit import AuditSink
+from runlane.bus import checkpoints, outbox, stream
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
+from runlane.embedded.supervisor import Stack
 from runlane.events import SUBSCRIPTIONS, BusEvent, Envelope, Lane
 from runlane.events.wire import to_fields
-from runlane.stack.supervisor import Stack
 
 ROUNDS: Final = 7
 SINGLES: Final = 300
@@ -220,7 +220,7 @@ async def _lane(conn: Connection) -> AsyncIterator[int]:
     subscriptions = cast("dict[Lane, frozenset[str] | None]", SUBSCRIPTIONS)
     subscriptions[LANE] = None
     try:
-        await lanes.ensure(conn, LANE, from_oldest=False)
+        await checkpoints.ensure(conn, LANE, from_oldest=False)
         await conn.execute("UPDATE bus_state SET last_seq = last_seq + $1", EVENTS)
         yield await _checkpoint(conn) + 1
     finally:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 import psutil
 
-from runlane.stack.supervisor import Stack
+from runlane.embedded.supervisor import Stack
 
 
 def spent(stack: Stack) -> dict[str, float]:

@@ -17,19 +17,20 @@ from uuid import UUID, uuid4
 import orjson
 
 from benchmarks.report import Bound
-from runlane import names
+from runlane.bus import outbox
+from runlane.bus.audit import Act
 from runlane.cli.platform import Platform
-from runlane.db import integrations, outbox
-from runlane.db.acts import Act
-from runlane.db.integration_secrets import Place
-from runlane.db.integrations import NewIntegration
-from runlane.db.pool import Pool
+from runlane.core import names
+from runlane.core.crypto import Keyring
+from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads import JobCancelled
-from runlane.integrations import Kind
-from runlane.keyring import Keyring
-from runlane.outbound.signing import new_key
-from runlane.outbound.transport import TOTAL_S
+from runlane.integrations import service as integration_service
+from runlane.integrations.model import Kind
+from runlane.integrations.secrets import Place
+from runlane.integrations.service import NewIntegration
+from runlane.integrations.transports.transport import TOTAL_S
+from runlane.integrations.transports.webhook_signing import new_key
 
 ENDPOINTS: Final = 50
 EVENTS: Final = 12
@@ -106,7 +107,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             events=["job.*"], signing_key=new_key(),
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
-            row = await integrations.connect(conn, wanted, keyring, Act())
+            row = await integration_service.connect(conn, wanted, keyring, Act())
         places.append(Place(workspace_id, UUID(str(row["id"]))))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
@@ -119,7 +120,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             await asyncio.sleep(0.05)
     for place in places:
         async with pool.acquire() as conn, conn.transaction():
-            await integrations.disconnect(conn, place, Act())
+            await integration_service.disconnect(conn, place, Act())
     return [1000 * (at - sent[event_id]) for path in well for event_id, at in receivers.arrived[path].items()]
 
 

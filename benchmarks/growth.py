@@ -14,13 +14,13 @@ from uuid import UUID, uuid4
 import asyncpg
 
 from benchmarks.report import Bound
-from runlane.db import slow_batches
-from runlane.db.claims import ClaimRequest, claim
+from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
-from runlane.db.pool import Connection, Pool, open_pool
-from runlane.db.sweeps import failed_merges, missing_polls, runs, silent_workers
-from runlane.definitions import parse_definition
-from runlane.stack.supervisor import Stack
+from runlane.embedded.supervisor import Stack
+from runlane.maintenance import recovery, workers
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs import finalization
+from runlane.registry.jobs.claims import ClaimRequest, claim
 
 MOST: Final = 1.2
 """Buffers with finished rows in multiples of those without."""
@@ -225,20 +225,20 @@ def _calls(scene: Scene) -> Mapping[str, Call]:
     request = ClaimRequest(scene.dispatch_id, str(uuid4()), scene.worker_id, scene.incarnation, BATCH)
     return {
         CLAIM: lambda conn: claim(conn, request),
-        "sweep silent_workers": lambda conn: silent_workers.find_silent(conn, _START, _PAGE),
-        "sweep missing_polls": lambda conn: missing_polls.find_idle(conn, _START, _PAGE, 60),
-        "sweep late_nudges": lambda conn: runs.repeat_nudges(conn, _PAGE),
-        "sweep lost_workflows": lambda conn: runs.find_open_runs(conn, _START, _PAGE),
+        "sweep silent_workers": lambda conn: workers.find_silent(conn, _START, _PAGE),
+        "sweep missing_polls": lambda conn: workers.find_idle(conn, _START, _PAGE, 60),
+        "sweep late_nudges": lambda conn: recovery.repeat_nudges(conn, _PAGE),
+        "sweep lost_workflows": lambda conn: recovery.find_open_runs(conn, _START, _PAGE),
         "sweep orphaned_jobs": _orphans,
-        "sweep slow_batches": lambda conn: slow_batches.nudge_slow(conn, _PAGE),
-        "sweep failed_merges": lambda conn: failed_merges.find_failed_merges(conn, _START, _PAGE),
-        "sweep stalled_runs": runs.find_stalled,
+        "sweep slow_batches": lambda conn: finalization.nudge_slow(conn, _PAGE),
+        "sweep failed_merges": lambda conn: recovery.find_failed_merges(conn, _START, _PAGE),
+        "sweep stalled_runs": recovery.find_stalled,
     }
 
 
 async def _orphans(conn: Connection) -> None:
-    await runs.nudge_unowned(conn, _PAGE)
-    await runs.find_orphaned(conn, _START, _PAGE)
+    await recovery.nudge_unowned(conn, _PAGE)
+    await recovery.find_orphaned(conn, _START, _PAGE)
 
 
 async def touched_by(pool: Pool, call: Call) -> int:

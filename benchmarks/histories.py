@@ -5,8 +5,8 @@ from uuid import UUID
 
 from temporalio.client import Client
 
-from runlane import names
-from runlane.db.pool import Pool
+from runlane.core import names
+from runlane.db.connection import Pool
 
 
 @dataclass(frozen=True, slots=True)

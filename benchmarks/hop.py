@@ -10,10 +10,10 @@ from uuid import uuid4
 from grpc import aio
 from temporalio.api.workflowservice.v1 import RecordWorkerHeartbeatRequest
 
-from runlane import names
 from runlane.cli.platform import Platform
-from runlane.scan.client import WorkerApi
-from runlane.scan.wire import JoinRequest
+from runlane.core import names
+from runlane.protocol import JoinRequest
+from runlane.scanner.client import WorkerApi
 
 CALLS: Final = 300
 _METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/RecordWorkerHeartbeat"

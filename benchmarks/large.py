@@ -22,15 +22,15 @@ from benchmarks import cpu, growth, large_bus, memory, merging, registry
 from benchmarks.histories import History, histories_of
 from benchmarks.large_bus import LargeBus, Neighbour
 from benchmarks.merging import Merging
-from runlane import names
+from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
-from runlane.db.claims import ClaimRequest, claim
-from runlane.db.event_counts import count_unpublished
-from runlane.db.invariants import check
-from runlane.db.pool import Connection, Pool
-from runlane.db.starting import StartRun, start_run
-from runlane.definitions import parse_definition
-from runlane.scan.confine import marked_processes
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
+from runlane.maintenance.invariants import check
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs.claims import ClaimRequest, claim
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.scanner.confinement import marked_processes
 
 JOBS: Final = 100_000
 LONGEST_S: Final = 3_600

@@ -15,15 +15,18 @@ from typing import Final
 from uuid import UUID, uuid4
 
 from benchmarks.report import Bound
-from runlane import names
+from runlane.bus import outbox
+from runlane.bus.audit import Act
+from runlane.bus.checkpoints import read_bus
 from runlane.cli.platform import Platform
-from runlane.db import keys, notification_rules, outbox, workspaces
-from runlane.db.acts import Act
-from runlane.db.lane_status import read_bus
-from runlane.db.notification_rules import NewRule
-from runlane.db.pool import Connection, Pool
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, Severity, envelope
 from runlane.events.payloads import JobCancelled
+from runlane.notifications import rules
+from runlane.notifications.rules import NewRule
+from runlane.workspaces import api_keys
+from runlane.workspaces import service as workspace_service
 
 READERS: Final = ("ann", "ben")
 EVERY_S: Final = 0.5
@@ -141,7 +144,7 @@ class Neighbour:
     async def make(cls, platform: Platform, pool: Pool) -> "Neighbour":
         """Makes the workspace, and people in both."""
         async with pool.acquire() as conn, conn.transaction():
-            workspace_id = await workspaces.create_workspace(conn, "neighbour")
+            workspace_id = await workspace_service.create_workspace(conn, "neighbour")
             for each in (workspace_id, platform.workspace_id):
                 await _add_people(conn, platform, each)
         return cls(pool, workspace_id)
@@ -222,12 +225,12 @@ async def told_of_jobs(pool: Pool, run_id: UUID) -> list[Told]:
 
 
 async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID) -> None:
-    pepper = keys.check_pepper(platform.settings.key_pepper.get_secret_value())
+    pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in READERS:
-        wanted = keys.NewKey(name, workspace_id, [keys.Scope.NOTIFICATIONS_READ])
-        await keys.create_key(conn, wanted, pepper)
+        wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        await api_keys.create_key(conn, wanted, pepper)
     rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=READERS)
-    await notification_rules.save_rule(conn, rule, Act())
+    await rules.save_rule(conn, rule, Act())
 
 
 def _p95(values: Sequence[float]) -> float:

@@ -10,8 +10,8 @@ from uuid import UUID
 import httpx2
 
 from runlane.cli.platform import Platform
-from runlane.db.pool import Pool, Record
-from runlane.scan.confine import marked_processes
+from runlane.db.connection import Pool, Record
+from runlane.scanner.confinement import marked_processes
 
 POLL_S = 0.02
 BODY = {"definition": {"name": "bench", "jobs": {"only": {"run": "noop"}}}}

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from runlane.stack.supervisor import Stack
+from runlane.embedded.supervisor import Stack
 
 MEBIBYTE: Final = 1024 * 1024
 

@@ -16,17 +16,17 @@ from uuid import UUID, uuid4
 import orjson
 
 from benchmarks import memory
-from runlane import names
 from runlane.cli.platform import Platform
-from runlane.db.claims import ClaimedJob, ClaimRequest, claim
-from runlane.db.dispatch import NextBatches, next_batches
-from runlane.db.inventory import ensure_primary_assets
-from runlane.db.pool import Connection, Pool
-from runlane.db.runs import Owner, load
-from runlane.db.staging import Delivery, ObjectRef, StagedMember, stage
-from runlane.db.starting import StartRun, start_run
-from runlane.definitions import parse_definition
-from runlane.jobs import Outcome
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inventory.seed import ensure_primary_assets
+from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim
+from runlane.registry.jobs.dispatch import NextBatches, next_batches
+from runlane.registry.jobs.staging import Delivery, ObjectRef, StagedMember, stage
+from runlane.registry.lifecycle.states import Outcome
+from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.start import StartRun, start_run
 from runlane.storage import Storage, StorageConfig, object_key
 from runlane.tools import Category
 

@@ -16,7 +16,7 @@ import orjson
 
 from benchmarks.report import Bound
 from runlane.events import scrub
-from runlane.events.literal import CREDENTIAL_WORDS
+from runlane.events.redaction.literal import CREDENTIAL_WORDS
 
 ROUNDS: Final = 7
 CALLS: Final = 400

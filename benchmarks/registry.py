@@ -8,16 +8,16 @@ from uuid import UUID
 from temporalio.client import Client
 
 from benchmarks import cpu
-from runlane import names
+from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
-from runlane.db.event_counts import count_unpublished
-from runlane.db.inventory import ensure_primary_assets
-from runlane.db.pool import Pool
-from runlane.db.starting import StartRun, start_run
-from runlane.definitions import parse_definition
-from workflows.dispatching import Limits
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inventory.seed import ensure_primary_assets
+from runlane.registry.runs.start import StartRun, start_run
+from workflows.dispatcher import Limits
 from workflows.run import RunWorkflow
-from workflows.starting import RunToStart, start_run_workflow
+from workflows.starters import RunToStart, start_run_workflow
 
 LONGEST_S = 900
 DRAIN_POLL_S = 0.02

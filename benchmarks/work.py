@@ -15,8 +15,8 @@ from benchmarks.latency import open_client, percentiles
 from benchmarks.report import Bound
 from benchmarks.work_loads import PACE_PER_S, Loads, Round
 from runlane.cli.platform import PlatformOptions, open_platform
-from runlane.db.pool import open_pool
-from tests.kind_packages import install_module
+from runlane.db.connection import open_pool
+from tests.support.work.kind_packages import install_module
 
 ARCHIVED: Final = 1_000_000
 ROUNDS: Final = 5

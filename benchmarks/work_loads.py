@@ -10,11 +10,11 @@ from uuid import UUID
 import httpx2
 
 from benchmarks.work_kinds import NOOP
-from runlane.db.event_counts import count_unpublished
-from runlane.db.guards import RUNNABLE_WORK, RUNNING_WORK
-from runlane.db.pool import Pool
-from runlane.db.work.asking import MAX_ASKED
-from tests.waiting import until
+from runlane.bus.queries import count_unpublished
+from runlane.db.connection import Pool
+from runlane.work.enqueue import MAX_ASKED
+from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK
+from tests.support.waiting import until
 
 ITEMS: Final = 5_000
 BARE_ITEMS: Final = 2_000

@@ -5,8 +5,8 @@ from typing import Final
 
 from redis.exceptions import RedisError
 
-from runlane.backoff import Backoff
-from runlane.db import outages
+from runlane.core.backoff import Backoff
+from runlane.db import errors
 
 FIRST_PAUSE: Final = timedelta(milliseconds=250)
 MOST_PAUSE: Final = timedelta(seconds=5)
@@ -19,7 +19,7 @@ def new_backoff() -> Backoff:
 
 def is_transient(error: BaseException) -> bool:
     """Whether a server was away, full or busy: later the same may go through, and no event is to blame."""
-    return isinstance(error, RedisError) or outages.is_transient(error)
+    return isinstance(error, RedisError) or errors.is_transient(error)
 
 
 def is_outage(error: BaseException) -> bool:
@@ -27,9 +27,9 @@ def is_outage(error: BaseException) -> bool:
 
     A statement that took too long is no outage: the server answered, and rolled it back for us.
     """
-    return is_transient(error) and not outages.is_overlong(error)
+    return is_transient(error) and not errors.is_overlong(error)
 
 
 def is_turn_lost(error: BaseException) -> bool:
     """Whether the database is out of reach: it has ended our transaction, or will, and others may go on."""
-    return is_outage(error) and isinstance(error, outages.DRIVER_ERRORS)
+    return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

@@ -6,28 +6,28 @@ from typing import Final
 
 import structlog
 
-from lanes.audit import AuditSink
-from lanes.blackouts import run_blackouts
-from lanes.commands import run_command_relay
-from lanes.evaluations import run_evaluations
-from lanes.figures import serve_metrics
-from lanes.integrations import IntegrationsSink
-from lanes.loop import LaneConfig, run_lane
-from lanes.notifications import NotificationSink
-from lanes.operations import run_operations
+from lanes.consumer.counters import Tallies
+from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.sink import Sink
+from lanes.metrics import serve_metrics
 from lanes.outages import is_transient, new_backoff
-from lanes.projection import ProjectionSink
-from lanes.projects import ProjectsSink
-from lanes.relay import RelayConfig, run_relay
-from lanes.reports import run_reports
-from lanes.sink import Sink
-from lanes.summaries import run_summaries
-from lanes.tally import Tallies
-from lanes.target_scans import run_target_scans
-from lanes.triggers import run_triggers
-from lanes.watch import run_watch
-from runlane.backoff import pause
-from runlane.errors import Refused
+from lanes.relays.commands import run_command_relay
+from lanes.relays.outbox import RelayConfig, run_relay
+from lanes.sinks.audit import AuditSink
+from lanes.sinks.integrations import IntegrationsSink
+from lanes.sinks.notifications import NotificationSink
+from lanes.sinks.projection import ProjectionSink
+from lanes.sinks.projects import ProjectsSink
+from lanes.tasks.blackouts import run_blackouts
+from lanes.tasks.bulk_operations import run_operations
+from lanes.tasks.lane_reports import run_reports
+from lanes.tasks.outage_monitor import run_watch
+from lanes.tasks.project_membership import run_evaluations
+from lanes.tasks.scan_events import run_target_scans
+from lanes.tasks.summaries import run_summaries
+from lanes.tasks.triggers import run_triggers
+from runlane.core.backoff import pause
+from runlane.core.errors import Refused
 from runlane.settings import Settings
 
 log = structlog.get_logger(__name__)

@@ -2,9 +2,28 @@
 
 Servers are upgraded first, scan hosts after them and one by one: an API speaks its own version and the one
 before. A worker that is ahead of its API is refused, since nobody knows yet what it will say.
+
+The messages that a scan worker exchanges with the API.
 """
 
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated, Any, Final, TypeVar
+
+from pydantic import (
+    AliasPath,
+    Field,
+    StrictBool,
+    StrictFloat,
+    StrictInt,
+    TypeAdapter,
+    ValidationError,
+)
+
+from runlane.core.errors import Defect
+from runlane.core.validation import field_errors
+from runlane.registry.lifecycle.states import Outcome
 
 
 class Skew(StrEnum):
@@ -27,3 +46,179 @@ def skew_of(worker: int, api: int) -> Skew:
             return Skew.TOO_OLD
         case _:
             return Skew.TOO_NEW
+
+
+ResponseT = TypeVar("ResponseT")
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """A worker's registration, sent with a new incarnation at every start."""
+
+    name: str
+    toolsets: tuple[str, ...]
+    slots: Mapping[str, int]
+    """Concurrent batches per tool set."""
+    version: str
+    protocol: int
+    incarnation: str
+    tools: Mapping[str, str] = field(default_factory=dict)
+    """Versions of the installed external programs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    """A Temporal task queue that this worker may poll, and its number of concurrent batches."""
+
+    toolset: str
+    task_queue: str
+    slots: StrictInt
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """The response to a join request."""
+
+    worker_id: str
+    token: str | None = field(repr=False)
+    """Returned only once, at enrolment."""
+    heartbeat_s: StrictFloat
+    queues: tuple[Queue, ...]
+    temporal_address: Annotated[str, Field(validation_alias=AliasPath("temporal", "address"))]
+    temporal_namespace: Annotated[str, Field(validation_alias=AliasPath("temporal", "namespace"))]
+    inline_bytes: StrictInt
+    """Results up to this size are sent inline; larger ones are uploaded to the bucket."""
+    api_protocol: Annotated[StrictInt, Field(validation_alias="protocol")] = 0
+    """The API's protocol version, or 0 if it reports none."""
+
+
+@dataclass(frozen=True, slots=True)
+class Beat:
+    """A heartbeat request."""
+
+    slots_free: int
+    """The number of additional batches that the worker can run."""
+    is_draining: bool
+    running: Sequence[tuple[str, int]]
+    """The ID and attempt of each running job."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobAttempt:
+    """One attempt of a job."""
+
+    job_id: str
+    attempt: StrictInt
+
+
+@dataclass(frozen=True, slots=True)
+class BeatAnswer:
+    """The response to a heartbeat."""
+
+    cancels: Annotated[tuple[JobAttempt, ...], Field(validation_alias="cancel")]
+    """Attempts that the worker no longer owns and must stop."""
+    must_rotate: Annotated[StrictBool, Field(validation_alias="rotate")] = False
+    """Whether the worker must request a new token."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimedJob:
+    """A job attempt that this worker owns."""
+
+    job_id: str
+    attempt: StrictInt
+    target: Annotated[Mapping[str, object], Field(validation_alias="spec")]
+
+
+@dataclass(frozen=True, slots=True)
+class Claimed:
+    """The response to a claim request."""
+
+    tool_id: str = ""
+    category: str = ""
+    run_id: str = ""
+    options: Mapping[str, object] = field(default_factory=dict)
+    """The same for every job of a batch."""
+    jobs: tuple[ClaimedJob, ...] = ()
+    """Empty, like all other fields, if the batch has no jobs left."""
+    connector: Mapping[str, object] | None = None
+    """The unvalidated manifest, if the tool is a connector."""
+    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Secret values by name. They are never stored and are masked in tool output."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """The outcome and records of one job in a batch."""
+
+    job_id: str
+    attempt: int
+    outcome: Outcome
+    error: str | None = None
+    complete: bool = False
+    reachable: bool = False
+    coverage: Mapping[str, object] = field(default_factory=dict)
+    records: tuple[bytes, ...] = ()
+    """Records as JSON texts, in order of appearance."""
+    argv: tuple[str, ...] = ()
+    """The command line, or empty if no program was started."""
+
+
+@dataclass(frozen=True, slots=True)
+class StagedObject:
+    """The key, size and checksum of an uploaded result."""
+
+    key: str
+    size: int
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class StageAnswer:
+    """The IDs of the jobs whose results the API accepted or rejected as stale."""
+
+    accepted: tuple[str, ...]
+    stale: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class UploadSlot:
+    """A presigned upload URL for one result, valid for 15 minutes."""
+
+    url: str = field(repr=False)
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
+class Credential:
+    """The response to a token rotation."""
+
+    token: str = field(repr=False)
+
+
+_ADAPTERS: Final[dict[type, TypeAdapter[Any]]] = {}
+
+
+def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> ResponseT:
+    """Validate an API response. Unknown fields are ignored because the API may be one version ahead.
+
+    Raises:
+        Defect: The response does not match the model.
+    """
+    if model not in _ADAPTERS:
+        _ADAPTERS[model] = TypeAdapter(model)
+    adapter: TypeAdapter[ResponseT] = _ADAPTERS[model]
+    try:
+        return adapter.validate_python(raw)
+    except ValidationError as error:
+        # Responses carry tokens and secrets, which the original exception would print.
+        errors = field_errors(error, show_values=False)
+        raise Defect(f"The API sent an invalid {model.__name__} response: {errors}") from None
+
+
+def read_claimed(raw: Mapping[str, object]) -> Claimed:
+    """Validate a claim response, which describes the tool only if it contains jobs."""
+    if raw.get("jobs") == []:
+        return Claimed()
+    required = dict.fromkeys(("tool_id", "category", "run_id", "options", "jobs"))
+    return parse_response(Claimed, {**required, **raw})

@@ -12,9 +12,9 @@ from typing import Annotated, Self
 from pydantic import BeforeValidator, Field, SecretStr
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
-from runlane import names
-from runlane.events.scrub import Redaction
-from runlane.sweeps import Ageing, Bounds, Retention
+from runlane.core import names
+from runlane.events.redaction.scrub import Redaction
+from runlane.maintenance.model import Bounds, Retention
 from runlane.work.kinds import (
     ATTEMPTS,
     EXTRACTION_SLOTS,
@@ -24,6 +24,7 @@ from runlane.work.kinds import (
     TIMEOUTS,
     Limits,
 )
+from runlane.work.states import Ageing
 
 _PREFIX = "RUNLANE_"
 
@@ -270,7 +271,7 @@ class Settings(BaseSettings):
 
     @property
     def dispatch_limits(self) -> dict[str, int]:
-        """Keyword arguments for `workflows.dispatching.Limits`."""
+        """Keyword arguments for `workflows.dispatcher.Limits`."""
         return {
             "window": self.dispatch_max_in_flight,
             "budget": self.dispatch_max_per_workflow,
@@ -329,7 +330,7 @@ class Settings(BaseSettings):
 
     @property
     def reach(self) -> dict[str, str]:
-        """Keyword arguments for the egress policy of integrations, `runlane.outbound.reach.Reach.of`."""
+        """Keyword arguments for the egress policy of integrations, `runlane.integrations.transports.egress_policy.Reach.of`."""
         own = (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),

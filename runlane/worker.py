@@ -13,18 +13,18 @@ from temporalio.worker import PollerBehaviorAutoscaling, Worker
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
 from activities.deliveries import DeliveryActivities, Outbound
-from activities.fires import FireActivities
+from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
 from activities.runs import RunActivities
+from activities.schedules import FireActivities
 from activities.sweeps import Buckets, SweepActivities
-from runlane import names
-from runlane.backoff import Backoff
-from runlane.db.pool import Pool, open_pool
-from runlane.failures import DATA_CONVERTER
-from runlane.keyring import Keyring
-from runlane.outbound.guard import open_client
-from runlane.outbound.reach import Reach
-from runlane.outbound.transports import transports
+from runlane.core import names
+from runlane.core.backoff import Backoff
+from runlane.core.crypto import Keyring
+from runlane.db.connection import Pool, open_pool
+from runlane.integrations.transports.egress_policy import Reach
+from runlane.integrations.transports.registry import transports
+from runlane.integrations.transports.ssrf_guard import open_client
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from workflows.registration import WORKFLOWS

@@ -19,12 +19,12 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
+from runlane.db.connection import Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
-from runlane.db.pool import Pool, open_pool
-from runlane.observability import QUIET_LOGGERS
+from runlane.embedded.supervisor import Stack
+from runlane.logs import QUIET_LOGGERS
 from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
-from tests.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
+from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 from tests.support.factories import insert_workspace
 

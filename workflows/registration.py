@@ -1,8 +1,8 @@
 """The list of workflows. No workflow file imports it."""
 
-from workflows.deliver import DeliverWorkflow
-from workflows.fire import ScheduleFire
+from workflows.delivery import DeliverWorkflow
 from workflows.run import RunWorkflow
+from workflows.schedule_firing import ScheduleFire
 from workflows.shard import StepShard
 from workflows.sweeps import SweepWorkflow
 from workflows.work_lane import WorkLane

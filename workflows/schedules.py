@@ -1,6 +1,6 @@
 """Lets Temporal have the schedules of workspaces as their rows say. Every call may be repeated.
 
-Temporal says when; what becomes of a fire is decided by rows (`runlane/db/fires.py`). So all fires start a
+Temporal says when; what becomes of a fire is decided by rows (`runlane/registry/automation/firings.py`). So all fires start a
 small workflow, whatever runs, and none is dropped without a word in the ledger.
 """
 
@@ -29,11 +29,11 @@ from temporalio.common import SearchAttributePair, TypedSearchAttributes, Workfl
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
-from runlane import names
-from runlane.db.schedules import Plan
-from runlane.schedules import Timing, timing_of
-from workflows.fire import FireInput, ScheduleFire
-from workflows.starting import WORKSPACE
+from runlane.core import names
+from runlane.registry.automation.schedule_spec import Timing, timing_of
+from runlane.registry.automation.schedules import Plan
+from workflows.schedule_firing import FireInput, ScheduleFire
+from workflows.starters import WORKSPACE
 
 PAUSED: Final = "paused by its workspace"
 """Note of a pause that a row says. One with another note is an operator's, and stays."""

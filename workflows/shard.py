@@ -11,13 +11,13 @@ from temporalio import workflow
 
 with workflow.unsafe.imports_passed_through():
     from activities.runs import RunActivities, RunRef
-    from runlane import names
-    from runlane.db.settle import Ending
+    from runlane.core import names
+    from runlane.registry.jobs.finalization import Ending
 
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
-    from workflows.dispatching import Dispatcher, Limits, RunIdentity
+    from workflows.dispatcher import Dispatcher, Limits, RunIdentity
 
 
 @dataclass

@@ -22,8 +22,8 @@ from temporalio.client import (
 )
 from temporalio.service import RPCError, RPCStatusCode
 
-from runlane import names
-from runlane.sweeps import DAY, SWEEPS, Sweep
+from runlane.core import names
+from runlane.maintenance.model import DAY, SWEEPS, Sweep
 from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
 
 JITTER: Final = timedelta(minutes=10)

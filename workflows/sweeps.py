@@ -13,8 +13,8 @@ from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_
 
 with workflow.unsafe.imports_passed_through():
     from activities.sweeps import SweepActivities, SweepAnswer, SweepTurn
-    from runlane import names
-    from runlane.sweeps import Report
+    from runlane.core import names
+    from runlane.maintenance.model import Report
 
 MAX_TURNS: Final = 500
 """Turns of one part: what is left then is for the next sweep, and the history stays small."""

@@ -15,7 +15,7 @@ from temporalio.exceptions import ActivityError
 
 with workflow.unsafe.imports_passed_through():
     from activities.work import PumpTurn, WorkActivities
-    from runlane import names
+    from runlane.core import names
 
 MAX_PUMPS: Final = 200
 """Pumps of one execution: its history stays small."""

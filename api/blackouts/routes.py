@@ -11,9 +11,9 @@ from api.problems import problems
 from api.schemas import (
     ReasonQuery,
 )
-from runlane.blackouts import Once, Weekly
-from runlane.db import blackouts
-from runlane.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.registry.policies import blackouts
+from runlane.registry.policies.blackout_windows import Once, Weekly
 
 router = APIRouter(tags=["blackouts"])
 

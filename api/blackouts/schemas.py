@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field
 
 from api.schemas import Answer, GroupRef, Moment, NetworkRef, Printable, ReasonRequest, Request, TagName
-from runlane.blackouts import Policy
+from runlane.registry.policies.blackout_windows import Policy
 
 
 class WeeklyWindow(Request):

@@ -8,9 +8,9 @@ from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewC
 from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWriteRuns
 from api.problems import problems
 from api.schemas import ReasonRequest, reason_of
-from runlane.connectors import Manifest, load_manifest, read_manifest
-from runlane.db import connectors
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.definitions import connectors
+from runlane.tools.connectors import Manifest, load_manifest, read_manifest
 
 router = APIRouter(tags=["connectors"])
 

@@ -7,8 +7,8 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import Answer, JsonObject, ReasonRequest
-from runlane.connectors import MAX_SOURCE_BYTES
 from runlane.tools import Category, FansOut
+from runlane.tools.connectors import MAX_SOURCE_BYTES
 
 
 class NewConnector(ReasonRequest):

@@ -23,9 +23,10 @@ from api.events.schemas import (
 )
 from api.problems import problems
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
-from runlane.db import dead_letter_lists, event_lists, lane_pauses, lane_status
-from runlane.db.paging import MAX_LIMIT
-from runlane.errors import NotFound
+from runlane.bus import checkpoints, dead_letters
+from runlane.bus import queries as bus_queries
+from runlane.core.errors import NotFound
+from runlane.db.pagination import MAX_LIMIT
 
 router = APIRouter(tags=["events"])
 
@@ -35,14 +36,14 @@ Sequence = Annotated[int, Path(ge=1, lt=2**62, description="place of an event on
 @router.get("/events")
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
     """Lists events, the newest first: all of the last 7 days, before that what is audited."""
-    found = await event_lists.list_events(access.conn, access.workspace_id, query.events, query.page)
+    found = await bus_queries.list_events(access.conn, access.workspace_id, query.events, query.page)
     return EventPage.model_validate(found, from_attributes=True)
 
 
 @router.get("/events/{sequence}", responses=problems(NotFound))
 async def get_event(access: ReadEvents, sequence: Sequence) -> Event:
     """Shows one event."""
-    found = await event_lists.get_event(access.conn, access.workspace_id, sequence)
+    found = await bus_queries.get_event(access.conn, access.workspace_id, sequence)
     return Event.model_validate(found)
 
 
@@ -51,14 +52,14 @@ async def list_platform_events(
     access: ForPlatform, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """Lists events of all workspaces, or of one; needs a platform key."""
-    found = await event_lists.list_events(access.conn, query.workspace, query.events, query.page)
+    found = await bus_queries.list_events(access.conn, query.workspace, query.events, query.page)
     return EventPage.model_validate(found, from_attributes=True)
 
 
 @router.get("/platform/lanes")
 async def list_lanes(access: ForPlatform) -> BusStatus:
     """Shows how far each lane is behind the bus, and how it fares; needs a platform key."""
-    return BusStatus.model_validate(await lane_status.read_bus(access.conn), from_attributes=True)
+    return BusStatus.model_validate(await checkpoints.read_bus(access.conn), from_attributes=True)
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
@@ -69,14 +70,14 @@ async def pause_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | 
     key.
     """
     act = access.act(reason_of(body))
-    return LaneChanged(lane=lane, changed=await lane_pauses.pause_lane(access.conn, lane, act))
+    return LaneChanged(lane=lane, changed=await checkpoints.pause_lane(access.conn, lane, act))
 
 
 @router.post("/platform/lanes/{lane}/resume", responses=problems(NotFound))
 async def resume_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
     """Lets a paused lane go on where it stopped. Audited in every workspace. Needs a platform key."""
     act = access.act(reason_of(body))
-    return LaneChanged(lane=lane, changed=await lane_pauses.resume_lane(access.conn, lane, act))
+    return LaneChanged(lane=lane, changed=await checkpoints.resume_lane(access.conn, lane, act))
 
 
 LetterId = Annotated[UUID, Path(description="id of a dead letter")]
@@ -87,14 +88,14 @@ async def list_dead_letters(
     access: ReadEvents, query: Annotated[LettersQuery, Query()]
 ) -> PageOf[DeadLetterHead]:
     """Lists events that lanes have given up; sorts by `created_at`."""
-    page = await dead_letter_lists.list_letters(access.conn, access.workspace_id, query.letters, query.page)
+    page = await dead_letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
     return PageOf[DeadLetterHead].model_validate(page, from_attributes=True)
 
 
 @router.get("/dead-letters/{letter_id}", responses=problems(NotFound))
 async def get_dead_letter(access: ReadEvents, letter_id: LetterId) -> DeadLetter:
     """Shows a dead letter with its envelope."""
-    found = await dead_letter_lists.get_letter(access.conn, access.workspace_id, letter_id)
+    found = await dead_letters.get_letter(access.conn, access.workspace_id, letter_id)
     return DeadLetter.model_validate(found)
 
 
@@ -102,7 +103,7 @@ async def get_dead_letter(access: ReadEvents, letter_id: LetterId) -> DeadLetter
 async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Has the lanes of open letters, and no others, handle them once more; what became of it is on each."""
     act = access.act(body.reason)
-    done = await dead_letter_lists.redrive(access.conn, access.workspace_id, body.letters, act)
+    done = await dead_letters.redrive(access.conn, access.workspace_id, body.letters, act)
     return LettersTouched(letters=done)
 
 
@@ -110,14 +111,14 @@ async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> Lett
 async def purge_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Removes letters, and their copies on the dead-letter stream."""
     act = access.act(body.reason)
-    done = await dead_letter_lists.purge(access.conn, access.workspace_id, body.letters, act)
+    done = await dead_letters.purge(access.conn, access.workspace_id, body.letters, act)
     return LettersTouched(letters=done)
 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: ForPlatform) -> Items[UnroutableEntry]:
     """Lists the newest entries that belong to no workspace or no known event; needs a platform key."""
-    found = await dead_letter_lists.list_entries(access.conn, MAX_LIMIT)
+    found = await dead_letters.list_entries(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(each) for each in found])
 
 
@@ -125,4 +126,4 @@ async def list_unroutable_entries(access: ForPlatform) -> Items[UnroutableEntry]
 async def purge_unroutable_entries(access: ForPlatform, body: ChosenLetters) -> LettersTouched:
     """Removes entries of no workspace or no known event, and their copies; needs a platform key."""
     act = access.act(body.reason)
-    return LettersTouched(letters=await dead_letter_lists.purge_entries(access.conn, body.letters, act))
+    return LettersTouched(letters=await dead_letters.purge_entries(access.conn, body.letters, act))

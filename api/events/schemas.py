@@ -8,9 +8,8 @@ from pydantic import Field
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, Moment, ReasonRequest
-from runlane.db.dead_letter_lists import CHUNK, Letters
-from runlane.db.dead_letters import LetterStatus
-from runlane.db.event_lists import Events
+from runlane.bus.dead_letters import CHUNK, Letters, LetterStatus
+from runlane.bus.queries import Events
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]

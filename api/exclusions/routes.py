@@ -9,8 +9,8 @@ from api.dependencies import ForPlatform, ScopedReadRuns, ScopedWriteRuns, Write
 from api.exclusions.schemas import Exclusion, Exclusions, ExclusionSet, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from api.schemas import ReasonQuery
-from runlane.db import exclusions
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.runs import exclusions
 
 router = APIRouter(tags=["exclusions"])
 

@@ -8,12 +8,12 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from api.dependencies import AppResources, ForPlatform
 from api.health.schemas import Health, Readiness
-from runlane.db import lane_status
-from runlane.db.bus_figures import bus_metrics, render_metrics
-from runlane.db.lane_pauses import any_lane_paused
-from runlane.db.outages import DRIVER_ERRORS
-from runlane.db.work.figures import work_metrics
-from runlane.errors import Unavailable
+from runlane.bus import checkpoints
+from runlane.bus.checkpoints import any_lane_paused
+from runlane.bus.metrics import bus_metrics, render_metrics
+from runlane.core.errors import Unavailable
+from runlane.db.errors import DRIVER_ERRORS
+from runlane.work.metrics import work_metrics
 
 router = APIRouter(tags=["health"])
 
@@ -49,6 +49,6 @@ metrics_router = APIRouter(tags=["health"])
 @metrics_router.get("/platform/metrics", response_class=Response)
 async def get_metrics(access: ForPlatform) -> Response:
     """Answers figures in the text format of Prometheus; needs a platform key."""
-    bus = await lane_status.read_bus(access.conn)
+    bus = await checkpoints.read_bus(access.conn)
     text = render_metrics([*bus_metrics(bus), *await work_metrics(access.conn)])
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)

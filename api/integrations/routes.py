@@ -22,15 +22,15 @@ from api.integrations.schemas import (
 )
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
-from runlane.db import backfill as backfilling
-from runlane.db import delivery_log, integrations
-from runlane.db.backfill import Past
-from runlane.db.integration_secrets import Place
-from runlane.db.keys import Scope
-from runlane.errors import Conflict, NotFound, Stale, Unconditional
-from runlane.integrations import Kind
-from runlane.outbound.masking import masked_config
-from runlane.outbound.signing import new_key
+from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.integrations import replay
+from runlane.integrations import service as integration_service
+from runlane.integrations.model import Kind
+from runlane.integrations.replay import Past
+from runlane.integrations.secrets import Place
+from runlane.integrations.transports.masking import masked_config
+from runlane.integrations.transports.webhook_signing import new_key
+from runlane.workspaces.api_keys import Scope
 
 router = APIRouter(tags=["integrations"])
 
@@ -40,7 +40,7 @@ IntegrationId = Annotated[UUID, Path(description="id of an integration")]
 @router.get("/integrations")
 async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
     """Lists integrations; sorts by `created_at` or `name`."""
-    page = await integrations.list_integrations(access.conn, access.workspace_id, query.page)
+    page = await integration_service.list_integrations(access.conn, access.workspace_id, query.page)
     found = PageOf[Integration].model_validate(page, from_attributes=True)
     return found.model_copy(update={"items": [_seen_by(access, each) for each in found.items]})
 
@@ -52,7 +52,7 @@ async def create_integration(
     """Connects an endpoint. The key that its deliveries are signed with is shown here and never again."""
     secrets = _plain(body.secrets)
     opened.transports[body.kind].validate(body.config, secrets)
-    wanted = integrations.NewIntegration(
+    wanted = integration_service.NewIntegration(
         access.workspace_id,
         body.kind,
         body.name,
@@ -64,7 +64,7 @@ async def create_integration(
         new_key() if body.kind is Kind.WEBHOOK else None,
     )
     act = access.act(body.reason)
-    made = await integrations.connect(access.conn, wanted, opened.keyring, act)
+    made = await integration_service.connect(access.conn, wanted, opened.keyring, act)
     return _shown(made, wanted.signing_key, response)
 
 
@@ -73,7 +73,7 @@ async def get_integration(
     access: ReadIntegrations, integration_id: IntegrationId, response: Response
 ) -> Integration:
     """Shows one integration; to keys that may not change it, of addresses the host and a hint."""
-    found = await integrations.get_integration(access.conn, _place(access, integration_id))
+    found = await integration_service.get_integration(access.conn, _place(access, integration_id))
     return _seen_by(access, _tagged(found, response))
 
 
@@ -91,10 +91,10 @@ async def update_integration(
 ) -> Integration:
     """Changes an integration, for what is delivered from then on. `If-Match` is its `ETag`."""
     place, secrets = _place(access, integration_id), None if body.secrets is None else _plain(body.secrets)
-    found = await integrations.get_integration(access.conn, place)
+    found = await integration_service.get_integration(access.conn, place)
     config = body.config if body.config is not None else found["config"]
     opened.transports[Kind(str(found["kind"]))].validate(_mapping(config), secrets)
-    wanted = integrations.Edit(
+    wanted = integration_service.Edit(
         version_in(if_match),
         body.name,
         body.config,
@@ -104,7 +104,7 @@ async def update_integration(
         body.is_ordered,
     )
     act = access.act(None)
-    return _tagged(await integrations.edit(access.conn, place, wanted, opened.keyring, act), response)
+    return _tagged(await integration_service.edit(access.conn, place, wanted, opened.keyring, act), response)
 
 
 @router.delete("/integrations/{integration_id}", responses=problems(NotFound))
@@ -113,7 +113,7 @@ async def delete_integration(
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
     act = access.act(reason)
-    done = await integrations.disconnect(access.conn, _place(access, integration_id), act)
+    done = await integration_service.disconnect(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -123,7 +123,7 @@ async def disable_integration(
 ) -> Integration:
     """Switches an integration off: what it would get is noted as skipped. Repeatable."""
     act = access.act(reason_of(body))
-    done = await integrations.disable(access.conn, _place(access, integration_id), act)
+    done = await integration_service.disable(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -133,7 +133,7 @@ async def enable_integration(
 ) -> Integration:
     """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
     act = access.act(reason_of(body))
-    done = await integrations.enable(access.conn, _place(access, integration_id), act)
+    done = await integration_service.enable(access.conn, _place(access, integration_id), act)
     return Integration.model_validate(done)
 
 
@@ -143,7 +143,7 @@ async def rotate_signing_key(
 ) -> ConnectedIntegration:
     """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
     place, key, act = _place(access, integration_id), new_key(), access.act(None)
-    done = await integrations.rotate_signing(access.conn, place, key, opened.keyring, act)
+    done = await integration_service.rotate_signing(access.conn, place, key, opened.keyring, act)
     return _shown(done, key, response)
 
 
@@ -154,7 +154,7 @@ async def rotate_signing_key(
 )
 async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
     """Sends a test, which is no event; what became of it is shown by its delivery. One attempt."""
-    sent = await delivery_log.send_test(access.conn, _place(access, integration_id))
+    sent = await replay.send_test(access.conn, _place(access, integration_id))
     return Delivery.model_validate(sent)
 
 
@@ -167,9 +167,9 @@ async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: Replay
 ) -> ReplayedDeliveries:
     """Has what was made since a time delivered once more, oldest first, under the same ids."""
-    chosen = delivery_log.Chosen(body.since, body.state)
+    chosen = replay.Chosen(body.since, body.state)
     place, act = _place(access, integration_id), access.act(body.reason)
-    done = await delivery_log.replay_since(access.conn, place, chosen, act)
+    done = await replay.replay_since(access.conn, place, chosen, act)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 
@@ -187,7 +187,7 @@ async def backfill_integration(
     """
     past = Past(body.since, body.until, body.events)
     place, act = _place(access, integration_id), access.act(body.reason)
-    done = await backfilling.backfill(access.conn, place, past, act)
+    done = await replay.backfill(access.conn, place, past, act)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 
@@ -197,7 +197,7 @@ async def list_deliveries(
 ) -> PageOf[Delivery]:
     """Lists what was delivered to an integration, or is to be; sorts by `created_at`."""
     place = _place(access, integration_id)
-    page = await delivery_log.list_deliveries(access.conn, place, query.page)
+    page = await replay.list_deliveries(access.conn, place, query.page)
     return PageOf[Delivery].model_validate(page, from_attributes=True)
 
 
@@ -239,7 +239,7 @@ DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
     """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
-    found = await delivery_log.get_delivery(access.conn, access.workspace_id, delivery_id)
+    found = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
     shown = DeliveryInFull.model_validate(found)
     if access.principal.has(Scope.INTEGRATIONS_WRITE):
         return shown
@@ -257,5 +257,5 @@ async def replay_delivery(
 ) -> Delivery:
     """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
     act = access.act(reason_of(body))
-    again = await delivery_log.replay(access.conn, access.workspace_id, delivery_id, act)
+    again = await replay.replay(access.conn, access.workspace_id, delivery_id, act)
     return Delivery.model_validate(again)

@@ -8,8 +8,8 @@ from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
 from runlane.events import Severity
-from runlane.integrations import Answer as Said
-from runlane.integrations import DeliveryState, Kind
+from runlane.integrations.model import Answer as Said
+from runlane.integrations.model import DeliveryState, Kind
 
 MAX_ENTRIES = 100
 MAX_SECRETS = 50

@@ -22,10 +22,10 @@ from api.inventory.schemas import (
 from api.openapi import binary_response
 from api.problems import problems
 from api.schemas import PageOf
-from runlane.db import inventory_queries
-from runlane.db.judging import judge
-from runlane.db.picture_queries import find_picture, list_pictures
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.inventory import queries as inventory_queries
+from runlane.registry.inventory.queries import find_picture, list_pictures
+from runlane.registry.inventory.triage import judge
 from runlane.storage import CorruptObject
 
 router = APIRouter(tags=["inventory"])

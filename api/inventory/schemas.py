@@ -9,8 +9,8 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, Printable, Request
-from runlane.db.inventory_queries import InventoryFilter
-from runlane.db.judging import MAX_FINDINGS, FindingStatus
+from runlane.registry.inventory.queries import InventoryFilter
+from runlane.registry.inventory.triage import MAX_FINDINGS, FindingStatus
 
 Severity = Literal["info", "low", "medium", "high", "critical"]
 

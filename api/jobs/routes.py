@@ -39,14 +39,14 @@ from api.problems import problems
 from api.runs.reruns import Reruns
 from api.runs.schemas import NewPriority, Prioritised, Rerun
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
-from runlane.db import cancel, idempotency, operations, priorities, queries, remerge, reruns
+from runlane.core.errors import Conflict, NotFound
+from runlane.db import idempotency
 from runlane.db.idempotency import Answer
-from runlane.db.operations import Which
-from runlane.db.views.evidence import KeptResult, attempts_of_job, errors_of_job, gone, kept_result
-from runlane.db.views.heads import heads
-from runlane.db.views.why import why_job, why_run
-from runlane.errors import Conflict, NotFound
-from runlane.jobs import JobStatus
+from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.runs import bulk, cancel, priority, queries, rerun
+from runlane.registry.runs.attempts import KeptResult, attempts_of_job, errors_of_job, gone, kept_result
+from runlane.registry.runs.bulk import Which
+from runlane.registry.runs.explain import heads, why_job, why_run
 from runlane.storage import CorruptObject
 from runlane.tools.staged import TooManyBytes, own_lines
 
@@ -71,7 +71,7 @@ async def cancel_jobs(
     which = Which(body.run, body.step, body.tool, body.target, body.status)
 
     async def begin() -> Answer:
-        row = await operations.begin_cancel(conn, access.workspace_id, which, access.act(body.reason))
+        row = await bulk.begin_cancel(conn, access.workspace_id, which, access.act(body.reason))
         return Answer(202, Operation.model_validate(row).model_dump(mode="json"))
 
     answer = await idempotency.once(conn, keyed(access, "POST /v1/jobs/cancel", key, body), begin)
@@ -98,7 +98,7 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
     act = access.act(body.reason)
-    done = await priorities.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, act)
+    done = await priority.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, act)
     return Prioritised(run_id=done.run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -120,7 +120,7 @@ async def remerge_job(
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
 
     return await rerunner.answer(
-        conn, request, lambda: remerge.remerge_job(conn, access.workspace_id, job_id, act)
+        conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, act)
     )
 
 
@@ -142,7 +142,7 @@ async def rerun_job(
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
 
     return await rerunner.answer(
-        conn, request, lambda: reruns.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
+        conn, request, lambda: rerun.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
     )
 
 
@@ -235,14 +235,14 @@ OperationId = Annotated[UUID, Path(description="id of an operation")]
 @router.get("/operations")
 async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
     """Lists operations; sorts by `created_at`."""
-    page = await operations.list_operations(access.conn, access.workspace_id, query.page)
+    page = await bulk.list_operations(access.conn, access.workspace_id, query.page)
     return PageOf[Operation].model_validate(page, from_attributes=True)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
     """Shows one operation and how far it has come."""
-    found = await operations.get_operation(access.conn, access.workspace_id, operation_id)
+    found = await bulk.get_operation(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
 
@@ -252,5 +252,5 @@ async def abort_operation(
 ) -> Operation:
     """Ends an operation before its time; what it has done stays done."""
     act = access.act(reason_of(body))
-    done = await operations.abort(access.conn, access.workspace_id, operation_id, act)
+    done = await bulk.abort(access.conn, access.workspace_id, operation_id, act)
     return Operation.model_validate(done)

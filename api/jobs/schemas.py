@@ -8,9 +8,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, ReasonRequest, StepName, ToolId
-from runlane.db.queries import JobFilter
-from runlane.jobs import JobStatus, Outcome, Priority, RunStatus, StepStatus
-from runlane.waiting import Reason
+from runlane.registry.lifecycle.pending_reason import Reason
+from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
+from runlane.registry.runs.queries import JobFilter
 
 
 class WaitCheck(Answer):

@@ -18,8 +18,8 @@ from api.limits.schemas import (
 )
 from api.problems import problems
 from api.schemas import ReasonQuery
-from runlane.db import limit_rules, rate_rules
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.policies import concurrency, rate_limits
 
 router = APIRouter(tags=["limits"])
 
@@ -30,15 +30,15 @@ LimitId = Annotated[UUID, Path(description="id of a limit")]
 @router.get("/platform/job-limits", name="list_platform_job_limits")
 async def list_job_limits(access: ScopedReadRuns) -> Limits:
     """List job limits and their current usage. A workspace also sees the platform's limits."""
-    found = await limit_rules.list_limits(access.conn, access.workspace_id)
+    found = await concurrency.list_limits(access.conn, access.workspace_id)
     return Limits.model_validate({"items": found})
 
 
 @router.put("/job-limits")
 async def set_job_limit(access: WriteRuns, body: NewLimit) -> LimitSet:
     """Limits the workspace, or one tool set in it, from the next dispatch and claim on."""
-    wanted = limit_rules.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
-    row = await limit_rules.set_limit(access.conn, wanted, access.act(body.reason))
+    wanted = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
+    row = await concurrency.set_limit(access.conn, wanted, access.act(body.reason))
     return LimitSet.model_validate(row)
 
 
@@ -51,15 +51,15 @@ async def delete_job_limit(
 ) -> LimitSet:
     """Delete a job limit."""
     act = access.act(reason)
-    row = await limit_rules.delete_limit(access.conn, access.workspace_id, limit_id, act)
+    row = await concurrency.delete_limit(access.conn, access.workspace_id, limit_id, act)
     return LimitSet.model_validate(row)
 
 
 @router.put("/platform/job-limits")
 async def set_platform_job_limit(access: ForPlatform, body: NewToolsetLimit) -> LimitSet:
     """Limits a tool set in all workspaces together. Needs a platform key."""
-    wanted = limit_rules.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
-    return LimitSet.model_validate(await limit_rules.set_limit(access.conn, wanted, access.act(body.reason)))
+    wanted = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
+    return LimitSet.model_validate(await concurrency.set_limit(access.conn, wanted, access.act(body.reason)))
 
 
 RateId = Annotated[UUID, Path(description="id of a rate")]
@@ -69,15 +69,15 @@ RateId = Annotated[UUID, Path(description="id of a rate")]
 @router.get("/platform/rate-limits", name="list_platform_rate_limits")
 async def list_rate_limits(access: ScopedReadRuns) -> Rates:
     """List rate limits. A workspace also sees the platform's limit."""
-    found = await rate_rules.list_rates(access.conn, access.workspace_id)
+    found = await rate_limits.list_rates(access.conn, access.workspace_id)
     return Rates.model_validate({"items": found})
 
 
 @router.put("/rate-limits", responses=problems(NotFound, Conflict))
 async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
     """Sets what is sent at most a second, for jobs that are claimed from now on."""
-    wanted = rate_rules.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
-    row = await rate_rules.set_rate(access.conn, wanted, access.act(body.reason))
+    wanted = rate_limits.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
+    row = await rate_limits.set_rate(access.conn, wanted, access.act(body.reason))
     return Rate.model_validate(row)
 
 
@@ -88,12 +88,12 @@ async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
 async def delete_rate_limit(access: ScopedWriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Delete a rate limit."""
     act = access.act(reason)
-    row = await rate_rules.remove_rate(access.conn, access.workspace_id, rate_id, act)
+    row = await rate_limits.remove_rate(access.conn, access.workspace_id, rate_id, act)
     return Rate.model_validate(row)
 
 
 @router.put("/platform/rate-limits")
 async def set_platform_rate_limit(access: ForPlatform, body: NewPlatformRate) -> Rate:
     """Sets what every single target is sent at most, which no workspace lifts. Needs a platform key."""
-    wanted = rate_rules.NewRate(None, body.per_second)
-    return Rate.model_validate(await rate_rules.set_rate(access.conn, wanted, access.act(body.reason)))
+    wanted = rate_limits.NewRate(None, body.per_second)
+    return Rate.model_validate(await rate_limits.set_rate(access.conn, wanted, access.act(body.reason)))

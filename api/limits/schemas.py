@@ -7,8 +7,8 @@ from uuid import UUID
 from pydantic import Field, model_validator
 
 from api.schemas import Answer, ReasonRequest, StepName
-from runlane.db.limit_rules import MAX_LIMIT
-from runlane.rates import MAX_RATE
+from runlane.core.rate import MAX_RATE
+from runlane.registry.policies.concurrency import MAX_LIMIT
 
 Number = Annotated[int, Field(ge=1, le=MAX_LIMIT)]
 

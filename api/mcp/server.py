@@ -36,8 +36,8 @@ from api.mcp.tools import TOOLS, AgentTool
 from api.middleware import request_id_of
 from api.problems import problem_of
 from api.schemas import Answer
-from runlane import names
-from runlane.errors import Forbidden
+from runlane.core import names
+from runlane.core.errors import Forbidden
 
 _INSTRUCTIONS: Final = (
     "Runlane's work queue, of the workspace that the API key belongs to. To deal with failed work: "

@@ -19,9 +19,10 @@ from api.mcp.schemas import (
 )
 from api.schemas import Answer
 from api.work_items.schemas import WorkItemDetail
-from runlane.db.keys import Scope
-from runlane.db.work import lists, retrying
+from runlane.work import admin
+from runlane.work import queries as work_queries
 from runlane.work.states import WorkStatus
+from runlane.workspaces.api_keys import Scope
 
 _QUEUED: Final = (
     "The item was queued, not done. Call get_work_item until its status is done or failed. Items that wait "
@@ -57,7 +58,7 @@ async def list_work_items(access: Access, asked: ItemsAsked) -> ItemsShown:
     With status "failed" it shows what needs somebody: look at kind, last_error and failures. The answer has
     one page; call again with its `next` as `after` for more. Sort by "created_at" for the oldest first.
     """
-    page = await lists.list_items(access.conn, access.workspace_id, asked.wanted, asked.page)
+    page = await work_queries.list_items(access.conn, access.workspace_id, asked.wanted, asked.page)
     return ItemsShown.model_validate({"items": list(map(shorten_entry, page.items)), "next": page.next})
 
 
@@ -67,7 +68,7 @@ async def get_work_item(access: Access, asked: ItemAsked) -> ItemShown:
     last_error says why it failed, attempts which worker had it and when. blocked_by names the items that a
     pending one waits for; one of them that failed has to be retried first.
     """
-    found = await lists.get_item(access.conn, access.workspace_id, asked.id)
+    found = await work_queries.get_item(access.conn, access.workspace_id, asked.id)
     return shorten(WorkItemDetail.model_validate(found))
 
 
@@ -79,7 +80,7 @@ async def retry_work_item(access: Access, asked: RetryAsked) -> ItemQueued:
     read it in the audit trail.
     """
     act = access.act(asked.reason)
-    await retrying.retry(access.conn, access.workspace_id, asked.id, act)
+    await admin.retry(access.conn, access.workspace_id, asked.id, act)
     return ItemQueued(id=asked.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 
 

@@ -10,8 +10,8 @@ from api.etags import IfMatch, etag, version_in
 from api.networks.schemas import EditedNetwork, Network, NewNetwork
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery
-from runlane.db import networks
-from runlane.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.registry.targets import networks
 
 router = APIRouter(tags=["networks"])
 

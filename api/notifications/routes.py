@@ -23,9 +23,10 @@ from api.notifications.schemas import (
 )
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery
-from runlane import notifications as rules_of
-from runlane.db import inboxes, notification_rules
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.notifications import model as notification_model
+from runlane.notifications import rules
+from runlane.notifications import service as notification_service
 
 router = APIRouter(tags=["notifications"])
 
@@ -38,14 +39,14 @@ MuteId = Annotated[UUID, Path(description="id of a mute")]
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
     """Lists the caller's notifications, the newest first; by `-updated_at`, a digest moves as it grows."""
     whose = (access.workspace_id, access.principal.name)
-    page = await inboxes.list_inbox(access.conn, *whose, query.page, only_unread=query.unread)
+    page = await notification_service.list_inbox(access.conn, *whose, query.page, only_unread=query.unread)
     return PageOf[Notification](items=[_shown(row) for row in page.items], next=page.next)
 
 
 @router.get("/notifications/count")
 async def count_unread_notifications(access: ReadNotifications) -> Unread:
     """Says how many of the caller's notifications are unread."""
-    unread = await inboxes.count_unread(access.conn, access.workspace_id, access.principal.name)
+    unread = await notification_service.count_unread(access.conn, access.workspace_id, access.principal.name)
     return Unread(unread=unread)
 
 
@@ -64,18 +65,18 @@ async def mark_notifications_unread(access: ReadNotifications, body: Marking) ->
 @router.get("/notifications/rules")
 async def list_notification_rules(access: ReadNotifications) -> Rules:
     """Lists the rules of the workspace."""
-    found = await notification_rules.list_rules(access.conn, access.workspace_id)
+    found = await rules.list_rules(access.conn, access.workspace_id)
     return Rules.model_validate({"items": found})
 
 
 @router.put("/notifications/rules", responses=problems(NotFound, Conflict))
 async def save_notification_rule(access: WriteNotifications, body: NewRule) -> Rule:
     """Makes a rule, or replaces the one of that name."""
-    wanted = notification_rules.NewRule(
+    wanted = rules.NewRule(
         access.workspace_id, body.name, body.types, body.severity, body.target_id, body.group,
         body.recipients, body.enabled,
     )  # fmt: skip
-    row = await notification_rules.save_rule(access.conn, wanted, access.act(body.reason))
+    row = await rules.save_rule(access.conn, wanted, access.act(body.reason))
     return Rule.model_validate(row)
 
 
@@ -85,23 +86,23 @@ async def delete_notification_rule(
 ) -> Rule:
     """Removes a rule; without one called `default`, the workspace has the default rule again."""
     act = access.act(reason)
-    row = await notification_rules.remove_rule(access.conn, access.workspace_id, rule_id, act)
+    row = await rules.remove_rule(access.conn, access.workspace_id, rule_id, act)
     return Rule.model_validate(row)
 
 
 @router.get("/notifications/mutes")
 async def list_mutes(access: ReadNotifications) -> Mutes:
     """Lists what is muted now."""
-    found = await notification_rules.list_mutes(access.conn, access.workspace_id)
+    found = await rules.list_mutes(access.conn, access.workspace_id)
     return Mutes.model_validate({"items": found})
 
 
 @router.post("/notifications/mutes", status_code=201, responses=problems(NotFound, Conflict))
 async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
     """Mutes a rule, a type of events or a target for everybody in the workspace, for a while."""
-    about = rules_of.Mute(body.rule, body.type, body.target_id)
-    wanted = notification_rules.NewMute(access.workspace_id, about, timedelta(seconds=body.for_s))
-    row = await notification_rules.mute(access.conn, wanted, access.act(body.reason))
+    about = notification_model.Mute(body.rule, body.type, body.target_id)
+    wanted = rules.NewMute(access.workspace_id, about, timedelta(seconds=body.for_s))
+    row = await rules.mute(access.conn, wanted, access.act(body.reason))
     return MuteAnswer.model_validate(row)
 
 
@@ -109,17 +110,17 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
     """Ends a mute before its time."""
     act = access.act(reason)
-    row = await notification_rules.unmute(access.conn, access.workspace_id, mute_id, act)
+    row = await rules.unmute(access.conn, access.workspace_id, mute_id, act)
     return MuteAnswer.model_validate(row)
 
 
 async def _mark(access: Access, body: Marking, *, is_read: bool) -> Marked:
     whose = (access.workspace_id, access.principal.name)
-    changed = await inboxes.mark(access.conn, whose, body.ids, body.up_to, is_read=is_read)
+    changed = await notification_service.mark(access.conn, whose, body.ids, body.up_to, is_read=is_read)
     return Marked(changed=changed)
 
 
 def _shown(row: Mapping[str, object]) -> Notification:
     data = cast("Mapping[str, object]", row["data"])  # jsonb of a payload
-    text = rules_of.sentence(str(row["type"]), int(str(row["events"])), data)
+    text = notification_model.sentence(str(row["type"]), int(str(row["events"])), data)
     return Notification.model_validate({**row, "text": text})

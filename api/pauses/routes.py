@@ -9,9 +9,9 @@ from api.dependencies import ForPlatform, ScopedReadRuns, ScopedWriteRuns, Write
 from api.pauses.schemas import Pause, Pauses, PauseToolset
 from api.problems import problems
 from api.schemas import ReasonQuery, ReasonRequest, reason_of
-from runlane.db import pauses
-from runlane.db.pauses import NewPause
-from runlane.errors import NotFound
+from runlane.core.errors import NotFound
+from runlane.registry.policies import pauses
+from runlane.registry.policies.pauses import NewPause
 
 router = APIRouter(tags=["pauses"])
 

@@ -6,7 +6,7 @@ from uuid import UUID
 from pydantic import Field
 
 from api.schemas import Answer, ReasonRequest, StepName
-from runlane.waiting import PauseScope
+from runlane.registry.lifecycle.pending_reason import PauseScope
 
 
 class PauseToolset(ReasonRequest):

@@ -10,9 +10,9 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.projects.schemas import EditedProject, NewProject, Project, ProjectAsset, ProjectDetail, ProjectRule
 from api.schemas import PageOf, ReasonQuery
-from runlane.db import projects
-from runlane.errors import Conflict, NotFound, Stale, Unconditional
-from runlane.projects import Rule
+from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.projects import service as project_service
+from runlane.projects.model import Rule
 
 router = APIRouter(tags=["projects"])
 
@@ -22,7 +22,7 @@ ProjectId = Annotated[UUID, Path(description="id of a project")]
 @router.get("/projects")
 async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
     """Lists projects; sorts by `created_at` or `name`."""
-    page = await projects.list_projects(access.conn, access.workspace_id, query.page)
+    page = await project_service.list_projects(access.conn, access.workspace_id, query.page)
     return PageOf[Project].model_validate(page, from_attributes=True)
 
 
@@ -30,14 +30,14 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
     conn, act = access.conn, access.act(None)
-    made = await projects.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
+    made = await project_service.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
     return _tagged(made, response)
 
 
 @router.get("/projects/{project_id}", responses=problems(NotFound))
 async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
     """Shows one project."""
-    found = await projects.get_project(access.conn, access.workspace_id, project_id)
+    found = await project_service.get_project(access.conn, access.workspace_id, project_id)
     return _tagged(found, response)
 
 
@@ -54,9 +54,11 @@ async def update_project(
 ) -> ProjectDetail:
     """Renames a project, or gives it other rules. `If-Match` is its `ETag`."""
     rules = None if body.rules is None else _rules(body.rules)
-    wanted = projects.ProjectEdit(version_in(if_match), body.name, rules)
+    wanted = project_service.ProjectEdit(version_in(if_match), body.name, rules)
     conn, act = access.conn, access.act(None)
-    return _tagged(await projects.edit_project(conn, access.workspace_id, project_id, wanted, act), response)
+    return _tagged(
+        await project_service.edit_project(conn, access.workspace_id, project_id, wanted, act), response
+    )
 
 
 @router.delete("/projects/{project_id}", responses=problems(NotFound))
@@ -65,7 +67,7 @@ async def delete_project(
 ) -> ProjectDetail:
     """Deletes a project; its assets and its runs stay."""
     act = access.act(reason)
-    done = await projects.delete_project(access.conn, access.workspace_id, project_id, act)
+    done = await project_service.delete_project(access.conn, access.workspace_id, project_id, act)
     return ProjectDetail.model_validate(done)
 
 
@@ -74,8 +76,8 @@ async def list_project_assets(
     access: ReadTargets, project_id: ProjectId, query: Paging
 ) -> PageOf[ProjectAsset]:
     """Lists the assets that are in a project now; sorts by `value` or `since`."""
-    await projects.get_project(access.conn, access.workspace_id, project_id)
-    page = await projects.list_assets_of(access.conn, access.workspace_id, project_id, query.page)
+    await project_service.get_project(access.conn, access.workspace_id, project_id)
+    page = await project_service.list_assets_of(access.conn, access.workspace_id, project_id, query.page)
     return PageOf[ProjectAsset].model_validate(page, from_attributes=True)
 
 

@@ -8,10 +8,11 @@ from fastapi import BackgroundTasks, Depends, Response
 
 from api.dependencies import AppResources
 from api.runs.schemas import Rerun
-from runlane.db import idempotency, reruns
+from runlane.db import idempotency
+from runlane.db.connection import Connection
 from runlane.db.idempotency import Answer, IdempotentRequest
-from runlane.db.pool import Connection
-from workflows.starting import RunToStart
+from runlane.registry.runs import rerun
+from workflows.starters import RunToStart
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +27,7 @@ class Rerunner:
         self,
         conn: Connection,
         request: IdempotentRequest | None,
-        act: Callable[[], Awaitable[reruns.Rerun]],
+        act: Callable[[], Awaitable[rerun.Rerun]],
     ) -> Rerun:
         """Re-runs, or repeats the answer of the same request; `Location` is the run that does it.
 

@@ -28,17 +28,18 @@ from api.runs.schemas import (
     StepCancelled,
 )
 from api.schemas import PageOf, ReasonRequest, reason_of
-from runlane.db import cancel, pauses, priorities, reruns, run_requests
-from runlane.db.acts import StepOfRun
-from runlane.db.pauses import NewPause
-from runlane.db.routes import routes_of
-from runlane.db.run_requests import ROUTE, RunRequest, accept_run
-from runlane.db.views import runs
-from runlane.db.views.plan import draft_run, plan_of
-from runlane.db.views.runs import progress_of
-from runlane.errors import Conflict, NotFound
-from runlane.jobs import RunStatus
-from workflows.starting import RunToStart
+from runlane.bus.audit import StepOfRun
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.fleet.routing import routes_of
+from runlane.registry.lifecycle.states import RunStatus
+from runlane.registry.policies import pauses
+from runlane.registry.policies.pauses import NewPause
+from runlane.registry.runs import cancel, priority, rerun, start
+from runlane.registry.runs import queries as run_queries
+from runlane.registry.runs.plan import draft_run, plan_of
+from runlane.registry.runs.queries import progress_of
+from runlane.registry.runs.start import ROUTE, RunRequest, accept_run
+from workflows.starters import RunToStart
 
 
 async def plan_run(access: Access, opened: Resources, request: RunRequest) -> RunPlan:
@@ -65,7 +66,7 @@ RunId = Annotated[UUID, Path(description="id of a run")]
 @router.get("/runs")
 async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
     """Lists runs; sorts by `created_at`, `name`, `status` or `started_by`."""
-    page = await runs.list_runs(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await run_queries.list_runs(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[Run].model_validate(page, from_attributes=True)
 
 
@@ -102,7 +103,7 @@ async def start_run(
 @router.get("/runs/{run_id}", responses=problems(NotFound))
 async def get_run(access: ReadRuns, opened: AppResources, run_id: RunId) -> RunDetail:
     """Shows one run with its steps and its jobs counted by status."""
-    found = await runs.get_run(access.conn, access.workspace_id, run_id, opened.tallies)
+    found = await run_queries.get_run(access.conn, access.workspace_id, run_id, opened.tallies)
     return RunDetail.model_validate(found)
 
 
@@ -125,7 +126,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
     """Lets an open run go on: lifts its pause, and starts its workflow if it is gone. Else harmless."""
     act = access.act(reason_of(body))
-    status = await run_requests.resume_run(access.conn, access.workspace_id, run_id, act)
+    status = await start.resume_run(access.conn, access.workspace_id, run_id, act)
     return RunRef(run_id=run_id, status=status)
 
 
@@ -141,7 +142,7 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
     act = access.act(body.reason)
-    done = await priorities.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, act)
+    done = await priority.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, act)
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -165,7 +166,7 @@ async def rerun_run(
     return await rerunner.answer(
         conn,
         request,
-        lambda: reruns.rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step),
+        lambda: rerun.rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step),
     )
 
 
@@ -202,7 +203,7 @@ async def set_step_priority(
 ) -> Prioritised:
     """Gives a step a priority, and its jobs that have not ended or are still to come."""
     step = StepOfRun(access.workspace_id, run_id, step_id)
-    done = await priorities.prioritise_step(access.conn, step, body.priority, access.act(body.reason))
+    done = await priority.prioritise_step(access.conn, step, body.priority, access.act(body.reason))
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 

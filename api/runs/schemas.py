@@ -20,8 +20,8 @@ from api.schemas import (
     TagNames,
     TargetIds,
 )
-from runlane.db.views.runs import RunFilter
-from runlane.jobs import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.runs.queries import RunFilter
 
 
 class NewRun(Request):

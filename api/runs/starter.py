@@ -13,10 +13,10 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from runlane.db import commands
-from runlane.db.outages import DRIVER_ERRORS
-from runlane.db.pool import Pool
-from workflows.dispatching import Limits
-from workflows.starting import RunToStart, start_run_workflow
+from runlane.db.connection import Pool
+from runlane.db.errors import DRIVER_ERRORS
+from workflows.dispatcher import Limits
+from workflows.starters import RunToStart, start_run_workflow
 
 TRY_LIMIT: Final = timedelta(seconds=5)
 """After this the relay has the run; holding on to it would pile up tries while Temporal is away."""

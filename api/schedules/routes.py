@@ -10,10 +10,9 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schedules.schemas import EditedSchedule, Fire, NewSchedule, Schedule
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
-from runlane.db import fires as ledger
-from runlane.db import schedules
+from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.db.idempotency import Answer, once
-from runlane.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.registry.automation import firings, schedules
 
 router = APIRouter(tags=["schedules"])
 
@@ -88,7 +87,7 @@ async def trigger_schedule(
     wanted, conn = body or ReasonRequest(), access.conn
 
     async def make() -> Answer:
-        fired = await ledger.fire_now(conn, access.workspace_id, schedule_id, access.act(wanted.reason))
+        fired = await firings.fire_now(conn, access.workspace_id, schedule_id, access.act(wanted.reason))
         return Answer(FIRED, Fire.model_validate(fired).model_dump(mode="json"))
 
     answer = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, wanted), make)

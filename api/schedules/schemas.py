@@ -19,8 +19,7 @@ from api.schemas import (
     TagNames,
     TargetIds,
 )
-from runlane.jobs import Priority
-from runlane.schedules import (
+from runlane.registry.automation.schedule_spec import (
     DEFAULT_CATCH_UP_S,
     DEFAULT_JITTER_S,
     MAX_CATCH_UP_S,
@@ -31,6 +30,7 @@ from runlane.schedules import (
     FireOutcome,
     Overlap,
 )
+from runlane.registry.lifecycle.states import Priority
 
 ScheduleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 

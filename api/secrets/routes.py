@@ -8,9 +8,10 @@ from api.dependencies import AppResources, ForPlatform, ReadRuns, WriteSecrets
 from api.problems import problems
 from api.schemas import ReasonQuery
 from api.secrets.schemas import NewValue, Secret, Secrets, SecretsRotated
-from runlane.db import integration_secrets, secrets
-from runlane.errors import Conflict, NotFound
-from runlane.secret_refs import MAX_SECRET_NAME
+from runlane.core.errors import Conflict, NotFound
+from runlane.core.secret_refs import MAX_SECRET_NAME
+from runlane.integrations import secrets
+from runlane.workspaces import secrets as workspace_secrets
 
 router = APIRouter(tags=["secrets"])
 
@@ -25,29 +26,29 @@ SecretName = Annotated[
 @router.get("/secrets")
 async def list_secrets(access: ReadRuns) -> Secrets:
     """Lists the names of the workspace's secrets."""
-    found = await secrets.list_secrets(access.conn, access.workspace_id)
+    found = await workspace_secrets.list_secrets(access.conn, access.workspace_id)
     return Secrets.model_validate({"items": found})
 
 
 @router.put("/secrets/{name}", responses=problems(Conflict))
 async def set_secret(access: WriteSecrets, opened: AppResources, name: SecretName, body: NewValue) -> Secret:
     """Stores a value under a name, in place of the one that was there. Runs refer to it by that name."""
-    wanted = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
+    wanted = workspace_secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
     act = access.act(body.reason)
-    return Secret.model_validate(await secrets.set_secret(access.conn, wanted, opened.keyring, act))
+    return Secret.model_validate(await workspace_secrets.set_secret(access.conn, wanted, opened.keyring, act))
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Removes a secret; jobs that refer to it fail when they are claimed."""
     act = access.act(reason)
-    row = await secrets.remove_secret(access.conn, access.workspace_id, name, act)
+    row = await workspace_secrets.remove_secret(access.conn, access.workspace_id, name, act)
     return Secret.model_validate(row)
 
 
 @router.post("/platform/secrets/rotate")
 async def reencrypt_secrets(access: ForPlatform, opened: AppResources) -> SecretsRotated:
     """Encrypts every secret that has an older key with the newest one. Needs a platform key; repeatable."""
-    rotated = await secrets.rotate(access.conn, opened.keyring)
-    rotated += await integration_secrets.rotate(access.conn, opened.keyring)
+    rotated = await workspace_secrets.rotate(access.conn, opened.keyring)
+    rotated += await secrets.rotate(access.conn, opened.keyring)
     return SecretsRotated(key_id=opened.keyring.newest, rotated=rotated)

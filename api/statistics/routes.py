@@ -8,10 +8,10 @@ from fastapi import APIRouter, Path, Query
 from api.dependencies import ForPlatform, ReadInventory
 from api.problems import problems
 from api.statistics.schemas import Rebuilt, StatisticQuery, Statistics, TargetSummary, WorkspaceSummary
-from runlane.db import statistics, summaries
-from runlane.db.pool import Record
-from runlane.errors import NotFound
-from runlane.statistics import choose
+from runlane.core.errors import NotFound
+from runlane.db.connection import Record
+from runlane.statistics import daily, summaries
+from runlane.statistics.model import choose
 
 router = APIRouter(tags=["statistics"])
 
@@ -23,8 +23,8 @@ _SEVERITIES = ("info", "low", "medium", "high", "critical")
 @router.get("/statistics")
 async def get_statistics(access: ReadInventory, query: Annotated[StatisticQuery, Query()]) -> Statistics:
     """Lists what was counted on each day, week or month."""
-    asked = statistics.Asked(choose(query.metric), query.days, query.until, query.by)
-    points = await statistics.read(access.conn, access.workspace_id, asked)
+    asked = daily.Asked(choose(query.metric), query.days, query.until, query.by)
+    points = await daily.read(access.conn, access.workspace_id, asked)
     return Statistics.model_validate({"items": points}, from_attributes=True)
 
 
@@ -33,7 +33,7 @@ async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
     """Says what is known of the workspace: live assets, open findings, jobs of today by outcome."""
     conn = access.conn
     row = await summaries.of_workspace(conn, access.workspace_id)
-    today = await statistics.read_today(conn, access.workspace_id, choose(["jobs"]))
+    today = await daily.read_today(conn, access.workspace_id, choose(["jobs"]))
     return WorkspaceSummary.model_validate({**row, "findings": _findings(row), "today": today})
 
 

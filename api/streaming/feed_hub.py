@@ -13,9 +13,9 @@ from typing import Final
 
 import structlog
 
-from runlane.db.feeds import Feed, FeedItem, Wanted
-from runlane.db.pool import Pool
-from runlane.errors import Conflict, Unavailable
+from runlane.core.errors import Conflict, Unavailable
+from runlane.db.connection import Pool
+from runlane.notifications.feeds import Feed, FeedItem, Wanted
 
 log = structlog.get_logger(__name__)
 

@@ -11,12 +11,12 @@ from fastapi.sse import format_sse_event
 
 from api.resources import Resources
 from api.streaming.feed_hub import CHUNK, Farewell, FeedHub, Follower
-from runlane.db import keys
-from runlane.db.feeds import FeedItem, Wanted
-from runlane.db.keys import Principal
-from runlane.db.outages import DRIVER_ERRORS, is_unavailable
-from runlane.db.pool import workspace_transaction
-from runlane.errors import Unavailable
+from runlane.core.errors import Unavailable
+from runlane.db.connection import workspace_transaction
+from runlane.db.errors import DRIVER_ERRORS, is_unavailable
+from runlane.notifications.feeds import FeedItem, Wanted
+from runlane.workspaces import api_keys
+from runlane.workspaces.api_keys import Principal
 
 log = structlog.get_logger(__name__)
 
@@ -130,7 +130,7 @@ class FeedStream:
 
     async def _is_welcome(self) -> bool:
         async with self.resources.system_pool.acquire() as conn:
-            return await keys.is_valid(conn, self.principal.key_id)
+            return await api_keys.is_valid(conn, self.principal.key_id)
 
     def _event(self, item: FeedItem) -> bytes:
         return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())

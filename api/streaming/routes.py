@@ -14,10 +14,10 @@ from api.streaming.feed_hub import FeedHub
 from api.streaming.feed_stream import FeedStream, resync_event
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream, encode_event
-from runlane.db.feeds import Wanted
-from runlane.db.keys import Principal, Scope
-from runlane.errors import Conflict, Forbidden, NotFound, Unavailable
+from runlane.core.errors import Conflict, Forbidden, NotFound, Unavailable
 from runlane.events import Severity
+from runlane.notifications.feeds import Wanted
+from runlane.workspaces.api_keys import Principal, Scope
 
 router = APIRouter()
 

@@ -13,11 +13,11 @@ from uuid import UUID
 
 import orjson
 
-from runlane import names
-from runlane.db import tails
-from runlane.db.notices import listen_forever
-from runlane.db.pool import Pool
-from runlane.errors import Conflict, Unavailable
+from runlane.core import names
+from runlane.core.errors import Conflict, Unavailable
+from runlane.db.connection import Pool
+from runlane.db.listener import listen_forever
+from runlane.registry.jobs import logs
 
 MOST_ONLOOKERS: Final = 100
 """Of one process; each holds a connection of a caller."""
@@ -93,10 +93,10 @@ class TailHub:
         finally:
             self._leave(job_id, onlooker)
 
-    async def ask(self, job_id: UUID, looked: tails.Looked, *, is_new: bool) -> None:
+    async def ask(self, job_id: UUID, looked: logs.Looked, *, is_new: bool) -> None:
         """Asks the worker of a job for its lines."""
         async with self._pool.acquire() as conn:
-            await tails.ask(conn, job_id, looked, is_new=is_new)
+            await logs.ask(conn, job_id, looked, is_new=is_new)
 
     def begin_shutdown(self) -> None:
         """Sends every onlooker away. Idempotent."""

@@ -11,10 +11,10 @@ from fastapi.sse import format_sse_event
 
 from api.dependencies import JobReader
 from api.streaming.tail_hub import Onlooker, Piece
-from runlane.db import tails
-from runlane.db.tails import Looked
-from runlane.errors import NotFound
-from runlane.jobs import JOBS, JobStatus
+from runlane.core.errors import NotFound
+from runlane.registry.jobs import logs
+from runlane.registry.jobs.logs import Looked
+from runlane.registry.lifecycle.states import JOBS, JobStatus
 
 LOOK_S: Final = 2.0
 """Time between looks at the row of a job that somebody looks at."""
@@ -46,7 +46,7 @@ class TailStream:
     async def look(self) -> Looked:
         """Read the status and current attempt of the job."""
         async with self.reader.transaction() as conn:
-            looked = await tails.look(conn, self.reader.workspace_id, self.job_id)
+            looked = await logs.look(conn, self.reader.workspace_id, self.job_id)
         if looked is None:
             raise NotFound("no such job", code="job.not_found")
         return looked

@@ -29,13 +29,12 @@ from api.targets.schemas import (
     TargetQuery,
     TargetsImported,
 )
-from runlane import names
-from runlane.db import groups, tagging, target_imports, target_moves, targets
-from runlane.db.tagging import Tagging
-from runlane.db.target_imports import GivenFile
-from runlane.db.targets import TargetFilter, add_target
-from runlane.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core import names
+from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
 from runlane.events import EVENT_CATALOG
+from runlane.registry.targets import groups
+from runlane.registry.targets import service as target_service
+from runlane.registry.targets.service import GivenFile, Tagging, TargetFilter, add_target
 
 router = APIRouter(tags=["targets"])
 
@@ -46,7 +45,7 @@ TargetId = Annotated[UUID, Path(description="id of a target")]
 async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
     """Lists targets; sorts by `created_at` or `value`."""
     wanted = TargetFilter(query.value, query.tag, query.network)
-    page = await targets.list_targets(access.conn, access.workspace_id, wanted, query.page)
+    page = await target_service.list_targets(access.conn, access.workspace_id, wanted, query.page)
     return PageOf[Target].model_validate(page, from_attributes=True)
 
 
@@ -56,7 +55,7 @@ async def create_target(access: WriteTargets, body: NewTarget) -> Target:
 
     In an internal network (`network`) it may be a name, or an address of that network and no other.
     """
-    new = targets.NewTarget(body.value, body.network)
+    new = target_service.NewTarget(body.value, body.network)
     row = await add_target(access.conn, access.workspace_id, new, access.actor)
     return Target.model_validate(row)
 
@@ -69,7 +68,7 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
     """
     conn = access.conn
     given = GivenFile(body.text, body.format, body.network)
-    done = await target_imports.import_targets(conn, access.workspace_id, given, access.actor)
+    done = await target_service.import_targets(conn, access.workspace_id, given, access.actor)
     return TargetsImported.model_validate(done, from_attributes=True)
 
 
@@ -77,14 +76,14 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 async def update_target_tags(access: WriteTargets, body: Retag) -> Retagged:
     """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
     wanted = Tagging(body.targets, body.groups, body.tags, body.add, body.remove)
-    changed = await tagging.retag(access.conn, access.workspace_id, wanted, access.act(body.reason))
+    changed = await target_service.retag(access.conn, access.workspace_id, wanted, access.act(body.reason))
     return Retagged(changed=changed)
 
 
 @router.get("/targets/{target_id}", responses=problems(NotFound))
 async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
     """Shows one target."""
-    return Target.model_validate(await targets.get_target(access.conn, access.workspace_id, target_id))
+    return Target.model_validate(await target_service.get_target(access.conn, access.workspace_id, target_id))
 
 
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
@@ -92,7 +91,7 @@ async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) ->
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
     conn, act = access.conn, access.act(body.reason)
     return Target.model_validate(
-        await target_moves.move_target(conn, access.workspace_id, target_id, body.network, act)
+        await target_service.move_target(conn, access.workspace_id, target_id, body.network, act)
     )
 
 

@@ -24,10 +24,11 @@ from api.work_items.schemas import (
     WorkQuery,
 )
 from api.work_items.validation import kinds_of, new_items
+from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import Answer
-from runlane.db.work import asking, cancelling, letters, lists, retrying
-from runlane.errors import Conflict, NotFound
+from runlane.work import admin, dead_letters, enqueue
+from runlane.work import queries as work_queries
 from runlane.work.states import WorkStatus
 
 router = APIRouter(tags=["work items"])
@@ -38,7 +39,7 @@ ItemPath = Annotated[ItemId, Path(description="id of a work item, or `work_item:
 @router.get("/work-items")
 async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
     """Lists work items; sorts by `created_at`."""
-    page = await lists.list_items(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await work_queries.list_items(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[WorkItem].model_validate(page, from_attributes=True)
 
 
@@ -51,7 +52,7 @@ async def enqueue_work_items(
 
     async def ask() -> Answer:
         items = new_items(opened.registry, body.items, access)
-        made = await asking.ask(conn, access.workspace_id, items, access.act(body.reason))
+        made = await enqueue.ask(conn, access.workspace_id, items, access.act(body.reason))
         answer = EnqueuedItems.model_validate({"items": made}, from_attributes=True)
         return Answer(201, answer.model_dump(mode="json"))
 
@@ -62,7 +63,7 @@ async def enqueue_work_items(
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
     """Counts all work items by lane, kind and state."""
-    found = await lists.count_items(access.conn, access.workspace_id)
+    found = await work_queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
@@ -77,7 +78,7 @@ async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]
 ) -> PageOf[WorkLetter]:
     """Lists each time that an item failed for good; sorts by `created_at`. A retry is the redrive."""
-    page = await letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
+    page = await dead_letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
     return PageOf[WorkLetter].model_validate(page, from_attributes=True)
 
 
@@ -85,7 +86,7 @@ async def list_work_dead_letters(
 async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
     """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
-    done = await retrying.retry_many(access.conn, access.workspace_id, body.which, act)
+    done = await admin.retry_many(access.conn, access.workspace_id, body.which, act)
     return WorkItemsChanged(items=len(done))
 
 
@@ -93,14 +94,14 @@ async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItem
 async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
     """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
     act = access.act(body.reason)
-    done = await cancelling.cancel(access.conn, access.workspace_id, body.which, act)
+    done = await admin.cancel(access.conn, access.workspace_id, body.which, act)
     return WorkItemsChanged(items=len(done))
 
 
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Shows a work item with its history, what it waits for and what holds it up, archived or not."""
-    found = await lists.get_item(access.conn, access.workspace_id, item_id)
+    found = await work_queries.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
 
@@ -110,7 +111,7 @@ async def retry_work_item(
 ) -> WorkItemChanged:
     """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
     act = access.act(reason_of(body))
-    await retrying.retry(access.conn, access.workspace_id, item_id, act)
+    await admin.retry(access.conn, access.workspace_id, item_id, act)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
 
@@ -120,5 +121,5 @@ async def cancel_work_item(
 ) -> WorkItemChanged:
     """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
     act = access.act(reason_of(body))
-    is_changed = await cancelling.cancel_one(access.conn, access.workspace_id, item_id, act)
+    is_changed = await admin.cancel_one(access.conn, access.workspace_id, item_id, act)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

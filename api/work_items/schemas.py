@@ -8,14 +8,14 @@ from pydantic import BeforeValidator, Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
-from runlane import names
-from runlane.db.work.asking import MAX_ASKED
-from runlane.db.work.choosing import CHUNK
-from runlane.db.work.letters import WorkLetters
-from runlane.db.work.lists import ItemFilter
-from runlane.db.work.rows import AttemptOutcome, Which
+from runlane.core import names
+from runlane.work.admin import CHUNK
+from runlane.work.dead_letters import WorkLetters
 from runlane.work.effects import MAX_AFTER, MAX_KEY, MAX_WAIT
+from runlane.work.enqueue import MAX_ASKED
 from runlane.work.kinds import PRIORITIES, Lane
+from runlane.work.model import AttemptOutcome, Which
+from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 
 

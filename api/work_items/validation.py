@@ -5,10 +5,10 @@ from datetime import timedelta
 
 from api.dependencies import Access
 from api.work_items.schemas import NewWork, WorkKind
-from runlane.db.work.rows import NewItem
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.work import Registry
 from runlane.work.kinds import Limits
+from runlane.work.model import NewItem
 
 
 def new_items(registry: Registry, items: Sequence[NewWork], access: Access) -> list[NewItem]:

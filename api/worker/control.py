@@ -16,13 +16,13 @@ from uuid import UUID, uuid4
 import orjson
 import structlog
 
-from runlane import names
-from runlane.db import presence
-from runlane.db.notices import listen_forever
-from runlane.db.outages import DRIVER_ERRORS
-from runlane.db.pool import Connection, Pool
-from runlane.db.sweeps.silent_workers import note_replica
-from runlane.db.workers import Worker, stale_incarnation
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
+from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.listener import listen_forever
+from runlane.maintenance.workers import note_replica
+from runlane.registry.fleet import presence
+from runlane.registry.fleet.service import Worker, stale_incarnation
 
 log = structlog.get_logger(__name__)
 

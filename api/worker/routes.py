@@ -23,15 +23,17 @@ from api.dependencies import resources_of
 from api.resources import Resources
 from api.worker.control import ControlHub, ControlStream
 from api.worker.schemas import ClaimBody, HeartbeatBody, JoinBody, JoinHead, ResultsBody, TailBody, UploadBody
-from runlane import names
-from runlane.db import claims, credentials, staging, tails, uploads, workers
-from runlane.db.claimed_secrets import with_secrets
-from runlane.db.keys import Principal, Scope
-from runlane.db.pool import Connection
-from runlane.db.workers import DispatchContext, Worker
-from runlane.errors import Conflict, Forbidden, Invalid, NotFound, TooLarge, Unavailable
+from runlane.core import names
+from runlane.core.errors import Conflict, Forbidden, Invalid, NotFound, TooLarge, Unavailable
+from runlane.db.connection import Connection
 from runlane.protocol import Skew, skew_of
+from runlane.registry.fleet import credentials
+from runlane.registry.fleet import service as fleet_service
+from runlane.registry.fleet.service import DispatchContext, Worker
+from runlane.registry.jobs import claims, logs, staging
+from runlane.registry.jobs.claims import with_secrets
 from runlane.storage import UPLOAD_EXPIRY, is_object_key, object_key
+from runlane.workspaces.api_keys import Principal, Scope
 
 HEARTBEAT_S: Final = 5.0
 """Time between heartbeats of a worker: how late a lost cancel is made up for."""
@@ -53,8 +55,8 @@ async def join(request: Request) -> Response:
         if isinstance(caller, Worker):
             return _joined(request, await _rejoin(request, conn, caller, body.life), None)
         async with conn.transaction():
-            home = workers.Home(caller.workspace_id, caller.network_id)
-            worker, token = await workers.enrol(conn, home, body.life, resources.pepper)
+            home = fleet_service.Home(caller.workspace_id, caller.network_id)
+            worker, token = await fleet_service.enrol(conn, home, body.life, resources.pepper)
     return _joined(request, worker, token)
 
 
@@ -75,10 +77,10 @@ async def _require_protocol(request: Request, caller: Caller, head: JoinHead) ->
     raise Conflict(detail, code="worker.protocol")
 
 
-async def _rejoin(request: Request, conn: Connection, known: Worker, life: workers.Life) -> Worker:
+async def _rejoin(request: Request, conn: Connection, known: Worker, life: fleet_service.Life) -> Worker:
     try:
         async with conn.transaction():
-            return await workers.rejoin(conn, known, life)
+            return await fleet_service.rejoin(conn, known, life)
     except Conflict as error:
         await _note(request, conn, _Refusal(known, life.incarnation, error.detail))
         raise
@@ -94,7 +96,7 @@ class _Refusal:
 async def _note(request: Request, conn: Connection, refusal: _Refusal) -> None:
     """Publishes that a host was refused: once for each of its lives, since it tries again and again."""
     if resources_of(request).control.is_first_rejection(refusal.incarnation):
-        await workers.reject(conn, refusal.worker, refusal.incarnation, refusal.reason)
+        await fleet_service.reject(conn, refusal.worker, refusal.incarnation, refusal.reason)
 
 
 def _joined(request: Request, worker: Worker, token: str | None) -> Response:
@@ -127,7 +129,7 @@ async def heartbeat(request: Request) -> Response:
     body = await _read(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        lost = await workers.beat(conn, worker, running, is_draining=body.draining)
+        lost = await fleet_service.beat(conn, worker, running, is_draining=body.draining)
         must_rotate = await credentials.is_rotation_due(conn, worker.worker_id, _most_days(resources))
     cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in lost]
     return _json({"cancel": cancel, "rotate": must_rotate})
@@ -173,7 +175,7 @@ async def claim(request: Request) -> Response:
     worker = _worker(request)
     body = await _read(request, ClaimBody)
     async with resources_of(request).system_pool.acquire() as conn:
-        dispatch = await workers.find_dispatch(conn, body.dispatch_id)
+        dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
         if dispatch is None:
             return _json({"jobs": []})
         try:
@@ -181,7 +183,7 @@ async def claim(request: Request) -> Response:
         except Forbidden as error:
             await _note(request, conn, _Refusal(worker, worker.require_incarnation(), error.detail))
             raise
-        if worker.status is workers.WorkerStatus.OFFLINE:
+        if worker.status is fleet_service.WorkerStatus.OFFLINE:
             raise Unavailable("open the control stream first", code="worker.offline")
         async with conn.transaction():
             asked = _claim_request(worker, body)
@@ -216,16 +218,16 @@ async def upload(request: Request) -> Response:
     worker, resources = _worker(request), resources_of(request)
     body = await _read(request, UploadBody)
     async with resources.system_pool.acquire() as conn:
-        dispatch = await workers.find_dispatch(conn, body.dispatch_id)
+        dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
     if dispatch is None:
         raise NotFound("no such dispatch", code="dispatch.not_found")
     _require_class(worker, dispatch)
-    wanted = uploads.Wanted(
+    wanted = staging.Wanted(
         worker.worker_id, dispatch.workspace_id, dispatch.dispatch_id, body.size, bytes.fromhex(body.sha256)
     )
     fresh = object_key(dispatch.workspace_id, dispatch.dispatch_id)
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        key = await uploads.reserve(conn, wanted, fresh, UPLOAD_EXPIRY)
+        key = await staging.reserve(conn, wanted, fresh, UPLOAD_EXPIRY)
     return _json({"url": resources.storage.upload_url(key, body.size), "key": key})
 
 
@@ -237,7 +239,7 @@ async def results(request: Request) -> Response:
     inline = _inline(body, resources_of(request).settings.max_inline_result_bytes)
     resources = resources_of(request)
     async with resources.system_pool.acquire() as conn:
-        dispatch = await workers.find_dispatch(conn, body.dispatch_id)
+        dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
     if dispatch is None:  # the run was deleted, and its jobs with it
         return _json({"accepted": [], "stale": [member.job_id for member in body.members]})
     delivery = staging.Delivery(
@@ -263,7 +265,7 @@ async def _stage(conn: Connection, worker: Worker, delivery: staging.Delivery) -
     await _hold(conn, worker, delivery.object_ref)
     staged = await staging.stage(conn, delivery)
     if staged.accepted:
-        await uploads.note_staged(conn, delivery.object_ref)
+        await staging.note_staged(conn, delivery.object_ref)
     return staged
 
 
@@ -278,7 +280,7 @@ async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
 
 
 async def _hold(conn: Connection, worker: Worker, ref: staging.ObjectRef) -> None:
-    if not await uploads.hold(conn, worker.worker_id, ref):
+    if not await staging.hold(conn, worker.worker_id, ref):
         raise Invalid("the object is not the one that was announced", code="result.object")
 
 
@@ -311,8 +313,8 @@ async def tail(request: Request) -> Response:
     worker = _worker(request)
     body = await _read(request, TailBody)
     async with resources_of(request).system_pool.acquire() as conn:
-        of = tails.OfAttempt(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
-        await tails.publish(conn, of, body.first, body.shown)
+        of = logs.OfAttempt(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
+        await logs.publish(conn, of, body.first, body.shown)
     return _json({})
 
 
@@ -321,7 +323,7 @@ async def leave(request: Request) -> Response:
     """Ends this life of the worker, which has given back what it could not finish."""
     worker = _worker(request)
     async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
-        await workers.leave(conn, worker)
+        await fleet_service.leave(conn, worker)
     return _json({})
 
 
@@ -335,7 +337,7 @@ def _worker(request: Request) -> Worker:
     worker = worker_of(request)
     given = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
     if given != str(worker.require_incarnation()):
-        raise workers.stale_incarnation()
+        raise fleet_service.stale_incarnation()
     return worker
 
 

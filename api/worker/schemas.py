@@ -8,12 +8,13 @@ from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, model_validator
 
-from runlane.db import staging, workers
+from runlane.core.json_values import clean, clean_text
 from runlane.events import scrub_text
-from runlane.jobs import CLAIM_CAP, Outcome
+from runlane.registry.fleet import service as fleet_service
+from runlane.registry.jobs import staging
+from runlane.registry.lifecycle.states import CLAIM_CAP, Outcome
 from runlane.storage import MAX_OBJECT_BYTES
 from runlane.tools import Category, Toolset
-from runlane.tools.clean import clean, clean_text
 
 MAX_TAIL_LINE = 2_000
 MAX_TAIL_LINES = 200
@@ -56,10 +57,10 @@ class JoinBody(_Body):
         return self
 
     @property
-    def life(self) -> workers.Life:
+    def life(self) -> fleet_service.Life:
         """As the database functions know it."""
         slots = {toolset.value: count for toolset, count in self.slots.items()}
-        return workers.Life(
+        return fleet_service.Life(
             self.name, sorted(slots), slots, self.version, self.protocol, self.incarnation, self.tools
         )
 

@@ -9,9 +9,10 @@ from api.dependencies import Paging, ReadWorkers, ScopedWriteWorkers
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
 from api.workers.schemas import Worker, WorkerActed, WorkerDetail, WorkerRotation
-from runlane.db import draining, queries, revoking
-from runlane.db.credentials import ask_rotation
-from runlane.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.fleet import service as fleet_service
+from runlane.registry.fleet.credentials import ask_rotation
+from runlane.registry.runs import queries
 
 router = APIRouter(tags=["workers"])
 
@@ -62,7 +63,7 @@ async def drain_worker(
 ) -> WorkerActed:
     """Let a worker finish its running jobs without claiming new ones."""
     act = access.act(reason_of(body))
-    changed = await draining.drain_worker(access.conn, access.workspace_id, worker_id, act)
+    changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, act)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
@@ -77,7 +78,7 @@ async def undrain_worker(
 ) -> WorkerActed:
     """Let a drained worker claim jobs again."""
     act = access.act(reason_of(body))
-    changed = await draining.undrain_worker(access.conn, access.workspace_id, worker_id, act)
+    changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, act)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
@@ -92,7 +93,7 @@ async def revoke_worker(
 ) -> WorkerActed:
     """Permanently revoke a worker's token. Its jobs go to other workers."""
     act = access.act(reason_of(body))
-    changed = await revoking.revoke_worker(access.conn, access.workspace_id, worker_id, act)
+    changed = await fleet_service.revoke_worker(access.conn, access.workspace_id, worker_id, act)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
@@ -104,5 +105,7 @@ async def delete_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None
 ) -> WorkerActed:
     """Delete an offline or revoked worker. Its past attempts still refer to it."""
-    changed = await revoking.delete_worker(access.conn, access.workspace_id, worker_id, access.act(reason))
+    changed = await fleet_service.delete_worker(
+        access.conn, access.workspace_id, worker_id, access.act(reason)
+    )
     return WorkerActed(worker_id=worker_id, changed=changed)

@@ -43,7 +43,7 @@ from runlane.cli.commands import (
 from runlane.cli.errors import CommandError, from_runlane_error
 from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
-from runlane.errors import RunlaneError
+from runlane.core.errors import RunlaneError
 
 GC_THRESHOLD: Final = 50_000
 """With the default of 700, garbage collection takes a sixth of the startup time."""

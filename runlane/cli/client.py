@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar, cast
 from urllib.parse import urlsplit
 from uuid import UUID, uuid4
 
-from runlane import names
 from runlane.cli.errors import Cause, CommandError, ExitCode, exit_code_of_status
-from runlane.errors import Invalid
-from runlane.private_files import write_private
+from runlane.core import names
+from runlane.core.errors import Invalid
+from runlane.core.files import write_private
 
 if TYPE_CHECKING:
     import httpx2

@@ -8,21 +8,21 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from runlane.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
 from runlane.cli.output import note, print_json
 from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
 from runlane.cli.watch import Show, open_view
-from runlane.db.event_counts import count_events, count_unpublished
-from runlane.db.pool import Connection, open_pool
-from runlane.jobs import RUNS, RunStatus
+from runlane.db.connection import Connection, open_pool
+from runlane.embedded.shutdown import down
+from runlane.embedded.supervisor import stop_requested
 from runlane.lab.manifest import Inventory, Manifest, compare
 from runlane.lab.network import parse_base
 from runlane.lab.server import Lab
-from runlane.observability import configure
-from runlane.stack.supervisor import stop_requested
-from runlane.stack.takedown import down
+from runlane.logs import configure
+from runlane.registry.lifecycle.states import RUNS, RunStatus
 
 POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from api.app import create_app
-from runlane.connectors.manifest import manifest_schema
+from runlane.cli.state_docs import render_states
 from runlane.events.docs import render_events
 from runlane.events.schemas import asyncapi_document, event_schemas
 from runlane.settings import Settings, example_environment
-from runlane.states import render_states
+from runlane.tools.connectors.manifest import manifest_schema
 from runlane.work.docs import render_kinds
 
 

@@ -7,16 +7,15 @@ from typing import Final
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.db.invariants import check
-from runlane.db.outages import DRIVER_ERRORS
-from runlane.db.pool import open_pool
-from runlane.db.promises import INVARIANTS
+from runlane.db.connection import open_pool
+from runlane.db.errors import DRIVER_ERRORS
+from runlane.doctor.checks import Examine, run_checks
+from runlane.doctor.containers import check_containers
+from runlane.doctor.gateway import check_gateway
+from runlane.doctor.results import Check, Level
+from runlane.embedded.urls import adopt_running_stack
+from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
-from runlane.stack.doctor import Examine, run_checks
-from runlane.stack.doctor_containers import check_containers
-from runlane.stack.doctor_gateway import check_gateway
-from runlane.stack.findings import Check, Level
-from runlane.stack.urls import adopt_running_stack
 
 SIGNS: Final = {Level.OK: "✓", Level.WARN: "!", Level.FAIL: "✗"}
 

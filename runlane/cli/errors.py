@@ -4,7 +4,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from runlane.errors import Conflict, Forbidden, Invalid, NotFound, RunlaneError, Unauthenticated, Unavailable
+from runlane.core.errors import (
+    Conflict,
+    Forbidden,
+    Invalid,
+    NotFound,
+    RunlaneError,
+    Unauthenticated,
+    Unavailable,
+)
 
 
 class ExitCode(IntEnum):

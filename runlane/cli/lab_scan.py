@@ -1,7 +1,6 @@
 """Scan the lab through the API and read the results for comparison with its manifest."""
 
 from runlane.cli.client import ApiClient, Json, get_field
-from runlane.definitions import BUILTIN
 from runlane.lab.manifest import (
     Inventory,
     Manifest,
@@ -12,6 +11,7 @@ from runlane.lab.manifest import (
     url_key,
     web_key,
 )
+from runlane.registry.definitions.model import BUILTIN
 
 DEFINITION = "domain_discovery"
 

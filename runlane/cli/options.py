@@ -99,7 +99,7 @@ def read_definition(text: str) -> object:
     """
     if not text.startswith("@"):
         return text
-    from runlane.definitions import load_definition
+    from runlane.registry.definitions.model import load_definition
 
     try:
         source = Path(text[1:]).read_bytes()

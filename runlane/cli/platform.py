@@ -15,15 +15,17 @@ import httpx2
 
 from runlane.cli.client import PROFILE_FILE, Json, Profile, as_object, get_field, read_profile, write_profile
 from runlane.cli.commands.processes import migrate_database
-from runlane.db import keys, workers, workspaces
-from runlane.db.pool import Connection, Pool, open_pool
-from runlane.db.workers import WorkerStatus
-from runlane.errors import NotFound, Unauthenticated, Unavailable
+from runlane.core.errors import NotFound, Unauthenticated, Unavailable
+from runlane.core.processes import python_argv
+from runlane.db.connection import Connection, Pool, open_pool
+from runlane.embedded.processes import ProcessSpec
+from runlane.embedded.services import check_listening
+from runlane.embedded.supervisor import Stack
+from runlane.registry.fleet import service as fleet_service
+from runlane.registry.fleet.service import WorkerStatus
 from runlane.settings import Settings
-from runlane.stack.processes import ProcessSpec
-from runlane.stack.services import check_listening
-from runlane.stack.supervisor import Stack
-from runlane.strays import python_argv
+from runlane.workspaces import api_keys
+from runlane.workspaces import service as workspace_service
 
 WORKSPACE: Final = "default"
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -128,11 +130,11 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
     try:
         async with pool.acquire() as conn, conn.transaction():
             workspace_id = await _workspace(conn, options.allowed_networks)
-            last_join = await workers.last_join(conn, workspace_id)
-        pepper = keys.check_pepper(settings.key_pepper.get_secret_value())
+            last_join = await fleet_service.last_join(conn, workspace_id)
+        pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         seeder = _Seeder(pool, workspace_id, pepper)
-        api_key = await seeder.key(known.api_key, "command line", [keys.ALL_SCOPES])
-        enrolment_key = await seeder.key(known.enrolment_key, "own scan worker", [keys.Scope.WORKER_JOIN])
+        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
+        enrolment_key = await seeder.key(known.enrolment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN])
     finally:
         await pool.close()
     profile = replace(
@@ -150,10 +152,10 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
 
 async def _workspace(conn: Connection, networks: tuple[str, ...]) -> UUID:
     try:
-        workspace_id = await workspaces.find_workspace(conn, WORKSPACE)
+        workspace_id = await workspace_service.find_workspace(conn, WORKSPACE)
     except NotFound:
-        return await workspaces.create_workspace(conn, WORKSPACE, networks)
-    await workspaces.allow_networks(conn, workspace_id, networks)
+        return await workspace_service.create_workspace(conn, WORKSPACE, networks)
+    await workspace_service.allow_networks(conn, workspace_id, networks)
     return workspace_id
 
 
@@ -167,13 +169,13 @@ class _Seeder:
         """Return the known key if it is valid for this workspace; otherwise create one."""
         async with self.pool.acquire() as conn, conn.transaction():
             try:
-                principal = await keys.authenticate(conn, known, self.pepper)
+                principal = await api_keys.authenticate(conn, known, self.pepper)
                 if principal.workspace_id == self.workspace_id:
                     return known
             except Unauthenticated:
                 pass
-            new = keys.NewKey(name, self.workspace_id, scopes)
-            return (await keys.create_key(conn, new, self.pepper)).plaintext
+            new = api_keys.NewKey(name, self.workspace_id, scopes)
+            return (await api_keys.create_key(conn, new, self.pepper)).plaintext
 
 
 def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:

@@ -16,11 +16,11 @@ from runlane.cli.client import PROFILE_FILE
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
-from runlane.errors import Conflict
-from runlane.observability import configure
+from runlane.core.errors import Conflict
+from runlane.logs import configure
 
 if TYPE_CHECKING:
-    from runlane.stack.keeper import ProcessStatus
+    from runlane.embedded.process_monitor import ProcessStatus
 
 REFRESH_S: Final = 0.5
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}

@@ -16,7 +16,7 @@ from rich.text import Text
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.errors import ExitCode
 from runlane.cli.output import escape_controls, note, print_json
-from runlane.jobs import JOBS, JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 
 POLL_S: Final = 0.4
 _EXIT_CODES: Final = {

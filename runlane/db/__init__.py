@@ -1,1 +1,1 @@
-"""PostgreSQL: every statement of the product. Functions take a connection and never commit."""
+"""PostgreSQL infrastructure: connections, tables, query execution, pagination and locks."""

@@ -8,10 +8,10 @@ from uuid import UUID
 
 from sqlalchemy import Table
 
+from runlane.core.errors import Conflict, NotFound, Stale
 from runlane.db import locks, query
-from runlane.db.pool import Connection
+from runlane.db.connection import Connection
 from runlane.db.query import Condition, RowT
-from runlane.errors import Conflict, NotFound, Stale
 
 
 def not_found(resource: str, key: object, hint: str = "") -> NotFound:

@@ -11,10 +11,10 @@ from uuid import UUID
 
 import orjson
 
-from runlane import names
+from runlane.core import names
+from runlane.core.errors import Conflict, Invalid
 from runlane.db import locks
-from runlane.db.pool import Connection
-from runlane.errors import Conflict, Invalid
+from runlane.db.connection import Connection
 
 
 class InFlight(Conflict):

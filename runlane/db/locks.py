@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 from uuid import UUID
 
-from runlane.db.pool import Connection
+from runlane.db.connection import Connection
 
 RELAY_LEADER: Final = "relay.leader"
 RELAY_TURN: Final = "relay.turn"

@@ -32,8 +32,8 @@ from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.dialects.postgresql.asyncpg import PGDialect_asyncpg
 from sqlalchemy.util import LRUCache
 
-from runlane.db.pool import Connection, Record
-from runlane.errors import Defect
+from runlane.core.errors import Defect
+from runlane.db.connection import Connection, Record
 
 RowT = TypeVar("RowT")
 Query: TypeAlias = ClauseElement | str

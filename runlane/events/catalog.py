@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from runlane.errors import UnknownEvent
+from runlane.core.errors import UnknownEvent
 from runlane.events import payloads as p
 from runlane.events.audit_actions import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.leaf import NAME, RESERVED, Leaf, PayloadT

@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from pydantic import JsonValue
 
-from runlane.errors import Defect
+from runlane.core.errors import Defect
 from runlane.events.leaf import Leaf
 from runlane.events.payloads import Payload
 from runlane.events.schemas import payload_schema

@@ -5,7 +5,7 @@ from typing import Final
 
 from pydantic import JsonValue
 
-from runlane.errors import Defect
+from runlane.core.errors import Defect
 from runlane.events.catalog import LEAVES, Leaf
 from runlane.events.payloads import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, Severity, is_subscribed

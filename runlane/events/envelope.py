@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane import names
-from runlane.errors import Defect
+from runlane.core import names
+from runlane.core.errors import Defect
 from runlane.events.catalog import Leaf, PayloadT, require_publishable
 from runlane.events.payloads import Payload
-from runlane.events.redacted import scrub_data
-from runlane.events.redaction_counts import Door
-from runlane.events.scrub import scrub_text
+from runlane.events.redaction.counters import Door
+from runlane.events.redaction.redacted import scrub_data
+from runlane.events.redaction.scrub import scrub_text
 
 ATTRIBUTE_NAME: Final = re.compile(r"[a-z0-9]{1,20}")
 """Grammar of CloudEvents attribute names (full match). Source: CloudEvents 1.0.2, Naming Conventions."""

@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from runlane.events.envelope import Envelope
-from runlane.events.scrub import Scrubbed, scrub
+from runlane.events.redaction.scrub import Scrubbed, scrub
 from runlane.events.wire import BusEvent, format_time
 
 MAX_OUTBOUND_BYTES: Final = 64 * 1024

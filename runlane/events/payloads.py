@@ -11,7 +11,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
-from runlane.events.scrub import scrub_text
+from runlane.events.redaction.scrub import scrub_text
 
 EVENT_SCHEMA_VERSION: Final = 1
 """Version of all payloads, for breaking changes only. Source: Event bridge, The contract."""

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from pydantic import JsonValue
 
-from runlane import names
+from runlane.core import names
 from runlane.events.catalog import LEAVES, Leaf
 from runlane.events.payloads import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, is_subscribed

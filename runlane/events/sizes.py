@@ -6,7 +6,7 @@ from typing import Final, TypeVar, cast
 import orjson
 from pydantic import JsonValue
 
-from runlane.events.redacted import METADATA, REDACTED_FIELDS, scrub_data
+from runlane.events.redaction.redacted import METADATA, REDACTED_FIELDS, scrub_data
 from runlane.events.trail_payloads import RequestPayload
 
 MAX_DATA: Final = 262_144

@@ -10,7 +10,7 @@ from runlane.events.payloads import Count, Payload, Text
 class ActPayload(Payload):
     """What every event of a person's act says.
 
-    `action`: what was done, as `runlane.db.acts` names it; `resource_id`: to what; `value`: what was set;
+    `action`: what was done, as `runlane.bus.audit` names it; `resource_id`: to what; `value`: what was set;
     `jobs`: how many that changed.
     """
 

@@ -16,8 +16,8 @@ import orjson
 from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.v1.event import CloudEvent
 
-from runlane import names
-from runlane.errors import Defect, Invalid
+from runlane.core import names
+from runlane.core.errors import Defect, Invalid
 from runlane.events.envelope import ATTRIBUTE_NAME, Envelope
 from runlane.events.payloads import EVENT_SCHEMA_VERSION
 

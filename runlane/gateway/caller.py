@@ -7,8 +7,8 @@ from typing import Final
 from temporalio.api.enums.v1 import TaskQueueKind
 from temporalio.api.taskqueue.v1 import TaskQueue
 
-from runlane.gateway.faults import denied
-from runlane.gateway.seal import Seal
+from runlane.gateway.errors import denied
+from runlane.gateway.task_tokens import Seal
 
 _CONTROL_QUEUE: Final = "temporal-sys/worker-commands"
 _PLAIN_KINDS: Final = (TaskQueueKind.TASK_QUEUE_KIND_UNSPECIFIED, TaskQueueKind.TASK_QUEUE_KIND_NORMAL)

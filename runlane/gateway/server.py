@@ -8,16 +8,16 @@ import asyncpg
 import structlog
 from grpc import aio
 
-from runlane.backoff import Backoff, pause
-from runlane.db.keys import check_pepper
-from runlane.db.pool import Pool, open_pool
-from runlane.errors import Unavailable
-from runlane.gateway.calls import Gateway, Workers
-from runlane.gateway.faults import unavailable
-from runlane.gateway.noting import PollNotes
-from runlane.gateway.roster import Roster
-from runlane.gateway.seal import sealing_key
+from runlane.core.backoff import Backoff, pause
+from runlane.core.errors import Unavailable
+from runlane.db.connection import Pool, open_pool
+from runlane.gateway.errors import unavailable
+from runlane.gateway.poll_recorder import PollNotes
+from runlane.gateway.proxy import Gateway, Workers
+from runlane.gateway.task_tokens import sealing_key
+from runlane.gateway.worker_cache import Roster
 from runlane.settings import Settings
+from runlane.workspaces.api_keys import check_pepper
 
 log = structlog.get_logger(__name__)
 

@@ -16,7 +16,7 @@ import threading
 import orjson
 import structlog
 
-from runlane.errors import RunlaneError
+from runlane.core.errors import RunlaneError
 from runlane.lab.network import DEFAULT_BASE
 from runlane.lab.scenario import SCENARIOS
 from runlane.lab.server import Lab

@@ -7,7 +7,7 @@ import sys
 import zlib
 from dataclasses import dataclass
 
-from runlane.errors import Invalid, Unavailable
+from runlane.core.errors import Invalid, Unavailable
 
 DEFAULT_BASE = "127.7.0.0/24"
 NAMESERVER_HOST = 1

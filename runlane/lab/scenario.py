@@ -6,7 +6,7 @@ that systems hand out for outgoing connections, so that nothing else is found on
 
 from collections.abc import Mapping
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.lab import sites
 from runlane.lab.model import (
     APEX,

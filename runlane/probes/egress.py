@@ -10,9 +10,9 @@ import socket
 from contextlib import suppress
 from typing import Final
 
+from runlane.core.rate import Spacing
 from runlane.probes.job import BadInput, Options, ProbeTarget, Refused
 from runlane.probes.resolver import Resolver
-from runlane.rates import Spacing
 from runlane.tools.addresses import is_allowed, parse_address
 from runlane.tools.hosts import MalformedHost, normalise_host
 

@@ -5,9 +5,8 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, TypeAlias
 
-from runlane.storable import is_unstorable
+from runlane.core.json_values import JsonValue, is_unstorable
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
-from runlane.tools.clean import JsonValue
 from runlane.tools.exclusions import Denied, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
 

@@ -13,9 +13,9 @@ import traceback
 from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
+from runlane.core.json_values import JsonValue
 from runlane.probes.job import BadInput, Done, DoneOutcome, ProbeJob, Refused, RunJob, parse_job
 from runlane.tools import Tool
-from runlane.tools.clean import JsonValue
 
 TICK_S: Final = 1.0
 """Seconds between life signs; readers expect one every two."""

@@ -5,7 +5,7 @@ from ipaddress import ip_network
 from itertools import combinations
 from typing import Final
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.tools.addresses import Network, is_never_contacted, overlap, parse_address, unwrap
 
 MAX_CIDRS: Final = 32

@@ -1,6 +1,6 @@
 """What is never scanned: how an exclusion is written, and whether it covers a name, an address or a port.
 
-The database asks the same in SQL before a job is given out (`runlane.db.scope`); the probes ask it
+The database asks the same in SQL before a job is given out (`runlane.registry.policies.exclusions`); the probes ask it
 here, of everything that they resolve and connect to. A test holds the two to one answer.
 """
 
@@ -11,7 +11,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from typing import Final
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.tools.addresses import Address, Network, parse_address, unwrap
 from runlane.tools.hosts import MalformedHost, is_under, normalise_name
 from runlane.tools.portlists import MAX_PORT

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from runlane.secret_refs import is_reference
+from runlane.core.secret_refs import is_reference
 
 MAX_HEADERS: Final = 20
 MAX_VALUE: Final = 8_192

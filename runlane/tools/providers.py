@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from runlane.secret_refs import is_reference
+from runlane.core.secret_refs import is_reference
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
-from runlane.tools.clean import JsonValue, clean, clean_text
+from runlane.core.json_values import JsonValue, clean, clean_text
 from runlane.tools.hosts import MalformedHost, normalise_host
 from runlane.tools.urls import MalformedUrl, Url, parse_url
 

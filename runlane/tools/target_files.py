@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.tools.targets import Target, parse_target
 
 MAX_LINES: Final = 10_000

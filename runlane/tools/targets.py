@@ -11,7 +11,7 @@ from enum import StrEnum
 from ipaddress import ip_network
 from typing import Final
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.tools.addresses import Network, is_allowed, is_network_allowed, parse_address
 from runlane.tools.hosts import MAX_NAME, MalformedHost, normalise_host, normalise_name
 

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final, Protocol
 from uuid import UUID
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.work.kinds import PRIORITIES, Kind
 from runlane.work.payloads import Payload
 

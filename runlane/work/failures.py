@@ -1,6 +1,6 @@
 """What a failure of a handler means: is it worth another try, and when. Pure.
 
-Types come first: those of this page and of `runlane.errors`, then exceptions of the libraries that handlers
+Types come first: those of this page and of `runlane.core.errors`, then exceptions of the libraries that handlers
 use. Only where no type says anything is the message read, for the phrases of the document as whole words.
 Whatever nothing is known of is permanent. Source: Work queue, Retry with Exponential Backoff.
 """
@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from runlane.backoff import growing
-from runlane.errors import RunlaneError
+from runlane.core.backoff import growing
+from runlane.core.errors import RunlaneError
 
 BASE_DELAY: Final = timedelta(seconds=10)
 MAX_DELAY: Final = timedelta(seconds=120)

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Generic, Protocol, TypeVar
 from uuid import UUID
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.work.effects import FollowUp, Options
 from runlane.work.kinds import Kind
 from runlane.work.payloads import Payload

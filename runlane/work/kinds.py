@@ -10,7 +10,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Final, Generic, TypeVar
 
-from runlane.errors import Invalid
+from runlane.core.errors import Invalid
 from runlane.work import payloads
 from runlane.work.payloads import Payload
 from runlane.work.states import LEASE

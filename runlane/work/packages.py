@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from importlib.metadata import EntryPoint, entry_points
 from typing import Final
 
-from runlane.errors import Invalid, RunlaneError
+from runlane.core.errors import Invalid, RunlaneError
 from runlane.work.registry import Registry
 
 ENTRY_POINTS: Final = "runlane.work_kinds"

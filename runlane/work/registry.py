@@ -13,8 +13,8 @@ from typing import Any, Final, cast
 
 from pydantic import ValidationError
 
-from runlane.errors import Invalid
-from runlane.storable import find_losses
+from runlane.core.errors import Invalid
+from runlane.core.json_values import find_losses
 from runlane.work.effects import Checked
 from runlane.work.handlers import Handler, PayloadT
 from runlane.work.kinds import DOCUMENTED, Kind

@@ -4,11 +4,12 @@ Waiting `pending`, `runnable` · working `running` · ended `done`, `failed`, `c
 as it is until a person has it tried again; the other two are final. Source: Work queue, Work Item Lifecycle.
 """
 
+from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 from typing import Final
 
-from runlane.machines import Machine
+from runlane.core.state_machine import Machine
 
 
 class WorkStatus(StrEnum):
@@ -70,3 +71,12 @@ MAX_LOSSES: Final = 3
 
 QUARANTINED: Final = "quarantined"
 """Reason of an item that failed because it seems to end the workers that have it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ageing:
+    """A work item that is due gains one priority for each `step_s` that it waits; 0: priority is strict."""
+
+    step_s: int = 0
+    ceiling: int = 10
+    """No item rises above it. The highest priority of the document. Source: Work queue, Priority."""

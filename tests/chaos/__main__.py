@@ -94,7 +94,7 @@ def _print_times(samples: int) -> int:
 
 
 def _compare_work(seed: int, steps: int) -> int:
-    model = ROOT / "tests/integration/test_work_model.py"
+    model = ROOT / "tests/integration/work/test_model.py"
     command = [sys.executable, "-m", "pytest", "-qs", f"--hypothesis-seed={seed}", str(model)]
     done = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
     outcome = "ok  " if done.returncode == 0 else "MISS"

@@ -6,8 +6,8 @@ from typing import Final
 from uuid import UUID
 
 from tests.chaos.containers import Containers, Made, homes
-from tests.containers.engines import OPEN_PORTS
 from tests.e2e.installation import DYING_LIMIT_S, Installation, until
+from tests.integration.containers.engines import OPEN_PORTS
 
 _ATTEMPTS: Final = """
 SELECT a.job_id::text AS job_id, a.attempt, a.outcome FROM job_attempts a

@@ -11,8 +11,8 @@ from typing import Final
 
 import structlog
 
-from runlane.stack.errors import StackError
-from runlane.stack.supervisor import Stack
+from runlane.embedded.errors import StackError
+from runlane.embedded.supervisor import Stack
 from tests.chaos.plan import NEEDS, Blow
 
 log = structlog.get_logger(__name__)

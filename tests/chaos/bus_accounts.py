@@ -10,17 +10,17 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from lanes.pacing import BRAKE
+from lanes.relays.backpressure import BRAKE
 from lanes.runner import SINKS
-from runlane.db import outbox
-from runlane.db.lane_status import read_bus
-from runlane.db.notification_rules import audiences
-from runlane.db.pool import Connection, Record
+from runlane.bus import outbox
+from runlane.bus.checkpoints import read_bus
+from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
-from runlane.integrations import fits, may_leave
-from runlane.notifications import About, Audience, is_echo, loudness, may_notify, recipients_of
-from runlane.statistics import METRICS as STATISTICS
-from runlane.statistics import StatisticKind, count
+from runlane.integrations.model import fits, may_leave
+from runlane.notifications.model import About, Audience, is_echo, loudness, may_notify, recipients_of
+from runlane.notifications.rules import audiences
+from runlane.statistics.model import METRICS as STATISTICS
+from runlane.statistics.model import StatisticKind, count
 from tests.chaos.bus_publishers import Ledger
 from tests.chaos.bus_tenants import Post, Tenant
 

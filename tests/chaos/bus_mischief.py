@@ -18,8 +18,8 @@ import psutil
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.stack.errors import StackError
-from runlane.stack.supervisor import Stack
+from runlane.embedded.errors import StackError
+from runlane.embedded.supervisor import Stack
 from tests.chaos.blows import Striker
 from tests.chaos.plan import CUT, FLUSHED, OLDER, Blow
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID, uuid4
 
-from runlane import names
-from runlane.db import outbox
-from runlane.db.pool import Connection, Pool
-from runlane.db.publishing import publish_quietly
+from runlane.bus import outbox
+from runlane.bus.outbox import publish_quietly
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import (
     AssetDiscovered,

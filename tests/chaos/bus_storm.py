@@ -19,13 +19,13 @@ from typing import Final
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
+from runlane.bus.audit import Act
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.db.acts import Act
-from runlane.db.cancel import cancel_run
-from runlane.db.invariants import check
-from runlane.db.pool import Pool, open_pool
+from runlane.db.connection import Pool, open_pool
+from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
-from runlane.stack.processes import ProcessSpec
+from runlane.maintenance.invariants import check
+from runlane.registry.runs.cancel import cancel_run
 from tests.chaos.blows import Striker
 from tests.chaos.bus_accounts import Books, bus_faults
 from tests.chaos.bus_mischief import Mischief

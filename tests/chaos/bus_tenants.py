@@ -7,20 +7,24 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
+from runlane.bus.audit import Act
 from runlane.cli.platform import Platform
-from runlane.db import integrations, keys, notification_rules, projects, workspaces
-from runlane.db.acts import Act
-from runlane.db.definitions import save_definition
-from runlane.db.integrations import NewIntegration
-from runlane.db.notification_rules import NewRule
-from runlane.db.pool import Connection, Pool
-from runlane.definitions import parse_definition
+from runlane.core.crypto import Keyring
+from runlane.db.connection import Connection, Pool
 from runlane.events import Severity
-from runlane.integrations import Kind
-from runlane.keyring import Keyring
-from runlane.outbound.signing import new_key
-from runlane.projects import Rule, RuleKind
-from tests.receivers import Received, Receiver, Reply, receiver
+from runlane.integrations import service as integration_service
+from runlane.integrations.model import Kind
+from runlane.integrations.service import NewIntegration
+from runlane.integrations.transports.webhook_signing import new_key
+from runlane.notifications import rules
+from runlane.notifications.rules import NewRule
+from runlane.projects import service as project_service
+from runlane.projects.model import Rule, RuleKind
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.definitions.service import save_definition
+from runlane.workspaces import api_keys
+from runlane.workspaces import service as workspace_service
+from tests.support.bus.receivers import Received, Receiver, Reply, receiver
 
 TENANTS: Final = 4
 READERS: Final = ("ann", "ben")
@@ -78,7 +82,7 @@ async def make_tenants(platform: Platform, pool: Pool, post: Post, *, has_runs: 
     made = []
     for number in range(TENANTS):
         async with pool.acquire() as conn, conn.transaction():
-            workspace_id = await workspaces.create_workspace(conn, f"storm-{number}")
+            workspace_id = await workspace_service.create_workspace(conn, f"storm-{number}")
             await _add_people(conn, platform, workspace_id, number)
         async with pool.acquire() as conn, conn.transaction():
             made.append(await _furnish(conn, platform, post, workspace_id, number))
@@ -88,12 +92,12 @@ async def make_tenants(platform: Platform, pool: Pool, post: Post, *, has_runs: 
 
 
 async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID, number: int) -> None:
-    pepper = keys.check_pepper(platform.settings.key_pepper.get_secret_value())
+    pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in READERS:
-        wanted = keys.NewKey(name, workspace_id, [keys.Scope.NOTIFICATIONS_READ])
-        await keys.create_key(conn, wanted, pepper)
+        wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        await api_keys.create_key(conn, wanted, pepper)
     if number == CURIOUS:
-        await notification_rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), Act())
+        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), Act())
 
 
 async def _furnish(
@@ -110,6 +114,6 @@ async def _furnish(
         signing_key=new_key(),
     )
     keyring = Keyring.of(platform.settings.secret_key_texts)
-    connected = await integrations.connect(conn, wanted, keyring, Act())
-    await projects.create_project(conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], Act())
+    connected = await integration_service.connect(conn, wanted, keyring, Act())
+    await project_service.create_project(conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], Act())
     return Tenant(workspace_id, UUID(str(connected["id"])), domain, listens_to)

@@ -10,8 +10,8 @@ from uuid import UUID
 
 import httpx2
 
-from runlane.db.pool import Record
-from runlane.scan.confine import marked_processes
+from runlane.db.connection import Record
+from runlane.scanner.confinement import marked_processes
 from tests.chaos.bounds import NEVER_S, Times
 from tests.chaos.endless import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker

@@ -16,11 +16,11 @@ import docker
 from docker.errors import DockerException
 
 from connectors.build import build
-from runlane import names
-from runlane.connectors import load_manifest
+from runlane.core import names
+from runlane.tools.connectors import load_manifest
 from tests.chaos.plan import Blow
-from tests.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
-from tests.containers.engines import answers, serving_host, url_of_engine
+from tests.integration.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
+from tests.integration.containers.engines import answers, serving_host, url_of_engine
 
 TOOLSET: Final = "container=2"
 

@@ -17,8 +17,8 @@ from uuid import UUID, uuid4
 import httpx2
 import structlog
 
-from runlane import names
 from runlane.cli.client import Json, as_object, get_field
+from runlane.core import names
 from tests.e2e.installation import Installation
 
 log = structlog.get_logger(__name__)

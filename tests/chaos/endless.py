@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 from typing import Final
 from uuid import UUID
 
-from runlane.db.cancel import cancel_run
-from runlane.db.starting import StartRun, start_run
-from runlane.db.workspaces import allow_networks
-from runlane.definitions import parse_definition
-from runlane.jobs import JobStatus
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.runs.cancel import cancel_run
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.workspaces.service import allow_networks
 from tests.e2e.installation import Installation, until
 
 NETWORK: Final = "127.250.0.0/24"

@@ -11,9 +11,9 @@ import structlog
 from runlane.cli.client import Json
 from runlane.cli.errors import CommandError
 from runlane.cli.lab_scan import DEFINITION, target_id
-from runlane.db.definitions import read_definition
-from runlane.db.starting import StartRun, start_run
-from runlane.errors import Refused
+from runlane.core.errors import Refused
+from runlane.registry.definitions.service import read_definition
+from runlane.registry.runs.start import StartRun, start_run
 from tests.chaos.containers import Containers
 from tests.e2e.installation import AWAY, Installation
 

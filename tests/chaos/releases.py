@@ -10,7 +10,7 @@ from uuid import UUID
 
 import structlog
 
-from runlane.db.pool import Record
+from runlane.db.connection import Record
 from tests.chaos.bounds import NEVER_S, Times
 from tests.chaos.endless import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker

@@ -13,11 +13,11 @@ from uuid import UUID
 import psutil
 import structlog
 
-from runlane.db.invariants import check
-from runlane.db.workspaces import allow_networks
-from runlane.errors import Unavailable
-from runlane.stack.errors import StackError
-from runlane.stack.processes import ProcessSpec
+from runlane.core.errors import Unavailable
+from runlane.embedded.errors import StackError
+from runlane.embedded.processes import ProcessSpec
+from runlane.maintenance.invariants import check
+from runlane.workspaces.service import allow_networks
 from tests.chaos.accounts import container_faults
 from tests.chaos.blows import RECOVERY_LIMIT_S, Striker
 from tests.chaos.containers import TOOLSET, Engine, homes
@@ -207,7 +207,9 @@ class Storm:
         for name in ("scan", "scan-2"):
             with suppress(StackError, psutil.Error):
                 children = psutil.Process(self._installation.platform.stack.pid(name)).children()
-                found += [each for each in children if "runlane.scan.guard" in each.cmdline()]
+                found += [
+                    each for each in children if "runlane.scanner.containers.watchdog" in each.cmdline()
+                ]
         return found
 
     async def _watch(self) -> None:

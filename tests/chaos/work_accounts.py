@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 from uuid import UUID
 
-from runlane.db.pool import Pool
+from runlane.db.connection import Pool
 from tests.chaos.storm_kinds import DIARY
 
 _NOT_DONE_ONCE: Final = """

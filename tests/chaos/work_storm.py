@@ -13,18 +13,18 @@ from typing import Final
 import psutil
 
 from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
-from runlane.db import invariants
-from runlane.db.pool import Pool, open_pool
-from runlane.db.work.rows import NewItem
-from runlane.stack.processes import ProcessSpec
+from runlane.db.connection import Pool, open_pool
+from runlane.embedded.processes import ProcessSpec
+from runlane.maintenance import invariants
+from runlane.work.model import NewItem
 from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import storm_kinds
 from tests.chaos.storm_kinds import DIARY, HOLD, STINT, Stint
 from tests.chaos.work_accounts import Note, read_diary, work_faults
 from tests.e2e.installation import REST_LIMIT_S, lasting
-from tests.integration.work_scene import Queue
-from tests.kind_packages import install_module
-from tests.waiting import lives, until
+from tests.support.waiting import lives, until
+from tests.support.work.kind_packages import install_module
+from tests.support.work.work_queue_harness import Queue
 
 ITEMS: Final = 5_000
 KILLS: Final = 21

@@ -17,18 +17,18 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from runlane import names
+from runlane.bus.queries import count_unpublished
 from runlane.cli.client import ApiClient
 from runlane.cli.lab_scan import read_inventory, start_scan
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.db.event_counts import count_unpublished
-from runlane.db.invariants import Violation, check
-from runlane.db.pool import Pool, open_pool
-from runlane.jobs import JOBS, RUNS
+from runlane.core import names
+from runlane.db.connection import Pool, open_pool
 from runlane.lab.manifest import compare
 from runlane.lab.network import parse_base
 from runlane.lab.server import Lab
-from runlane.scan.confine import marked_processes
+from runlane.maintenance.invariants import Violation, check
+from runlane.registry.lifecycle.states import JOBS, RUNS
+from runlane.scanner.confinement import marked_processes
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import connect_temporal
 from tests.e2e import leftovers

@@ -10,11 +10,11 @@ from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
 from activities.sweeps import Buckets, SweepActivities, SweepTurn
-from runlane import names
-from runlane.containers.engine import Engine
-from runlane.db.pool import Pool
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.maintenance.model import Bounds, Part, Retention
+from runlane.scanner.containers.engine import Engine
 from runlane.storage import Storage
-from runlane.sweeps import Bounds, Part, Retention
 
 _AT_ONCE: Final = Retention(results_days=0)
 _PARTS: Final = (Part.STAGED_RESULTS, Part.STAGED_OBJECTS, Part.PICTURES)

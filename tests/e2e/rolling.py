@@ -11,9 +11,9 @@ from uuid import uuid4
 import httpx2
 
 from runlane.cli.platform import PROCESSES
-from runlane.stack.processes import ProcessSpec
+from runlane.embedded.processes import ProcessSpec
 from tests.e2e.installation import Installation, until
-from tests.forwarding import forward
+from tests.support.tcp_proxy import forward
 
 RETRYABLE = frozenset({409, 429, 503})
 """409: the same request is being answered elsewhere."""

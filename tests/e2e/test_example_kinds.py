@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kind_packages import EXAMPLE, Install, install_example, installing
+from tests.support.work.kind_packages import EXAMPLE, Install, install_example, installing
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

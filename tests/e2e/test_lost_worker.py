@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.db.pool import Record
+from runlane.db.connection import Record
 from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

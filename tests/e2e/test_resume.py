@@ -7,7 +7,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from runlane import names
+from runlane.core import names
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

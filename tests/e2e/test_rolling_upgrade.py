@@ -11,13 +11,13 @@ from uuid import UUID
 
 import pytest
 
-from runlane.db.invariants import check
-from runlane.stack.processes import ProcessSpec
+from runlane.embedded.processes import ProcessSpec
+from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
 from tests.e2e.installation import Installation, open_installation, until
 from tests.e2e.rolling import UP_S, Callers, Upgrade, balanced
-from tests.integration.worker_world import free_port
 from tests.support.factories import insert_target
+from tests.support.scanner.worker_harness import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

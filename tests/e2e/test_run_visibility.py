@@ -8,7 +8,7 @@ import pytest_asyncio
 from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import HistoryEvent
 
-from runlane import names
+from runlane.core import names
 from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = pytest.mark.e2e

@@ -9,19 +9,19 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client
 
-from runlane.db.pool import Pool
+from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
-from tests.integration.api_world import ApiWorld, Caller, open_api, served
-from tests.integration.delivery_world import DeliveryWorld, delivery_world
-from tests.integration.merge_world import World as MergeWorld
-from tests.integration.run_world import RunWorld
-from tests.integration.schedule_world import ScheduleWorld, schedule_world
-from tests.integration.sweep_world import SweepWorld, sweep_world
-from tests.integration.work_world import WorkWorld, installed_kinds
-from tests.integration.worker_world import World, core_of, world_of
+from tests.support.api_harness import ApiWorld, Caller, open_api, served
+from tests.support.bus.delivery_harness import DeliveryWorld, delivery_world
 from tests.support.cli import Terminal
+from tests.support.registry.merge_harness import World as MergeWorld
+from tests.support.registry.run_harness import RunWorld
+from tests.support.registry.schedule_harness import ScheduleWorld, schedule_world
+from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.scanner.worker_harness import World, core_of, world_of
+from tests.support.work.work_runner_harness import WorkWorld, installed_kinds
 
 
 @pytest_asyncio.fixture

@@ -18,14 +18,14 @@ from typing import Final
 import structlog
 from temporalio.client import Client
 
+from runlane.db.connection import Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
-from runlane.db.pool import Pool, open_pool
+from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
-from runlane.stack.supervisor import Stack
 from runlane.storage import Storage, StorageConfig
-from tests.integration.run_world import RunWorld
 from tests.replay.shapes import SHAPES, Execution, Shape
 from tests.support.factories import insert_workspace
+from tests.support.registry.run_harness import RunWorld
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"

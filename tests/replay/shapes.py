@@ -14,29 +14,27 @@ from temporalio.client import WorkflowFailureError, WorkflowHandle
 from temporalio.worker import Worker
 
 from activities.deliveries import DeliveryActivities, Outbound
-from activities.fires import FireActivities
+from activities.schedules import FireActivities
 from activities.sweeps import Buckets, SweepActivities
 from activities.work import WorkActivities
-from runlane import names
-from runlane.db import admit
-from runlane.db.claims import ClaimedJob
-from runlane.jobs import Outcome
-from runlane.keyring import Keyring
-from runlane.outbound.transports import transports
-from runlane.sweeps import Bounds, Part
+from runlane.core import names
+from runlane.core.crypto import Keyring
+from runlane.integrations.transports.registry import transports
+from runlane.maintenance.model import Bounds, Part
+from runlane.registry.jobs import admission
+from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.lifecycle.states import Outcome
 from runlane.work import Registry
-from runlane.work_host.host import Host, Plan
-from runlane.work_host.slots import Slots
-from tests.integration.run_world import Gate, RunWorld, graph
-from tests.integration.scan_host import Done
-from tests.receivers import LOOPBACK, sender
-from tests.waiting import WAIT_S, until
-from workflows.delivering import start_deliveries
-from workflows.dispatching import Limits
-from workflows.fire import FireInput, ScheduleFire
+from runlane.work.runner.executor import Host, Plan, Slots
+from tests.support.bus.receivers import LOOPBACK, sender
+from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.scanner.scan_host import Done
+from tests.support.waiting import WAIT_S, until
+from workflows.dispatcher import Limits
+from workflows.schedule_firing import FireInput, ScheduleFire
+from workflows.starters import ask_for_pump, start_deliveries
 from workflows.sweeps import SweepInput, SweepWorkflow
 from workflows.work_lane import WorkLane, WorkLaneInput
-from workflows.working import ask_for_pump
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +78,7 @@ async def _all_done(world: RunWorld) -> Played:
 async def _admitted_aside(world: RunWorld) -> Played:
     """The request admits one chunk, the workflow another, an activity of its own the rest."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admit, "CHUNK", 2)
+        patch.setattr(admission, "CHUNK", 2)
         async with world.workers(), world.host(_completed):
             run_id = await world.start(graph(a=[]), count=7)
             status = await world.end_of(run_id)

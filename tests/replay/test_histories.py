@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 from temporalio import workflow
 
-from tests.replay.planted import HastyRunWorkflow
+from tests.replay.nondeterministic_workflows import HastyRunWorkflow
 from tests.replay.record import IDENTITY, MANIFEST, digest_of
 from tests.replay.shapes import SHAPES
 from tests.support.histories import STORED, replay, type_of

@@ -5,8 +5,8 @@ import json
 import pytest
 from temporalio.api.common.v1 import Payload
 
-from runlane.failures import DATA_CONVERTER
-from tests.replay.travelling import PROMISED, required_of, sample_of, travelling
+from activities.failures import DATA_CONVERTER
+from tests.replay.payload_types import PROMISED, required_of, sample_of, travelling
 
 TRAVELLING = travelling()
 

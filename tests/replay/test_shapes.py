@@ -12,11 +12,11 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client, WorkflowHistory
 
-from runlane.db.pool import Pool
+from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.replay.description import describe
-from tests.replay.planted import PatchedRunWorkflow
+from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
 from tests.replay.shapes import SHAPES, Shape
 from tests.support.databases import Database

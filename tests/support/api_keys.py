@@ -6,8 +6,8 @@ from uuid import UUID
 
 import httpx2
 
-from runlane.db.keys import NewKey, Scope, create_key
-from tests.integration.worker_world import World
+from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from tests.support.scanner.worker_harness import World
 
 
 async def key_of(world: World, network_id: UUID | None, *scopes: Scope) -> str:

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 from uuid import UUID, uuid4
 
-from tests.integration.api_world import ApiWorld, Caller
-from tests.integration.work_scene import Queue, item
+from tests.support.api_harness import ApiWorld, Caller
+from tests.support.work.work_queue_harness import Queue, item
 
 MANIFEST = {
     "slug": "tenant-echo",

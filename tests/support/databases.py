@@ -12,9 +12,9 @@ from uuid import uuid4
 
 import asyncpg
 
-from runlane.db import invariants
-from runlane.stack.supervisor import Stack
-from tests.waiting import until
+from runlane.embedded.supervisor import Stack
+from runlane.maintenance import invariants
+from tests.support.waiting import until
 
 MAX_REUSED_RELATION_BYTES: Final = 256 * 1024
 """Indexes do not shrink when rows are deleted, and their size affects query plans."""

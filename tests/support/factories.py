@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from uuid import UUID
 
-from runlane.db.pool import Connection, Pool
-from runlane.definitions import parse_definition
+from runlane.db.connection import Connection, Pool
+from runlane.registry.definitions.model import parse_definition
 
 
 async def insert_workspace(db: Pool | Connection, name: str, allowed_networks: Sequence[str] = ()) -> UUID:

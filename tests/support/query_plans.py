@@ -1,6 +1,6 @@
 """Inspect PostgreSQL query plans."""
 
-from runlane.db.pool import Pool
+from runlane.db.connection import Pool
 
 
 async def plan(pool: Pool, sql: str, *args: object) -> str:

@@ -29,7 +29,7 @@ Slug = Annotated[str, typer.Argument(metavar="NAME", help="Connector name, as us
 @app.command("validate")
 def validate(file: ManifestPath, digest: Digest = None, as_json: JsonFlag = False) -> None:
     """Validate a manifest without registering it."""
-    from runlane.connectors import read_manifest
+    from runlane.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest))
     print_result(
@@ -48,7 +48,7 @@ def create(
     as_json: JsonFlag = False,
 ) -> None:
     """Register a connector or replace its manifest. Scan hosts must allow its digest."""
-    from runlane.connectors import read_manifest
+    from runlane.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest)).as_json()
     with open_client() as client:
@@ -109,7 +109,7 @@ def _print_change(result: Json, action: str, *, as_json: bool) -> None:
 
 def _read(file: Path, digest: str | None) -> Json:
     """Load a manifest, optionally overriding its image digest."""
-    from runlane.connectors import load_manifest
+    from runlane.tools.connectors import load_manifest
 
     path = file / MANIFEST if file.is_dir() else file
     try:

@@ -81,7 +81,7 @@ def delete(
 
 def _builtin() -> dict[str, Json]:
     """Return the built-in definitions by name, in the shape of saved ones."""
-    from runlane.definitions import BUILTIN
+    from runlane.registry.definitions.model import BUILTIN
 
     common: Json = {"id": None, "version": None, "created_at": None, "builtin": True}
     return {name: {**common, "name": name, "body": each.as_json()} for name, each in BUILTIN.items()}

@@ -21,7 +21,7 @@ from runlane.cli.output import (
 )
 
 if TYPE_CHECKING:
-    from runlane.db.pool import Connection
+    from runlane.db.connection import Connection
     from runlane.settings import Settings
 
 key_app = typer.Typer(no_args_is_help=True, help="Create, rotate and revoke API keys.")
@@ -57,21 +57,23 @@ def create_key(
     """Create an API key. Its value is shown only once."""
     if network is not None and platform:
         raise CommandError("--network cannot be combined with --platform.", ExitCode.USAGE)
-    from runlane.db import keys, networks, workspaces
+    from runlane.registry.targets import networks
+    from runlane.workspaces import api_keys
+    from runlane.workspaces import service as workspace_service
 
     settings = _load_settings()
-    pepper = keys.check_pepper(settings.key_pepper.get_secret_value())
+    pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
     expires_at = datetime.now(UTC) + timedelta(days=days) if days else None
 
-    async def operation(conn: "Connection") -> keys.CreatedKey:
-        workspace_id = None if platform else await workspaces.find_workspace(conn, workspace)
+    async def operation(conn: "Connection") -> api_keys.CreatedKey:
+        workspace_id = None if platform else await workspace_service.find_workspace(conn, workspace)
         network_id = None
         if network is not None and workspace_id is not None:
             network_id = await networks.keep_network(conn, workspace_id, network)
-        default_scope = keys.Scope.PLATFORM_ADMIN if platform else keys.ALL_SCOPES
-        scopes = scope or [default_scope if network is None else keys.Scope.WORKER_JOIN]
-        new = keys.NewKey(name, workspace_id, scopes, expires_at, network_id)
-        return await keys.create_key(conn, new, pepper)
+        default_scope = api_keys.Scope.PLATFORM_ADMIN if platform else api_keys.ALL_SCOPES
+        scopes = scope or [default_scope if network is None else api_keys.Scope.WORKER_JOIN]
+        new = api_keys.NewKey(name, workspace_id, scopes, expires_at, network_id)
+        return await api_keys.create_key(conn, new, pepper)
 
     created = asyncio.run(in_transaction(settings, operation))
     print_created(
@@ -89,12 +91,12 @@ def create_workspace(
     as_json: JsonFlag = False,
 ) -> None:
     """Create a workspace."""
-    from runlane.db import workspaces
+    from runlane.workspaces import service as workspace_service
 
     settings = _load_settings()
 
     async def operation(conn: "Connection") -> str:
-        return str(await workspaces.create_workspace(conn, name, allow or ()))
+        return str(await workspace_service.create_workspace(conn, name, allow or ()))
 
     workspace_id = asyncio.run(in_transaction(settings, operation))
     print_created(
@@ -127,14 +129,14 @@ def update_workspace(
     """Update a workspace and show its current limits."""
     from dataclasses import asdict
 
-    from runlane.db import workspaces
+    from runlane.workspaces import service as workspace_service
 
-    changes = workspaces.WorkspaceRules(allow_shared, shared_share, max_open_runs)
+    changes = workspace_service.WorkspaceRules(allow_shared, shared_share, max_open_runs)
 
-    async def change(conn: "Connection") -> workspaces.WorkspaceRules:
-        workspace_id = await workspaces.find_workspace(conn, name)
-        await workspaces.allow_networks(conn, workspace_id, allow or ())
-        return await workspaces.set_rules(conn, workspace_id, changes)
+    async def change(conn: "Connection") -> workspace_service.WorkspaceRules:
+        workspace_id = await workspace_service.find_workspace(conn, name)
+        await workspace_service.allow_networks(conn, workspace_id, allow or ())
+        return await workspace_service.set_rules(conn, workspace_id, changes)
 
     rules = asdict(asyncio.run(in_transaction(_load_settings(), change)))
     print_resource(rules, list(rules.items()), as_json=as_json)
@@ -142,9 +144,9 @@ def update_workspace(
 
 def _load_settings() -> "Settings":
     """Load settings from the environment and the running local stack."""
+    from runlane.embedded.urls import adopt_running_stack
     from runlane.events import use_redaction
     from runlane.settings import Settings
-    from runlane.stack.urls import adopt_running_stack
 
     adopt_running_stack(state_dir())
     settings = Settings.load()
@@ -160,7 +162,7 @@ async def in_transaction(
     Raises:
         CommandError: No database is configured.
     """
-    from runlane.db.pool import open_pool
+    from runlane.db.connection import open_pool
 
     if not settings.database_system_url:
         message = "No database is configured. Set RUNLANE_DATABASE_SYSTEM_URL or start the local stack."
@@ -176,9 +178,9 @@ async def in_transaction(
 @key_app.command("list")
 def list_keys(as_json: JsonFlag = False) -> None:
     """List active API keys without their secret values."""
-    from runlane.db import keys
+    from runlane.workspaces import api_keys
 
-    found = asyncio.run(in_transaction(_load_settings(), keys.list_keys))
+    found = asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))
     if as_json:
         print_json({"items": found})
     else:
@@ -194,13 +196,13 @@ def rotate(
     as_json: JsonFlag = False,
 ) -> None:
     """Replace an API key with a new one that has the same scopes."""
-    from runlane.db import keys
+    from runlane.workspaces import api_keys
 
     settings = _load_settings()
-    pepper = keys.check_pepper(settings.key_pepper.get_secret_value())
+    pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
 
-    async def operation(conn: "Connection") -> keys.CreatedKey:
-        return await keys.rotate_key(conn, key, overlap * 3600, pepper)
+    async def operation(conn: "Connection") -> api_keys.CreatedKey:
+        return await api_keys.rotate_key(conn, key, overlap * 3600, pepper)
 
     created = asyncio.run(in_transaction(settings, operation))
     print_created(
@@ -215,10 +217,10 @@ def rotate(
 @key_app.command("revoke")
 def revoke(key: Key, as_json: JsonFlag = False) -> None:
     """Revoke an API key immediately and permanently."""
-    from runlane.db import keys
+    from runlane.workspaces import api_keys
 
     async def operation(conn: "Connection") -> bool:
-        return await keys.revoke_key(conn, key)
+        return await api_keys.revoke_key(conn, key)
 
     is_new = asyncio.run(in_transaction(_load_settings(), operation))
     print_result(

@@ -44,8 +44,8 @@ def up(
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:
     """Stop the local stack and keep its data."""
-    from runlane.observability import configure
-    from runlane.stack.takedown import down as take_down
+    from runlane.embedded.shutdown import down as take_down
+    from runlane.logs import configure
 
     configure("console", "warning")
     stopped = asyncio.run(take_down(state or state_dir()))
@@ -69,7 +69,7 @@ def doctor(
 ) -> None:
     """Check servers, schema and settings. Exits with code 10 if a check fails."""
     from runlane.cli.doctor import SIGNS, run_doctor
-    from runlane.stack.findings import Level, worst
+    from runlane.doctor.results import Level, worst
 
     checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
     if as_json:

@@ -13,8 +13,8 @@ from runlane.cli.options import JsonFlag
 from runlane.cli.output import note, print_result
 
 if TYPE_CHECKING:
-    from runlane.containers.engine import Engine
-    from runlane.scan.config import ContainerSettings
+    from runlane.scanner.config import ContainerSettings
+    from runlane.scanner.containers.engine import Engine
     from runlane.settings import Settings
 
     Process = Callable[[Settings, asyncio.Event], Awaitable[None]]
@@ -63,7 +63,7 @@ def results() -> None:
 
 def queue() -> None:
     """Run the work queue worker with the installed handlers."""
-    from runlane.work_worker import run_work
+    from runlane.queue_worker import run_work
 
     _run(run_work)
 
@@ -80,7 +80,7 @@ def migrate(
     as_json: JsonFlag = False,
 ) -> None:
     """Apply pending database migrations."""
-    from runlane.db.schema import head
+    from runlane.db.migrate import head
 
     settings = _load()
     if check:
@@ -91,9 +91,9 @@ def migrate(
 
 
 async def _check_schema(settings: "Settings") -> None:
-    from runlane.db.pool import open_pool
-    from runlane.db.schema import require_current
-    from runlane.errors import Unavailable
+    from runlane.core.errors import Unavailable
+    from runlane.db.connection import open_pool
+    from runlane.db.migrate import require_current
 
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
@@ -107,8 +107,8 @@ async def _check_schema(settings: "Settings") -> None:
 
 async def migrate_database(settings: "Settings") -> None:
     """Apply migrations, register built-in tools and create buckets. Idempotent."""
+    from runlane.db.connection import open_pool
     from runlane.db.migrate import seed_tools, upgrade
-    from runlane.db.pool import open_pool
     from runlane.storage import Storage, StorageConfig
 
     await upgrade(settings.database_url)
@@ -136,8 +136,8 @@ async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
 async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
     import socket
 
-    from runlane.scan.config import ScanLimits, ScanSettings
-    from runlane.scan.worker import run_scan_worker
+    from runlane.scanner.config import ScanLimits, ScanSettings
+    from runlane.scanner.worker import run_scan_worker
 
     scan_settings = ScanSettings(
         api_url=settings.api_url,
@@ -158,7 +158,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
 
 
 def _container_settings(settings: "Settings") -> "ContainerSettings | None":
-    from runlane.scan.config import ContainerSettings, read_digests
+    from runlane.scanner.config import ContainerSettings, read_digests
 
     allowed = read_digests(settings.container_allowed_images)
     if not allowed:
@@ -170,8 +170,8 @@ def _container_settings(settings: "Settings") -> "ContainerSettings | None":
 
 async def _open_engine(settings: "Settings") -> "Engine | None":
     """Connect to the container engine, or warn and return None if it is unavailable."""
-    from runlane.containers.engine import Engine
-    from runlane.errors import Unavailable
+    from runlane.core.errors import Unavailable
+    from runlane.scanner.containers.engine import Engine
 
     try:
         return await Engine.open(settings.engine_url, settings.max_containers)
@@ -182,7 +182,7 @@ async def _open_engine(settings: "Settings") -> "Engine | None":
 
 def _load() -> "Settings":
     from runlane.events import use_redaction
-    from runlane.observability import configure
+    from runlane.logs import configure
     from runlane.settings import Settings, alias_conflicts, unknown_variables
 
     settings = Settings.load()
@@ -199,7 +199,7 @@ def _run(process: "Process") -> None:
     import structlog
     import uvloop
 
-    from runlane.errors import RunlaneError
+    from runlane.core.errors import RunlaneError
 
     settings = _load()
     os.umask(0o077)
@@ -227,6 +227,6 @@ async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
     """Wait for the current schema, if a database is configured. Return False if stopped first."""
     if not settings.database_system_url:
         return True
-    from runlane.db.schema import until_current
+    from runlane.db.migrate import until_current
 
     return await until_current(settings.database_system_url, stop)

@@ -6,7 +6,6 @@ from uuid import UUID
 
 import typer
 
-from runlane import names
 from runlane.cli.client import Json, get_field, load_profile, open_client
 from runlane.cli.errors import ExitCode
 from runlane.cli.options import (
@@ -38,6 +37,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.core import names
 
 app = typer.Typer(no_args_is_help=True, help="Start, watch and control scan runs.")
 

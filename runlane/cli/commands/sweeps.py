@@ -16,7 +16,7 @@ from runlane.cli.output import Column, note, print_json, print_rows
 if TYPE_CHECKING:
     from temporalio.client import Client
 
-    from runlane.sweeps import Sweep
+    from runlane.maintenance.model import Sweep
     from workflows.sweeps import SweepResult
 
 app = typer.Typer(no_args_is_help=True, help="Inspect and run periodic maintenance tasks.")
@@ -56,7 +56,7 @@ def run(
 
 
 async def _list() -> list[dict[str, object]]:
-    from runlane.sweeps import SWEEPS
+    from runlane.maintenance.model import SWEEPS
 
     async with _temporal() as client:
         return [await _row(client, sweep) for sweep in SWEEPS.values()]
@@ -86,7 +86,7 @@ async def _run(name: str) -> list[dict[str, object]]:
     from temporalio.client import WorkflowFailureError
     from temporalio.service import RPCError, RPCStatusCode
 
-    from runlane.sweeps import SWEEPS
+    from runlane.maintenance.model import SWEEPS
     from workflows.sweep_schedules import result_of, run_now
 
     if name not in SWEEPS:
@@ -110,7 +110,7 @@ async def _run(name: str) -> list[dict[str, object]]:
 
 
 def _parts(result: "SweepResult") -> list[dict[str, object]]:
-    from runlane.sweeps import Part
+    from runlane.maintenance.model import Part
 
     order = list(Part)  # Results are keyed by name; show them in execution order.
     return [{"part": part, **asdict(result.parts[part])} for part in order if part in result.parts]
@@ -126,8 +126,8 @@ async def _temporal() -> "AsyncIterator[Client]":
     from temporalio.client import Client
     from temporalio.service import RPCError
 
+    from runlane.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
-    from runlane.stack.urls import adopt_running_stack
 
     adopt_running_stack(state_dir())
     settings = Settings.load()

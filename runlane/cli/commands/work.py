@@ -10,7 +10,6 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane import names
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort, confirm_cancel, without_none
@@ -25,6 +24,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.core import names
 
 app = typer.Typer(no_args_is_help=True, help="Enqueue and manage background work items.")
 

@@ -8,12 +8,12 @@ from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
 from runlane.events.policy import Severity
 
-_ACTS: Final = "runlane.db.acts"
-_RUNS: Final = "runlane.db.runs"
-_MEMBERSHIPS: Final = "runlane.db.memberships"
-_PROJECTS: Final = "runlane.db.projects"
-_PROJECT_RUNS: Final = "runlane.db.project_runs"
-_CANCEL: Final = "runlane.db.cancel"
+_ACTS: Final = "runlane.bus.audit"
+_RUNS: Final = "runlane.registry.runs.service"
+_MEMBERSHIPS: Final = "runlane.projects.membership"
+_PROJECTS: Final = "runlane.projects.service"
+_PROJECT_RUNS: Final = "runlane.registry.runs.events"
+_CANCEL: Final = "runlane.registry.runs.cancel"
 
 
 class _WorkflowRun:
@@ -40,7 +40,11 @@ class _WorkflowStep:
 class _WorkflowTrigger:
     __slots__ = ()
     stopped: Final = transient(
-        "workflow.trigger.stopped", p.TriggerStopped, Severity.LOW, "runlane.db.triggers", is_outbound=True
+        "workflow.trigger.stopped",
+        p.TriggerStopped,
+        Severity.LOW,
+        "runlane.registry.automation.triggers",
+        is_outbound=True,
     )
 
 
@@ -67,7 +71,7 @@ class _ProjectAssets:
 class _ProjectTrigger:
     __slots__ = ()
     matched: Final = transient(
-        "project.trigger.matched", a.ProjectTriggerMatched, Severity.NONE, "runlane.db.project_triggers"
+        "project.trigger.matched", a.ProjectTriggerMatched, Severity.NONE, "runlane.projects.membership"
     )
 
 
@@ -97,7 +101,7 @@ class Project:
 class _StatisticSnapshot:
     __slots__ = ()
     created: Final = transient(
-        "statistic.snapshot.created", a.StatisticSnapshotCreated, Severity.NONE, "runlane.db.statistics"
+        "statistic.snapshot.created", a.StatisticSnapshotCreated, Severity.NONE, "runlane.statistics.daily"
     )
 
 

@@ -7,13 +7,13 @@ from runlane.events import payloads as p
 from runlane.events.leaf import audited, transient
 from runlane.events.policy import Severity
 
-_LETTERS: Final = "runlane.db.dead_letters"
+_LETTERS: Final = "runlane.bus.dead_letters"
 _NO_SENDING: Final = "a notification is a row for the console; what is sent outside is a delivery"
 _TICKETS_FOLLOW: Final = "a ticket follows its finding, whose events say the same"
 _NO_SYNC: Final = "nothing is read back from the systems outside"
 
-_INTEGRATIONS: Final = "runlane.db.integrations"
-_PUMPING: Final = "runlane.db.pumping"
+_INTEGRATIONS: Final = "runlane.integrations.service"
+_PUMPING: Final = "runlane.integrations.sender"
 
 
 class Notification:
@@ -21,7 +21,7 @@ class Notification:
 
     __slots__ = ()
     created: Final = transient(
-        "notification.created", d.NotificationPayload, Severity.NONE, "runlane.db.notifications"
+        "notification.created", d.NotificationPayload, Severity.NONE, "runlane.notifications.service"
     )
     sent: Final = transient(
         "notification.sent", d.NotificationPayload, Severity.NONE, why_reserved=_NO_SENDING

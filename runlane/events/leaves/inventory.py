@@ -8,13 +8,13 @@ from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
 from runlane.events.policy import Severity
 
-_ACTS: Final = "runlane.db.acts"
-_MERGE: Final = "runlane.db.inventory.announcements"
-_SCANS: Final = "runlane.db.target_scans"
+_ACTS: Final = "runlane.bus.audit"
+_MERGE: Final = "runlane.registry.inventory.events"
+_SCANS: Final = "runlane.registry.runs.events"
 _NO_ANALYSIS: Final = "nothing analyses findings"
 _NO_ISSUES: Final = "people discuss findings in the ticket systems that integrations reach"
-_JUDGING: Final = "runlane.db.judging"
-_CHANGES: Final = "runlane.db.inventory.changes"
+_JUDGING: Final = "runlane.registry.inventory.triage"
+_CHANGES: Final = "runlane.registry.inventory.events"
 
 
 class _TargetScan:
@@ -38,7 +38,7 @@ class Target:
 
     __slots__ = ()
     created: Final = audited(
-        "target.created", p.TargetCreated, Severity.INFO, "runlane.db.targets", is_outbound=True
+        "target.created", p.TargetCreated, Severity.INFO, "runlane.registry.targets.service", is_outbound=True
     )
     updated: Final = audited("target.updated", t.TargetUpdated, Severity.NONE, _ACTS)
     deleted: Final = audited(

@@ -7,10 +7,10 @@ from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
 from runlane.events.policy import Severity
 
-_SCHEDULES: Final = "runlane.db.schedules"
-_FIRES: Final = "runlane.db.fires"
-_VERDICTS: Final = "activities.verdicts"
-_WORKERS: Final = "runlane.db.workers"
+_SCHEDULES: Final = "runlane.registry.automation.schedules"
+_FIRES: Final = "runlane.registry.automation.firings"
+_VERDICTS: Final = "activities.job_events"
+_WORKERS: Final = "runlane.registry.fleet.service"
 
 
 class _ScanSchedule:
@@ -37,7 +37,11 @@ class Scan:
 class _JobResult:
     __slots__ = ()
     cleaned: Final = transient(
-        "job.result.cleaned", p.JobResultCleaned, Severity.NONE, "runlane.db.sweeps.staged", is_batchable=True
+        "job.result.cleaned",
+        p.JobResultCleaned,
+        Severity.NONE,
+        "runlane.maintenance.retention",
+        is_batchable=True,
     )
 
 
@@ -46,26 +50,26 @@ class Job:
 
     __slots__ = ()
     created: Final = transient(
-        "job.created", p.JobCreated, Severity.NONE, "runlane.db.admit", is_batchable=True
+        "job.created", p.JobCreated, Severity.NONE, "runlane.registry.jobs.admission", is_batchable=True
     )
     started: Final = transient(
-        "job.started", p.JobStarted, Severity.NONE, "runlane.db.claims", is_batchable=True
+        "job.started", p.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", is_batchable=True
     )
     completed: Final = transient("job.completed", p.JobCompleted, Severity.NONE, _VERDICTS, is_batchable=True)
     failed: Final = transient(
         "job.failed", p.JobFailed, Severity.MEDIUM, _VERDICTS, is_outbound=True, is_batchable=True
     )
     skipped: Final = transient(
-        "job.skipped", p.JobSkipped, Severity.NONE, "runlane.db.skips", is_batchable=True
+        "job.skipped", p.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events", is_batchable=True
     )
     cancelled: Final = audited(
-        "job.cancelled", p.JobCancelled, Severity.INFO, "runlane.db.cancel", is_outbound=True,
+        "job.cancelled", p.JobCancelled, Severity.INFO, "runlane.registry.runs.cancel", is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
     retried: Final = transient("job.retried", p.JobRetried, Severity.NONE, _VERDICTS, is_batchable=True)
     released: Final = transient("job.released", p.JobReleased, Severity.NONE, _VERDICTS, is_batchable=True)
     reset_stuck: Final = transient(
-        "job.reset_stuck", p.JobResetStuck, Severity.LOW, "runlane.db.sweeps.failed_merges",
+        "job.reset_stuck", p.JobResetStuck, Severity.LOW, "runlane.maintenance.recovery",
         is_outbound=True, is_batchable=True,
     )  # fmt: skip
     result: Final = _JobResult()
@@ -85,7 +89,7 @@ class _WorkerNetwork:
 class _WorkerCommand:
     __slots__ = ()
     executed: Final = audited(
-        "worker.command.executed", t.WorkerCommandExecuted, Severity.MEDIUM, "runlane.db.acts"
+        "worker.command.executed", t.WorkerCommandExecuted, Severity.MEDIUM, "runlane.bus.audit"
     )
 
 
@@ -95,10 +99,15 @@ class Worker:
     __slots__ = ()
     joined: Final = transient("worker.joined", p.WorkerJoined, Severity.INFO, _WORKERS)
     left: Final = transient("worker.left", p.WorkerLeft, Severity.INFO, _WORKERS)
-    timed_out: Final = transient("worker.timed_out", p.WorkerTimedOut, Severity.HIGH, "runlane.db.losses")
+    timed_out: Final = transient(
+        "worker.timed_out", p.WorkerTimedOut, Severity.HIGH, "runlane.registry.fleet.presence"
+    )
     rejected: Final = transient("worker.rejected", p.WorkerRejected, Severity.HIGH, _WORKERS)
     credential_rotated: Final = audited(
-        "worker.credential_rotated", p.WorkerCredentialRotated, Severity.LOW, "runlane.db.credentials"
+        "worker.credential_rotated",
+        p.WorkerCredentialRotated,
+        Severity.LOW,
+        "runlane.registry.fleet.credentials",
     )
     network: Final = _WorkerNetwork()
     command: Final = _WorkerCommand()

@@ -7,7 +7,7 @@ from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited
 from runlane.events.policy import Severity
 
-_ACTS: Final = "runlane.db.acts"
+_ACTS: Final = "runlane.bus.audit"
 _NO_PEOPLE: Final = (
     "who may do something is an API key with scopes: there are no members and groups of rights"
 )
@@ -22,15 +22,21 @@ class _WorkspaceConfig:
 
 class _WorkspaceApiKey:
     __slots__ = ()
-    rotated: Final = audited("workspace.api_key.rotated", p.ApiKeyRotated, Severity.MEDIUM, "runlane.db.keys")
+    rotated: Final = audited(
+        "workspace.api_key.rotated", p.ApiKeyRotated, Severity.MEDIUM, "runlane.workspaces.api_keys"
+    )
 
 
 class Workspace:
     """Tenants."""
 
     __slots__ = ()
-    created: Final = audited("workspace.created", p.WorkspaceCreated, Severity.NONE, "runlane.db.workspaces")
-    updated: Final = audited("workspace.updated", t.WorkspaceUpdated, Severity.NONE, "runlane.db.workspaces")
+    created: Final = audited(
+        "workspace.created", p.WorkspaceCreated, Severity.NONE, "runlane.workspaces.service"
+    )
+    updated: Final = audited(
+        "workspace.updated", t.WorkspaceUpdated, Severity.NONE, "runlane.workspaces.service"
+    )
     deleted: Final = audited(
         "workspace.deleted", t.WorkspaceDeleted, Severity.HIGH, why_reserved="nothing deletes a workspace"
     )
@@ -84,8 +90,8 @@ class ApiKey:
     """Keys of programs."""
 
     __slots__ = ()
-    created: Final = audited("api_key.created", p.ApiKeyCreated, Severity.LOW, "runlane.db.keys")
-    revoked: Final = audited("api_key.revoked", p.ApiKeyRevoked, Severity.LOW, "runlane.db.keys")
+    created: Final = audited("api_key.created", p.ApiKeyCreated, Severity.LOW, "runlane.workspaces.api_keys")
+    revoked: Final = audited("api_key.revoked", p.ApiKeyRevoked, Severity.LOW, "runlane.workspaces.api_keys")
 
 
 class Network:

@@ -6,7 +6,7 @@ from runlane.events import work_payloads as w
 from runlane.events.leaf import transient
 from runlane.events.policy import Severity
 
-_EVENTS: Final = "runlane.db.work.events"
+_EVENTS: Final = "runlane.work.events"
 _IN_ROWS: Final = "a queue moves thousands of items a second: the row says it, and each end has its event"
 
 

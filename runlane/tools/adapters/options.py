@@ -12,12 +12,12 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError
 
+from runlane.core.validation import field_errors
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.exclusions import parse_denied, read_denied
 from runlane.tools.headers import read_headers, validate_headers
 from runlane.tools.portlists import parse_ports
 from runlane.tools.providers import validate_provider_keys
-from runlane.validation import field_errors
 
 OptionType: TypeAlias = TypeAdapter[object]
 Schema: TypeAlias = Mapping[str, OptionType]

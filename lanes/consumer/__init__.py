@@ -1,0 +1,1 @@
+"""Consumer loops that read the event stream and call a sink."""

@@ -1,0 +1,1 @@
+"""Relays from PostgreSQL: events to Redis, and commands to Temporal."""

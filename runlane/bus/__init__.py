@@ -1,0 +1,1 @@
+"""Event transport: transactional outbox, Redis stream, checkpoints, dead letters and audit log."""

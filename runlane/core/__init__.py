@@ -1,0 +1,1 @@
+"""Building blocks without I/O libraries: errors, names, retry back-off and validation."""

@@ -1,0 +1,120 @@
+"""Listen for PostgreSQL notifications (LISTEN/NOTIFY).
+
+Notifications sent while the connection is down are lost, so they must never be the only record of a change.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Final, TypeAlias
+
+import structlog
+
+from runlane.core.backoff import Backoff, pause
+from runlane.db.connection import Connection, Pool
+
+log = structlog.get_logger(__name__)
+
+RECONNECT_DELAY: Final = timedelta(seconds=0.5)
+
+Handler: TypeAlias = Callable[[str], Awaitable[None] | None]
+"""Handles one payload. Raises ValueError if it is malformed: any database user can send a notification."""
+
+
+@asynccontextmanager
+async def listening(
+    conn: Connection, channel: str, callback: Callable[[str | None], None]
+) -> AsyncIterator[None]:
+    """Call `callback` with each payload, and with None when the connection is lost.
+
+    The pool replaces a lost connection without subscribing again, so the caller must handle the None.
+    """
+    is_lost = False
+
+    def on_notification(_conn: object, _pid: int, _channel: str, payload: object) -> None:
+        callback(str(payload))
+
+    def on_termination(_conn: object) -> None:
+        nonlocal is_lost
+        is_lost = True
+        callback(None)
+
+    conn.add_termination_listener(on_termination)
+    await conn.add_listener(channel, on_notification)
+    try:
+        yield
+    finally:
+        if not is_lost:  # A lost connection is already back in the pool and rejects every call.
+            conn.remove_termination_listener(on_termination)
+            await conn.remove_listener(channel, on_notification)
+
+
+async def listen_forever(
+    pool: Pool,
+    handlers: Mapping[str, Handler],
+    *,
+    on_connect: Callable[[], None] = lambda: None,
+    backoff: Backoff | None = None,
+) -> None:
+    """Pass notifications to their channel's handler, in order, and reconnect after any error.
+
+    `on_connect` runs each time the subscriptions are in place, to catch up on missed changes.
+    """
+    backoff = backoff or Backoff(RECONNECT_DELAY, RECONNECT_DELAY)
+    while True:
+        try:
+            await _listen_until_lost(pool, handlers, on_connect, backoff)
+        except Exception as error:  # noqa: BLE001  # Nothing else would restart the listener.
+            log.warning("listener_interrupted", channels=list(handlers), error=repr(error))
+        await asyncio.sleep(backoff.next().total_seconds())
+
+
+async def _listen_until_lost(
+    pool: Pool, handlers: Mapping[str, Handler], on_connect: Callable[[], None], backoff: Backoff
+) -> None:
+    received: asyncio.Queue[tuple[str, str] | None] = asyncio.Queue()
+
+    def enqueue(channel: str, payload: str | None) -> None:
+        received.put_nowait(None if payload is None else (channel, payload))
+
+    async with pool.acquire() as conn, AsyncExitStack() as stack:
+        for channel in handlers:
+            await stack.enter_async_context(listening(conn, channel, partial(enqueue, channel)))
+        backoff.reset()
+        on_connect()
+        while (notification := await received.get()) is not None:
+            channel, payload = notification
+            try:
+                if (pending := handlers[channel](payload)) is not None:
+                    await pending
+            except ValueError:
+                log.warning("notify_payload_malformed", channel=channel, size_bytes=len(payload.encode()))
+
+
+async def run_on_notify(
+    pool: Pool, channel: str, step: Callable[[], Awaitable[bool]], poll: timedelta, stop: asyncio.Event
+) -> None:
+    """Run `step` after each notification and at least every `poll`, until `stop` is set.
+
+    `step` returns True to run again immediately.
+
+    Raises:
+        ConnectionResetError: The listening connection was lost. The caller's supervisor restarts the task.
+    """
+    wake, lost = asyncio.Event(), asyncio.Event()
+
+    def on_payload(payload: str | None) -> None:
+        if payload is None:
+            lost.set()
+        wake.set()
+
+    async with pool.acquire() as conn, listening(conn, channel, on_payload):
+        while not stop.is_set():
+            wake.clear()
+            has_more = await step()
+            if lost.is_set():
+                raise ConnectionResetError(f"The connection listening on channel '{channel}' was lost.")
+            if not has_more:
+                await pause(poll, wake, stop)

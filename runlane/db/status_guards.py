@@ -1,0 +1,19 @@
+from enum import StrEnum
+from typing import TypeVar
+
+from sqlalchemy import FromClause
+
+from runlane.core.state_machine import Machine
+from runlane.db.query import Condition, inline
+
+StatusT = TypeVar("StatusT", bound=StrEnum)
+VerbT = TypeVar("VerbT", bound=StrEnum)
+
+
+def source_statuses_sql(machine: Machine[StatusT, VerbT], verb: VerbT) -> str:
+    return ", ".join(f"'{status}'" for status in machine.sources_of(verb))
+
+
+def status_in(table: FromClause, *statuses: StrEnum) -> Condition:
+    """Build `table.status IN (...)` with inline literals, so that partial indexes apply to generic plans."""
+    return table.c.status.in_([inline(status) for status in statuses])

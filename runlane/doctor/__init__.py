@@ -1,0 +1,1 @@
+"""Diagnostic checks behind `runlane doctor`."""

@@ -1,0 +1,1 @@
+"""Removal of credentials from events, logs and command lines."""

@@ -1,0 +1,1 @@
+"""Event delivery to webhooks, chat services and issue trackers."""

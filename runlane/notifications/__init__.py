@@ -1,0 +1,1 @@
+"""Notification rules, inboxes and feeds."""

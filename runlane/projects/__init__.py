@@ -1,0 +1,1 @@
+"""Projects: rule-based sets of assets."""

@@ -1,0 +1,83 @@
+"""The work worker: pumps that claim work items, and the processes whose handlers do them."""
+
+import asyncio
+import socket
+from datetime import timedelta
+from functools import partial
+from typing import Final
+from uuid import uuid4
+
+import structlog
+from temporalio.service import RPCError
+from temporalio.worker import Worker
+
+from activities.work import WorkActivities
+from runlane.core import names
+from runlane.core.errors import Unavailable
+from runlane.core.tasks import keep_going
+from runlane.settings import Settings
+from runlane.work.claims import PLANNER
+from runlane.work.kinds import Lane
+from runlane.work.packages import load_registry
+from runlane.work.runner.executor import Host, Plan, Slots, Watch
+from runlane.worker import GRACE, connect_database, connect_temporal
+from workflows.starters import ask_for_pump
+
+log = structlog.get_logger(__name__)
+
+CALL_TIMEOUT_S: Final = 10.0
+
+PUMPS: Final = 2 * len(Lane)
+"""Pumps at once: one of each lane, and one that Temporal has given up while it ends."""
+
+
+async def run_work(settings: Settings, stop: asyncio.Event) -> None:
+    """Does work items until `stop` is set, then drains.
+
+    Raises:
+        Invalid: a package of kinds cannot be used (`kind.package`), or the slots cannot be (`work.slots`).
+        Unavailable: a process for handlers does not start (`work.child`).
+    """
+    registry = load_registry()
+    slots = Slots.share(settings.work_slots, settings.work_extraction_slots)
+    if not registry.leases:
+        log.warning("nothing_to_do", reason="no installed package brings a handler for any kind of work")
+        await stop.wait()
+        return
+    client = await connect_temporal(settings)
+    pool = await connect_database(settings, "runlane-work", PLANNER)
+    life = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
+    plan = Plan(life, registry, slots, registry.leases, settings.work_limits)
+    queue = names.work_queue(life)
+
+    async def ask(lane: str) -> None:
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                await ask_for_pump(client, lane, queue)
+        except (RPCError, TimeoutError) as error:
+            raise Unavailable("Temporal does not answer") from error
+
+    try:
+        async with Host.open(pool, plan) as host:
+            activities = WorkActivities(host)
+            worker = Worker(
+                client,
+                task_queue=queue,
+                activities=[activities.pump],
+                max_concurrent_activities=PUMPS,
+                graceful_shutdown_timeout=GRACE,
+            )
+            watch = Watch(pool, host, ask, activities.is_pumping)
+            async with worker:
+                log.info("worker_started", worker="work", slots=slots.total, kinds=len(registry.leases))
+                watching = [
+                    asyncio.create_task(keep_going(f"watch_{lane}", partial(watch.run, lane)))
+                    for lane in Lane
+                ]
+                await stop.wait()
+                for task in watching:
+                    task.cancel()
+                await host.drain(timedelta(seconds=settings.work_drain_timeout_s))
+        log.info("worker_stopped", worker="work")
+    finally:
+        await pool.close()

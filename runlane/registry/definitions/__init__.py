@@ -1,0 +1,1 @@
+"""Workflow definitions, config profiles and registered connectors."""

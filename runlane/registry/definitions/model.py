@@ -1,0 +1,458 @@
+"""Workflow definitions: the step graph that a run is started from.
+
+Form: `{name, on?, jobs: {id: {name?, run, needs?, config?, config_profile?, tolerance?}}}` as JSON or YAML.
+Validation reports all errors at once, each with its path.
+
+Event triggers: the `on` section of a workflow definition.
+
+An entry is an event name, or an object with `event` and filters. An event matches an entry if it belongs to
+the same workspace and matches at least one value of every filter.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from types import MappingProxyType
+from typing import Annotated, Final
+
+import orjson
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
+
+from runlane.core.documents import Unreadable, load_document
+from runlane.core.errors import Invalid
+from runlane.core.secret_refs import is_reference
+from runlane.core.validation import StrictModel, to_invalid
+from runlane.events.redaction.scrub import is_credential_name
+from runlane.tools import TOOLS
+from runlane.tools.adapters import config_faults
+from runlane.tools.adapters.options import schema_errors
+from runlane.tools.connectors import Connector
+from runlane.tools.vulnerabilities import Severity
+
+REQUEST: Final = "request"
+"""A manual start. Every definition allows it, so the entry is accepted but not stored."""
+
+MAX_TRIGGERS: Final = 20
+"""The maximum number of entries per definition, and of values per filter."""
+
+_TARGET_FILTERS: Final = ("tags", "groups")
+_ASSET_FILTERS: Final = (*_TARGET_FILTERS, "tools")
+_RUN_FILTERS: Final = (*_TARGET_FILTERS, "definitions")
+
+EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "target.created": _TARGET_FILTERS,
+        "asset.discovered": _ASSET_FILTERS,
+        "asset.service.discovered": _ASSET_FILTERS,
+        "asset.port.opened": _ASSET_FILTERS,
+        "asset.url.discovered": _ASSET_FILTERS,
+        "asset.technology.detected": _ASSET_FILTERS,
+        "vulnerability.detected": (*_ASSET_FILTERS, "severity", "projects"),
+        "project.assets.added": (*_TARGET_FILTERS, "projects"),
+        "workflow.run.completed": _RUN_FILTERS,
+        "workflow.run.failed": _RUN_FILTERS,
+    }
+)
+"""The filters of each event that can start a run. The run scans the targets of the event."""
+
+
+def _as_list(value: object) -> object:
+    return value if isinstance(value, list) else [value]
+
+
+def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
+    event = info.data.get("event")
+    supported = EVENTS.get(event or "", ())
+    if event and info.field_name not in supported:
+        raise ValueError(f"{event!r} does not have this filter; it has: {', '.join(supported) or 'none'}")
+    if info.field_name == "severity" and not set(values) <= set(Severity):
+        raise ValueError(f"Use one or more of: {', '.join(Severity)}")
+    return values
+
+
+_Filter = Annotated[
+    list[Annotated[str, Field(min_length=1, max_length=100)]],
+    Field(min_length=1, max_length=MAX_TRIGGERS),
+    BeforeValidator(_as_list),
+    AfterValidator(_check_filter),
+]
+
+
+class Trigger(StrictModel):
+    """An event that starts a run, with optional filters."""
+
+    event: str
+    tags: _Filter = Field([])
+    groups: _Filter = Field([])
+    tools: _Filter = Field([])
+    severity: _Filter = Field([])
+    definitions: _Filter = Field([])
+    projects: _Filter = Field([])
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_name(cls, raw: object) -> object:
+        return {"event": raw} if isinstance(raw, str) else raw
+
+    @field_validator("event")
+    @classmethod
+    def _check_event(cls, event: str) -> str:
+        if event != REQUEST and event not in EVENTS:
+            raise ValueError(f"Use one of: {', '.join((REQUEST, *EVENTS))}")
+        return event
+
+    @property
+    def filters(self) -> dict[str, list[str]]:
+        """The values of each filter that is set."""
+        return self.model_dump(exclude={"event"}, exclude_unset=True)
+
+    def as_json(self) -> object:
+        """Return the stored form, which is only the event name if there are no filters."""
+        return {"event": self.event, **self.filters} if self.filters else self.event
+
+
+def _distinct_events(triggers: list[Trigger]) -> list[Trigger]:
+    return list({repr(trigger): trigger for trigger in triggers if trigger.event != REQUEST}.values())
+
+
+Triggers = Annotated[
+    list[Trigger], Field(max_length=MAX_TRIGGERS), BeforeValidator(_as_list), AfterValidator(_distinct_events)
+]
+
+
+MAX_SOURCE_BYTES: Final = 64 * 1024
+MAX_OPTIONS_BYTES: Final = 256 * 1024
+"""The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
+
+MAX_STEPS: Final = 100
+CREDENTIAL_FAULT: Final = "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
+"""Options are stored in plain text, shown to readers and sent to workers."""
+
+_MAX_PATH: Final = 300
+"""The maximum length of an error path; options may be nested thousands of levels deep."""
+
+_HEADER: Final = re.compile(r"\s*([A-Za-z0-9_-]{1,64})\s*:\s*\S")
+_INLINE_CREDENTIAL: Final = re.compile(r"-----BEGIN |://[^/\s@:]*:[^/\s@]+@")
+"""A private key, or a URL with a password."""
+
+_TOLERANCE: Final = re.compile(r"(\d{1,9}|(100|\d{1,2})(\.\d{1,4})?%)\Z")
+_NO_CONNECTORS: Final[Mapping[str, Connector]] = MappingProxyType({})
+
+
+class _StepDocument(StrictModel):
+    name: str = Field("", max_length=200)
+    run: str
+    needs: list[str] = Field([])
+    config: dict[str, object] = Field({})
+    config_profile: str = ""
+    tolerance: str | None = None
+
+    @field_validator("tolerance", mode="before")
+    @classmethod
+    def _check_tolerance(cls, value: object) -> str:
+        if not isinstance(value, int | str) or not _TOLERANCE.match(str(value)):
+            raise ValueError("Use a number of jobs or a percentage such as '10%'")
+        return str(value)
+
+
+class _DefinitionDocument(StrictModel):
+    name: str = Field(min_length=1, max_length=100)
+    on: Triggers = Field([])
+    jobs: dict[Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")], _StepDocument] = Field(
+        min_length=1, max_length=MAX_STEPS
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class StepDefinition:
+    """One step: a tool run over everything in its scope."""
+
+    step_id: str
+    name: str
+    tool_id: str
+    needs: tuple[str, ...] = ()
+    config: Mapping[str, object] = field(default_factory=dict)
+    config_profile: str | None = None
+    tolerance: str | None = None
+    connector: Connector | None = None
+    """Set if the tool is a connector."""
+
+    @property
+    def tool_name(self) -> str:
+        """The built-in tool's name or the connector's slug."""
+        return self.tool_id if self.connector is None else self.connector.manifest.slug
+
+    def config_faults(self) -> dict[str, str]:
+        """Return a message for each invalid option."""
+        return _config_errors(self.tool_id, self.connector, self.config)
+
+    def takes_option(self, name: str) -> bool:
+        """Return whether the step's tool accepts the option."""
+        return not _config_errors(self.tool_id, self.connector, {name: None})
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """A validated definition: steps in the order in which they were written, free of cycles."""
+
+    name: str
+    steps: tuple[StepDefinition, ...]
+    on: tuple[Trigger, ...] = ()
+    """Events that start a run once the definition is saved."""
+
+    def as_json(self) -> dict[str, object]:
+        """Return the form that is saved and copied to each run."""
+        on = {"on": [trigger.as_json() for trigger in self.on]} if self.on else {}
+        return {"name": self.name, **on, "jobs": {step.step_id: _step_json(step) for step in self.steps}}
+
+    def with_config(self, config: Mapping[str, Mapping[str, object]]) -> "Definition":
+        """Return a copy with options overridden per step. `*` applies to every step that accepts the option.
+
+        Raises:
+            Invalid: A step or option is invalid (`definition.invalid`), an option contains a credential
+                (`definition.inline_secret`), or the options are too large (`definition.too_large`).
+        """
+        if secrets := dict.fromkeys(_inline_secrets(config, "config"), CREDENTIAL_FAULT):
+            raise _inline_secret(secrets)
+        known = {step.step_id for step in self.steps}
+        unknown = {f"config.{name}": "Unknown step" for name in config if name != "*" and name not in known}
+        if unknown:
+            raise Invalid("The config names unknown steps.", code="definition.invalid", fields=unknown)
+        steps = [replace(step, config=_merged_config(step, config)) for step in self.steps]
+        errors = {
+            f"config.{step.step_id}.{name[:64]}": message
+            for step in steps
+            for name, message in step.config_faults().items()
+        }
+        if errors:
+            raise Invalid("The config has invalid options.", code="definition.invalid", fields=errors)
+        return Definition(self.name, tuple(_check_options_size(steps)))
+
+    def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
+        """Return a copy in which each step's profile is replaced by its options, keyed by (tool, profile).
+
+        A step's own options take precedence.
+
+        Raises:
+            Invalid: The combined options are too large (`definition.too_large`).
+        """
+        steps = [
+            step
+            if step.config_profile is None
+            else replace(
+                step,
+                config={**options[step.tool_id, step.config_profile], **step.config},
+                config_profile=None,
+            )
+            for step in self.steps
+        ]
+        return Definition(self.name, tuple(_check_options_size(steps)), self.on)
+
+    def following(self, step_id: str) -> frozenset[str]:
+        """Return the steps that depend on this one, directly or transitively."""
+        found = {step_id}
+        while more := {s.step_id for s in self.steps if found & set(s.needs)} - found:
+            found |= more
+        return frozenset(found - {step_id})
+
+    def only(self, step_ids: Collection[str]) -> "Definition":
+        """Return a copy with only these steps and the dependencies among them."""
+        kept = (step for step in self.steps if step.step_id in step_ids)
+        steps = (replace(s, needs=tuple(need for need in s.needs if need in step_ids)) for s in kept)
+        return Definition(self.name, tuple(steps))
+
+
+def _merged_config(step: StepDefinition, config: Mapping[str, Mapping[str, object]]) -> dict[str, object]:
+    shared = {name: value for name, value in config.get("*", {}).items() if step.takes_option(name)}
+    return {**step.config, **shared, **config.get(step.step_id, {})}
+
+
+def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[str, object]) -> dict[str, str]:
+    if connector is None:
+        return config_faults(tool_id, config)
+    return schema_errors(connector.manifest.option_schema(), config)
+
+
+def option_faults(
+    tool_id: str, options: Mapping[str, object], connector: Connector | None = None, path: str = "options"
+) -> dict[str, str]:
+    """Return a message for each invalid option or inline credential, keyed by its path below `path`."""
+    errors = {
+        f"{path}.{str(name)[:64]}": text for name, text in _config_errors(tool_id, connector, options).items()
+    }
+    return errors | dict.fromkeys(_inline_secrets(options, path), CREDENTIAL_FAULT)
+
+
+def foreign_tools(document: Mapping[str, object]) -> frozenset[str]:
+    """Return the tool names in an unvalidated definition that are not built in and may be connectors."""
+    tools = (step.get("run") for step in _raw_steps(document).values())
+    return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
+
+
+def parse_definition(
+    source: bytes | str | Mapping[str, object], connectors: Mapping[str, Connector] = _NO_CONNECTORS
+) -> Definition:
+    """Parse and validate a definition. `connectors` holds the connectors that steps may use, by slug.
+
+    Raises:
+        Invalid: `definition.invalid`, with one entry in `fields` per error, or `definition.inline_secret` if
+            all errors are credentials in options.
+    """
+    raw = load_definition(source)
+    connectors = {slug: connector for slug, connector in connectors.items() if slug not in TOOLS}
+    # References are checked on the raw steps so that structural errors elsewhere do not hide them.
+    errors = _tool_errors(_raw_steps(raw), connectors) | _dependency_errors(_raw_steps(raw))
+    try:
+        document = _DefinitionDocument.model_validate(dict(raw))
+    except ValidationError as error:
+        invalid = to_invalid(error, "definition", "definition.invalid")
+        invalid.fields |= errors
+        raise invalid from None
+    if set(errors.values()) == {CREDENTIAL_FAULT}:
+        raise _inline_secret(errors)
+    if errors:
+        detail = "The definition is not valid. Correct the listed fields."
+        raise Invalid(detail, code="definition.invalid", fields=errors)
+    steps = tuple(
+        StepDefinition(
+            step_id=step_id,
+            name=step.name or step_id,
+            tool_id=connectors[step.run].tool_id if step.run in connectors else step.run,
+            needs=tuple(step.needs),
+            config=step.config,
+            config_profile=step.config_profile or None,
+            tolerance=step.tolerance,
+            connector=connectors.get(step.run),
+        )
+        for step_id, step in document.jobs.items()
+    )
+    return Definition(document.name, steps, tuple(document.on))
+
+
+def _raw_steps(document: Mapping[str, object]) -> dict[str, dict[str, object]]:
+    jobs = document.get("jobs")
+    if not isinstance(jobs, dict) or len(jobs) > MAX_STEPS:
+        return {}
+    return {str(step_id)[:64]: step if isinstance(step, dict) else {} for step_id, step in jobs.items()}
+
+
+def _tool_errors(
+    steps: Mapping[str, Mapping[str, object]], connectors: Mapping[str, Connector]
+) -> dict[str, str]:
+    errors: dict[str, str] = {}
+    for step_id, step in steps.items():
+        tool, config = step.get("run"), step.get("config")
+        if not isinstance(tool, str):
+            tool = ""
+        elif tool not in TOOLS and tool not in connectors:
+            errors[f"jobs.{step_id}.run"] = f"Unknown tool {tool[:64]!r}; use a built-in tool or a connector"
+        if isinstance(config, dict):
+            errors |= option_faults(tool, config, connectors.get(tool), f"jobs.{step_id}.config")
+    return errors
+
+
+def _inline_secrets(value: object, path: str) -> Iterator[str]:
+    """Yield the paths of inline credentials, recognized by their key or by their format."""
+    left = [(path, value)]
+    while left:
+        path, value = left.pop()
+        if isinstance(value, Mapping) and not is_reference(value):
+            inside = [(str(key), f"{path}.{str(key)[:64]}"[:_MAX_PATH], item) for key, item in value.items()]
+            yield from (inner for key, inner, item in inside if _is_secret(key, item))
+            left += [(inner, item) for key, inner, item in inside if not _is_secret(key, item)]
+        elif isinstance(value, list):
+            left += [(f"{path}.{number}"[:_MAX_PATH], item) for number, item in enumerate(value)]
+        elif isinstance(value, str):
+            header = _HEADER.match(value)
+            if _INLINE_CREDENTIAL.search(value) or (header and is_credential_name(header[1])):
+                yield path
+
+
+def _is_secret(key: str, item: object) -> bool:
+    return is_credential_name(key) and not (item is None or isinstance(item, bool) or is_reference(item))
+
+
+def _inline_secret(fields: dict[str, str]) -> Invalid:
+    return Invalid(CREDENTIAL_FAULT, code="definition.inline_secret", fields=fields)
+
+
+def _check_options_size(steps: Iterable[StepDefinition]) -> Iterator[StepDefinition]:
+    size = 0
+    for step in steps:
+        try:
+            size += len(orjson.dumps(step.config, option=orjson.OPT_NON_STR_KEYS))
+        except orjson.JSONEncodeError as error:
+            detail = "Options must be plain JSON, nested fewer than 255 levels deep."
+            fields = {f"config.{step.step_id}": detail}
+            raise Invalid(detail, code="definition.invalid", fields=fields) from error
+        if size > MAX_OPTIONS_BYTES:
+            detail = f"The options of all steps exceed {MAX_OPTIONS_BYTES} bytes in total. Shorten them."
+            raise Invalid(detail, code="definition.too_large", fields={"config": detail})
+        yield step
+
+
+def _dependency_errors(steps: Mapping[str, Mapping[str, object]]) -> dict[str, str]:
+    errors: dict[str, str] = {}
+    blocked: dict[str, set[str]] = {}
+    for step_id, step in steps.items():
+        raw = step.get("needs")
+        needs = {need for need in raw if isinstance(need, str)} if isinstance(raw, list) else set()
+        if unknown := needs - steps.keys():
+            errors[f"jobs.{step_id}.needs"] = f"Unknown step {min(unknown)[:64]!r}; use a key of 'jobs'"
+        blocked[step_id] = needs - unknown
+    while ready := {step_id for step_id, needs in blocked.items() if not needs}:
+        blocked = {step_id: needs - ready for step_id, needs in blocked.items() if needs}
+    cycle = "The step depends on a cycle; remove one of the dependencies"
+    return {f"jobs.{step_id}.needs": cycle for step_id in blocked} | errors
+
+
+def _step_json(step: StepDefinition) -> dict[str, object]:
+    raw: dict[str, object] = {"name": step.name, "run": step.tool_name}
+    if step.needs:
+        raw["needs"] = list(step.needs)
+    if step.config:
+        raw["config"] = dict(step.config)
+    if step.config_profile:
+        raw["config_profile"] = step.config_profile
+    if step.tolerance:
+        raw["tolerance"] = step.tolerance
+    return raw
+
+
+def load_definition(source: bytes | str | Mapping[str, object]) -> Mapping[str, object]:
+    """Parse a YAML or JSON definition without validating it.
+
+    Raises:
+        Invalid: `definition.invalid` if the source is too large or malformed.
+    """
+    if isinstance(source, Mapping):
+        return source
+    try:
+        return load_document(source, "a definition", MAX_SOURCE_BYTES)
+    except Unreadable as error:
+        raise Invalid(f"The definition is not valid: {error}", code="definition.invalid") from error
+
+
+BUILTIN: Final[Mapping[str, Definition]] = {
+    "domain_discovery": parse_definition(
+        {
+            "name": "domain_discovery",
+            "jobs": {
+                "subdomains": {"name": "Subdomains", "run": "dnsprobe"},
+                "ports": {"name": "Open ports", "run": "portprobe", "needs": ["subdomains"]},
+                "http": {"name": "Web services", "run": "webprobe", "needs": ["ports"]},
+                "urls": {"name": "URLs", "run": "webcrawl", "needs": ["http"]},
+                "findings": {"name": "Findings", "run": "webcheck", "needs": ["http"]},
+            },
+        }
+    ),
+}
+"""The built-in definitions, by name."""

@@ -1,0 +1,196 @@
+"""Config profiles: named sets of tool options that workflow steps use as defaults.
+
+A run copies the options when it starts, so changing or deleting a profile affects only later runs.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+import orjson
+from sqlalchemy import delete, select, tuple_
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.core import names
+from runlane.core.errors import Invalid
+from runlane.core.secret_refs import names_in
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import Quota, require_found
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.tables import config_profiles
+from runlane.registry.definitions import connectors
+from runlane.registry.definitions.model import CREDENTIAL_FAULT, Definition, option_faults
+from runlane.tools import TOOLS
+from runlane.tools.connectors import Connector
+
+QUOTA: Final = Quota("config_profile", config_profiles, 500)
+MAX_OPTIONS_BYTES: Final = 64 * 1024
+
+ORDERS: Final[Orders] = {
+    "created_at": (config_profiles.c.id,),
+    "name": (config_profiles.c.name, config_profiles.c.id),
+    "tool": (config_profiles.c.tool_id, config_profiles.c.id),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class NewProfile:
+    """A request to save a profile. `tool_id` names a built-in tool or a connector."""
+
+    workspace_id: UUID
+    tool_id: str
+    name: str
+    options: Mapping[str, object]
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigProfileRow:
+    """A stored profile, unique by workspace, tool and name."""
+
+    id: UUID
+    workspace_id: UUID
+    tool_id: str
+    name: str
+    options: dict[str, object]
+    created_at: datetime
+
+
+_COLUMNS: Final = query.columns(config_profiles, ConfigProfileRow)
+_TOOL_AND_NAME: Final = tuple_(config_profiles.c.tool_id, config_profiles.c.name)
+
+
+async def save_profile(conn: Connection, request: NewProfile, act: Act) -> ConfigProfileRow:
+    """Create a profile or replace its options. Idempotent: only a change is audited.
+
+    Raises:
+        Invalid: `tool.unknown`; `config_profile.invalid`, listing every invalid option;
+            `definition.inline_secret`, if inline credentials are the only errors; `config_profile.too_large`.
+        Conflict: `config_profile.too_many`.
+    """
+    connector = await _find_connector(conn, request)
+    _validate_options(request, connector)
+    tool_id = request.tool_id if connector is None else connector.tool_id
+    # The profile being replaced does not count, so it can be updated when the quota is full.
+    await QUOTA.reserve(conn, request.workspace_id, _TOOL_AND_NAME.not_in([(tool_id, request.name)]))
+    options = dict(request.options)
+    is_changed = query.old(config_profiles.c.options).is_distinct_from(config_profiles.c.options)
+    (record,) = await query.fetch_records(
+        conn,
+        insert(config_profiles)
+        .values(workspace_id=request.workspace_id, tool_id=tool_id, name=request.name, options=options)
+        .on_conflict_do_update(index_elements=["workspace_id", "tool_id", "name"], set_={"options": options})
+        .returning(*_COLUMNS, is_changed.label("is_changed")),
+    )
+    profile = query.to_row(record, ConfigProfileRow)
+    if record["is_changed"]:
+        await _audit(conn, profile, act, Action.CONFIG_PROFILE)
+    return profile
+
+
+async def delete_profile(
+    conn: Connection, workspace_id: UUID, profile_id: UUID, act: Act
+) -> ConfigProfileRow:
+    """Delete a profile. Workflows that still refer to it can no longer be started.
+
+    Raises:
+        NotFound: `config_profile.not_found`.
+    """
+    statement = (
+        delete(config_profiles)
+        .where(config_profiles.c.workspace_id == workspace_id, config_profiles.c.id == profile_id)
+        .returning(*_COLUMNS)
+    )
+    row = await query.fetch_optional(conn, statement, ConfigProfileRow)
+    profile = require_found(row, "config_profile", profile_id, "See `runlane config-profile list`.")
+    await _audit(conn, profile, act, Action.CONFIG_PROFILE_DELETE)
+    return profile
+
+
+async def list_profiles(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ConfigProfileRow]:
+    """Return one page of a workspace's profiles, newest first by default."""
+    statement = select(*_COLUMNS).where(config_profiles.c.workspace_id == workspace_id)
+    return await fetch_page(conn, statement, ORDERS, page, ConfigProfileRow)
+
+
+async def with_profiles(conn: Connection, workspace_id: UUID, definition: Definition) -> Definition:
+    """Return the definition with each step's profile merged into its options.
+
+    Raises:
+        Invalid: `config_profile.unknown`, listing every step whose profile is missing;
+            `definition.too_large`.
+    """
+    references = {
+        step.step_id: (step.tool_id, step.config_profile) for step in definition.steps if step.config_profile
+    }
+    if not references:
+        return definition
+    statement = select(*_COLUMNS).where(
+        config_profiles.c.workspace_id == workspace_id, _TOOL_AND_NAME.in_(set(references.values()))
+    )
+    profiles = await query.fetch_all(conn, statement, ConfigProfileRow)
+    options = {(profile.tool_id, profile.name): profile.options for profile in profiles}
+    errors = {
+        f"jobs.{step_id}.config_profile": f"Tool '{tool_id}' has no config profile '{name}'."
+        for step_id, (tool_id, name) in references.items()
+        if (tool_id, name) not in options
+    }
+    if errors:
+        detail = "The definition refers to unknown config profiles. See `runlane config-profile list`."
+        raise Invalid(detail, code="config_profile.unknown", fields=errors)
+    return definition.with_profiles(options)
+
+
+async def _find_connector(conn: Connection, request: NewProfile) -> Connector | None:
+    """Return the profile's connector, or None for a built-in tool."""
+    if request.tool_id in TOOLS:
+        return None
+    found = await connectors.named(conn, request.workspace_id, [request.tool_id])
+    if request.tool_id not in found:
+        detail = f"Unknown tool '{request.tool_id}'. Use a built-in tool or a registered connector."
+        raise Invalid(detail, code="tool.unknown", fields={"tool": detail})
+    return found[request.tool_id]
+
+
+def _validate_options(request: NewProfile, connector: Connector | None) -> None:
+    errors = option_faults(request.tool_id, request.options, connector)
+    if errors and all(error is CREDENTIAL_FAULT for error in errors.values()):
+        raise Invalid(CREDENTIAL_FAULT, code="definition.inline_secret", fields=errors)
+    if errors:
+        detail = f"The options are not valid for tool '{request.tool_id}'."
+        raise Invalid(detail, code="config_profile.invalid", fields=errors)
+    if (size := len(orjson.dumps(request.options))) > MAX_OPTIONS_BYTES:
+        detail = f"The options take {size} bytes as JSON. Reduce them to at most {MAX_OPTIONS_BYTES}."
+        raise Invalid(detail, code="config_profile.too_large", fields={"options": detail})
+
+
+async def _audit(conn: Connection, profile: ConfigProfileRow, act: Act, action: Action) -> None:
+    subject = names.config_profile_subject(profile.id)
+    await tell(
+        conn, act, RuleDeed(action, profile.workspace_id, subject, f"{profile.tool_id}: {profile.name}")
+    )
+
+
+_NAMES: Final = "SELECT name FROM secrets WHERE workspace_id = $1 AND name = ANY($2::text[])"
+
+
+async def require_secrets(conn: Connection, workspace_id: UUID, definition: Definition) -> None:
+    """Passes if all secrets are there that the options of a definition refer to.
+
+    Raises:
+        Invalid: `secret.unknown`, with every step that refers to one that is not.
+    """
+    wanted = {step.step_id: names_in(step.config) for step in definition.steps}
+    if not (every := frozenset().union(*wanted.values())):
+        return
+    known = {row["name"] for row in await conn.fetch(_NAMES, workspace_id, sorted(every))}
+    faults = {
+        f"jobs.{step_id}.config": f"no such secret: {', '.join(sorted(found - known))}"[:300]
+        for step_id, found in wanted.items()
+        if found - known
+    }
+    if faults:
+        raise Invalid("the options refer to unknown secrets", code="secret.unknown", fields=faults)

@@ -1,0 +1,1 @@
+"""Server-side records of scan workers: enrollment, credentials, presence and routing."""

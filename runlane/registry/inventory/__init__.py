@@ -1,0 +1,1 @@
+"""Assets, services, URLs and findings merged from scan results."""

@@ -1,0 +1,1 @@
+"""The job pipeline: admission, dispatch, claims, staging and finalization."""

@@ -1,0 +1,1 @@
+"""State machines and shared events of jobs, steps and runs."""

@@ -1,0 +1,1 @@
+"""Restrictions on scanning: pauses, limits, blackout windows and exclusions."""

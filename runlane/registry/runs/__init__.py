@@ -1,0 +1,1 @@
+"""Starting, inspecting, cancelling and repeating runs."""

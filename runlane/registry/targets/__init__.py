@@ -1,0 +1,1 @@
+"""Scan targets, target groups and internal networks."""

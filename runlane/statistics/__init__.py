@@ -1,0 +1,1 @@
+"""Daily statistics and inventory summaries."""

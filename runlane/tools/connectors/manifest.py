@@ -1,0 +1,255 @@
+"""The connector manifest: its validation, and the tool and adapter that it defines."""
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, field_validator
+
+from runlane.core.documents import Unreadable, load_document
+from runlane.core.errors import Invalid
+from runlane.core.validation import StrictModel, to_invalid
+from runlane.tools import TOOLS, Category, FansOut, Shape, Tool, Toolset
+from runlane.tools.adapters.adapter import Adapter, Command, Each, Reader, ToolJob, Workplace
+from runlane.tools.adapters.nmap import XmlReader
+from runlane.tools.adapters.options import Options, Schema
+from runlane.tools.connectors.arguments import expand_arguments, placeholder_error
+from runlane.tools.connectors.options import (
+    DeclaredOptions,
+    ShortArgument,
+    option_type,
+    option_value,
+    require_printable,
+)
+from runlane.tools.connectors.records import RecordReader, job_line
+
+MAX_SOURCE_BYTES: Final = 64 * 1024
+MAX_BATCH_S: Final = 86_400
+
+_REGISTRY: Final = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,252}[a-z0-9])?(?::[0-9]{1,5})?")
+_IMAGE_PATH: Final = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,126}[a-z0-9])?")
+_PROGRAM: Final = re.compile(r"/[A-Za-z0-9._/+-]{1,254}")
+
+_ISOLATED: Final = "Container isolation cannot be relaxed; remove this key"
+_DOCKER_KEY_HINTS: Final[Mapping[str, str]] = {
+    **dict.fromkeys(("privileged", "cap_add", "capabilities", "devices", "device_requests"), _ISOLATED),
+    **dict.fromkeys(("mounts", "volumes", "binds", "volumes_from", "ports"), _ISOLATED),
+    **dict.fromkeys(("network_mode", "pid_mode", "ipc_mode", "userns_mode", "security_opt"), _ISOLATED),
+    **dict.fromkeys(("env", "environment"), "Pass options as arguments or on standard input instead"),
+    "user": "The worker chooses an unprivileged user; remove this key",
+    "tag": "Tags are mutable; pin the image with 'digest' instead",
+}
+
+
+class Network(StrEnum):
+    """The network that a container is attached to."""
+
+    NONE = "none"
+    TARGETS = "targets"  # a network that the worker's operator created, never the host network
+
+
+class Input(StrEnum):
+    """How a container receives its job."""
+
+    ARGV = "argv"
+    STDIN = "stdin"  # one line of JSON
+
+
+class Output(StrEnum):
+    """The format of a container's standard output."""
+
+    RECORDS = "records"
+    NMAP_XML = "nmap-xml"
+
+
+class Limits(StrictModel):
+    """Resource limits per container, and the size and concurrency of a batch."""
+
+    memory_mb: int = Field(default=256, ge=8, le=65_536, description="Memory limit. Swap is disabled.")
+    cpus: float = Field(default=1.0, ge=0.05, le=64)
+    pids: int = Field(default=128, ge=1, le=4_096)
+    tmpfs_mb: int = Field(default=16, ge=0, le=4_096, description="Size of /tmp, the only writable path.")
+    timeout_s: float = Field(default=300.0, ge=1, le=14_400, description="Timeout of one job.")
+    silence_s: float = Field(default=60.0, ge=1, le=14_400, description="Maximum time without output.")
+    output_mb: int = Field(default=16, ge=1, le=256, description="Maximum size of the standard output.")
+    parallelism: int = Field(default=2, ge=1, le=32, description="Concurrent containers per batch.")
+    max_batch: int = Field(default=6, ge=1, le=100, description="Jobs per batch.")
+
+    @field_validator("max_batch")
+    @classmethod
+    def _check_duration(cls, jobs: int, info: ValidationInfo) -> int:
+        if math.ceil(jobs / info.data.get("parallelism", jobs)) * info.data.get("timeout_s", 0) > MAX_BATCH_S:
+            raise ValueError(f"A batch could take more than {MAX_BATCH_S} s; lower max_batch or timeout_s")
+        return jobs
+
+
+def _check_placeholder(argument: str, info: ValidationInfo) -> str:
+    fans_out = info.data.get("fans_out", FansOut.WEB_SERVICES)
+    has_address = info.data.get("network") is not Network.NONE
+    if error := placeholder_error(argument, fans_out, info.data.get("options"), has_address=has_address):
+        raise ValueError(error)
+    return argument
+
+
+_Argument = Annotated[str, Field(min_length=1, max_length=1_000), AfterValidator(require_printable)]
+
+
+class Manifest(StrictModel):
+    """A connector's image, command line, options and limits."""
+
+    # Order matters: a validator finds only the valid fields above its own in `info.data`.
+    slug: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="The tool name that steps use.")
+    name: Annotated[str, Field(min_length=1, max_length=100), AfterValidator(require_printable)]
+    version: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._+-]{0,49}$")
+    category: Category = Field(strict=False, description="The kind of records that the tool produces.")
+    fans_out: FansOut = Field(strict=False, description="A step creates one job for each of these.")
+    image: str = Field(max_length=255, description="The image repository, without a tag or digest.")
+    digest: str = Field(pattern=r"^sha256:[0-9a-f]{64}$", description="The image ID or repository digest.")
+    network: Network = Field(strict=False)
+    options: DeclaredOptions = Field(default_factory=dict)
+    entrypoint: list[_Argument] = Field(
+        min_length=1, max_length=16, description="The program's absolute path and its fixed arguments."
+    )
+    argv: list[Annotated[_Argument, AfterValidator(_check_placeholder)]] = Field([], max_length=64)
+    ipv6: list[ShortArgument] = Field([], max_length=8, description="Replaces {ipv6} for IPv6 targets.")
+    input: Input = Field(strict=False)
+    output: Output = Field(strict=False)
+    limits: Limits = Field(default_factory=Limits)
+
+    @field_validator("slug")
+    @classmethod
+    def _check_slug(cls, slug: str) -> str:
+        if slug in TOOLS:
+            raise ValueError("A built-in tool has this name; choose another")
+        return slug
+
+    @field_validator("image")
+    @classmethod
+    def _check_image(cls, image: str) -> str:
+        first, *rest = image.split("/")
+        if not (_REGISTRY if rest else _IMAGE_PATH).fullmatch(first) or not all(
+            map(_IMAGE_PATH.fullmatch, rest)
+        ):
+            raise ValueError("Use a lower-case repository name without a tag or digest")
+        return image
+
+    @field_validator("network", mode="before")
+    @classmethod
+    def _reject_host_network(cls, network: object) -> object:
+        if network == "host":
+            raise ValueError("Use 'targets'; host networking is refused because it exposes the worker")
+        return network
+
+    @field_validator("entrypoint")
+    @classmethod
+    def _check_entrypoint(cls, arguments: list[str]) -> list[str]:
+        if not _PROGRAM.fullmatch(arguments[0]):
+            raise ValueError("Start with the absolute path of the program in the image")
+        if any("{" in argument or "}" in argument for argument in arguments):
+            raise ValueError("Move placeholders to 'argv'")
+        return arguments
+
+    @field_validator("output")
+    @classmethod
+    def _check_output(cls, output: Output, info: ValidationInfo) -> Output:
+        if output is Output.NMAP_XML and (
+            info.data.get("category") not in {Category.PORTS_SCANNER, None}
+            or info.data.get("network") is Network.NONE
+            or "ports" not in info.data.get("options", ["ports"])
+        ):
+            raise ValueError(
+                "This format requires category ports_scanner, network targets and a ports option"
+            )
+        return output
+
+    def tool(self) -> Tool:
+        """Return the tool description that the server uses to dispatch jobs."""
+        return Tool(
+            name=self.slug,
+            category=self.category,
+            fans_out=self.fans_out,
+            timeout_s=self.limits.timeout_s,
+            parallelism=self.limits.parallelism,
+            toolset=Toolset.CONTAINER,
+            shape=Shape.EACH,
+            max_batch=self.limits.max_batch,
+            large_max_batch=self.limits.max_batch,
+            version=self.version,
+        )
+
+    def option_schema(self) -> Schema:
+        """Return the options that a step may set, in addition to the common ones."""
+        return {name: option_type(option) for name, option in self.options.items()}
+
+    def adapter(self) -> Adapter:
+        """Return the adapter with which a worker runs one container per job."""
+        return Adapter(
+            programs=(),
+            schema=self.option_schema(),
+            way=Each((self._stage,)),
+            silence_s=self.limits.silence_s,
+            needs_address=self.network is Network.TARGETS,
+            address_space_bytes=None,
+        )
+
+    def as_json(self) -> dict[str, object]:
+        """Return the stored form, with defaults filled in, which `read_manifest` accepts."""
+        return self.model_dump(mode="json")
+
+    def _stage(self, job: ToolJob, options: Options, _place: Workplace) -> tuple[Command, Reader]:
+        arguments = expand_arguments(self.argv, job, options, declared=self.options, ipv6=self.ipv6)
+        values = {name: option_value(name, option, options) for name, option in self.options.items()}
+        stdin = job_line(job, values, options) if self.input is Input.STDIN else b""
+        command = Command((*self.entrypoint, *arguments), stdin)
+        if self.output is Output.RECORDS:
+            return command, RecordReader(job.job_id)
+        return command, XmlReader(job.address or job.host, str(values["ports"]))
+
+
+@dataclass(frozen=True, slots=True)
+class Connector:
+    """A registered manifest. Steps refer to it by slug, jobs by `tool_id`."""
+
+    tool_id: str
+    manifest: Manifest
+
+
+def read_manifest(raw: object) -> Manifest:
+    """Validate a manifest document.
+
+    Raises:
+        Invalid: `connector.invalid`, with one entry in `fields` per error.
+    """
+    try:
+        return Manifest.model_validate(raw)
+    except ValidationError as error:
+        invalid = to_invalid(error, "manifest", "connector.invalid")
+    invalid.fields = {key: _DOCKER_KEY_HINTS.get(key.lower(), text) for key, text in invalid.fields.items()}
+    raise invalid
+
+
+def load_manifest(source: bytes | str) -> Mapping[str, object]:
+    """Parse a YAML or JSON manifest without validating it.
+
+    Raises:
+        Invalid: `connector.invalid` if the source is too large or malformed.
+    """
+    try:
+        return load_document(source, "a manifest", MAX_SOURCE_BYTES)
+    except Unreadable as error:
+        fields = {"manifest": str(error)}
+        raise Invalid("The manifest cannot be parsed.", code="connector.invalid", fields=fields) from error
+
+
+def manifest_schema() -> str:
+    """Return the JSON Schema for editors. It omits the rules that span several fields."""
+    schema = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "$comment": "Generated by `runlane docs`. Do not edit.",
+        **Manifest.model_json_schema(),
+    }
+    return json.dumps(schema, indent=1, sort_keys=True, ensure_ascii=False) + "\n"

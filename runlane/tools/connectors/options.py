@@ -1,0 +1,134 @@
+"""The options that a connector manifest can declare for workflow steps to set."""
+
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal, TypeAlias
+
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
+
+from runlane.core.validation import StrictModel, raise_nested
+from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.options import COMMON, FLAG, PORTS, Options, OptionType, choice, integer
+from runlane.tools.portlists import format_ports
+
+_MAX_INTEGER: Final = 2**31 - 1
+
+
+def require_printable(text: str) -> str:
+    """Reject line breaks and control characters."""
+    if not text.isprintable():
+        raise ValueError("Use a single line of printable characters")
+    return text
+
+
+ShortArgument = Annotated[str, Field(min_length=1, max_length=200), AfterValidator(require_printable)]
+_Integer = Annotated[int, Field(ge=0, le=_MAX_INTEGER)]
+_Word = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.,-]{0,63}$")]
+
+
+class IntegerOption(StrictModel):
+    """An integer from `low` to `high`, inclusive."""
+
+    type: Literal["whole"]
+    low: _Integer = 0
+    high: _Integer = _MAX_INTEGER
+    default: _Integer
+
+    @field_validator("high", "default")
+    @classmethod
+    def _check_range(cls, value: int, info: ValidationInfo) -> int:
+        low, high = info.data.get("low", 0), info.data.get("high", _MAX_INTEGER)
+        if not low <= value <= high:
+            raise ValueError(f"Use an integer from {low} to {high}")
+        return value
+
+
+class ChoiceOption(StrictModel):
+    """One of the words listed in `of`."""
+
+    type: Literal["choice"]
+    of: list[_Word] = Field(min_length=1, max_length=32)
+    default: _Word
+
+    @field_validator("default")
+    @classmethod
+    def _check_listed(cls, value: str, info: ValidationInfo) -> str:
+        if value not in info.data.get("of", [value]):
+            raise ValueError("Use one of the words listed in 'of'")
+        return value
+
+
+class FlagOption(StrictModel):
+    """A boolean whose placeholder expands to `argv` when it is true."""
+
+    type: Literal["flag"]
+    default: bool = False
+    argv: list[ShortArgument] = Field([], max_length=16)
+
+
+class PortsOption(StrictModel):
+    """A port list, which defaults to the common ports."""
+
+    type: Literal["ports"]
+
+
+Option: TypeAlias = IntegerOption | ChoiceOption | FlagOption | PortsOption
+
+_MODELS: Final[Mapping[str, type[Option]]] = {
+    "whole": IntegerOption,
+    "choice": ChoiceOption,
+    "flag": FlagOption,
+    "ports": PortsOption,
+}
+
+
+def _parse_option(raw: object) -> Option:
+    # Left to itself, a discriminated union inserts its tag into error paths: options.rate.whole.low.
+    tag = raw.get("type") if isinstance(raw, dict) else None
+    if not isinstance(tag, str) or tag not in _MODELS:
+        raise_nested({"type": f"An option is an object whose type is one of: {', '.join(_MODELS)}"})
+    return _MODELS[str(tag)].model_validate(raw)
+
+
+def _check_name(name: str) -> str:
+    if name in COMMON:
+        raise ValueError("Every tool already has an option with this name; choose another")
+    return name
+
+
+def _check_port_options(options: dict[str, Option]) -> dict[str, Option]:
+    names = [name for name, option in options.items() if option.type == "ports" and name != "ports"]
+    raise_nested(dict.fromkeys(names, "An option of type 'ports' must be named 'ports'"))
+    return options
+
+
+DeclaredOptions = Annotated[
+    dict[
+        Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]{0,31}$"), AfterValidator(_check_name)],
+        Annotated[Option, Field(discriminator="type"), BeforeValidator(_parse_option)],
+    ],
+    Field(max_length=32, json_schema_extra={"additionalProperties": False}),
+    AfterValidator(_check_port_options),
+]
+
+
+def option_type(option: Option) -> OptionType:
+    """Return the validator for the values that a step may give the option."""
+    if option.type == "whole":
+        return integer(option.low, option.high)
+    if option.type == "choice":
+        return choice(*option.of)
+    return FLAG if option.type == "flag" else PORTS
+
+
+def option_value(name: str, option: Option, options: Options) -> object:
+    """Return the step's value for an option, or its default. Port lists omit excluded ports.
+
+    Raises:
+        BadTarget: Every port is excluded.
+    """
+    if option.type != "ports":
+        value = options.values.get(name)
+        return option.default if value is None else value
+    if ports := format_ports(options.ports(name)):
+        return ports
+    raise BadTarget("There is nothing to scan because every port is excluded.")

@@ -1,0 +1,303 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Complete: an item is done, what waited for it is one nearer to its turn, and what follows is enqueued.
+
+The item and all that wait for it are locked in the order of their ids. Who waits is read again by a later
+statement: one that is enqueued meanwhile had to lock the item first, so it is either seen here or sees that
+the item is done.
+
+Fail: an attempt went wrong. A transient failure is charged and repeated later, until the budget is spent.
+
+What fails for good keeps its error, has a dead letter that outlives a retry by hand, and holds back all that
+waits for it.
+
+Why a worker's word about an item counts for nothing: nobody has to guess from the rows.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from runlane.bus import outbox
+from runlane.db.connection import Connection, Record
+from runlane.events import Envelope
+from runlane.work import events
+from runlane.work.enqueue import NOTIFY, enqueue
+from runlane.work.guards import found_work_may
+from runlane.work.leases import columns
+from runlane.work.model import (
+    MAX_ITEMS,
+    AttemptOutcome,
+    Enqueued,
+    Failed,
+    Finished,
+    Held,
+    NewItem,
+    Refusal,
+    Settled,
+    Settlement,
+    add_usage,
+    clean_error,
+    clean_usage,
+)
+from runlane.work.states import WorkStatus, WorkVerb
+
+# The attempts of an archived item are in its archive, and its state says enough.
+_STATES: Final = """
+SELECT w.workspace_id, w.id, r.token, w.status, w.epoch, w.attempt, w.lease_token = r.token AS is_last,
+  a.attempt AS its_attempt, a.epoch AS its_epoch
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
+JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.token = r.token
+"""
+
+
+async def find_refusals(conn: Connection, held: Sequence[Held]) -> dict[Held, Refusal | None]:
+    """Why each of these claims is over; None: its item was done under this very claim."""
+    if not held:
+        return {}
+    rows = await conn.fetch(_STATES, *columns(held))
+    found = {Held(row["workspace_id"], row["id"], row["token"]): _reason(row) for row in rows}
+    return {each: found.get(each, Refusal.UNKNOWN) for each in held}
+
+
+def _reason(row: Record) -> Refusal | None:
+    match WorkStatus(row["status"]):
+        case WorkStatus.DONE:
+            return None if row["is_last"] else Refusal.DONE
+        case WorkStatus.CANCELLED:
+            return Refusal.CANCELLED
+        case WorkStatus.FAILED:
+            return Refusal.FAILED
+        case _:
+            return _reason_of_live(row)
+
+
+def _reason_of_live(row: Record) -> Refusal:
+    if row["its_attempt"] is None:
+        return Refusal.UNKNOWN
+    if row["its_epoch"] < row["epoch"]:
+        return Refusal.RESET
+    return Refusal.NEWER if row["its_attempt"] < row["attempt"] else Refusal.ENDED
+
+
+# No join: one that was planned for a table without rows reads all of it. Ids are unique among workspaces.
+# Index: work_item_edges_dependents.
+_OPEN_EDGES: Final = (
+    "e.workspace_id = ANY($1::uuid[]) AND e.dep_id = ANY($2::uuid[]) AND e.satisfied_at IS NULL"
+)
+
+_LOCK: Final = f"""
+WITH named AS MATERIALIZED (
+  SELECT * FROM unnest($1::uuid[], $2::uuid[]) AS n (workspace_id, id)
+), wanted AS MATERIALIZED (
+  SELECT workspace_id, id FROM named
+  UNION
+  SELECT e.workspace_id, e.item_id FROM work_item_edges e WHERE {_OPEN_EDGES}
+)
+SELECT 1 FROM wanted n JOIN work_items w ON w.workspace_id = n.workspace_id AND w.id = n.id
+ORDER BY w.id FOR NO KEY UPDATE OF w
+"""
+
+# The last claim may complete a runnable item, too: its lease was taken back, and nobody has claimed it since.
+_COMPLETE: Final = f"""
+WITH moved AS (
+  UPDATE work_items w
+  SET status = '{WorkStatus.DONE}', ended_at = clock_timestamp(), lease_expires_at = NULL, losses = 0
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::jsonb[]) AS f (workspace_id, id, token, usage)
+  WHERE w.workspace_id = f.workspace_id AND w.id = f.id AND w.lease_token = f.token
+    AND {found_work_may(WorkVerb.COMPLETE)}
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.lease_token, f.usage,
+    old.status <> '{WorkStatus.RUNNING}' AS is_late
+), noted AS (
+  UPDATE work_attempts a
+  SET ended_at = clock_timestamp(), usage = m.usage,
+      lease_until = CASE WHEN m.is_late THEN a.lease_until ELSE clock_timestamp() END,
+      outcome = CASE WHEN m.is_late THEN '{AttemptOutcome.LATE_DONE}' ELSE '{AttemptOutcome.DONE}' END
+  FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
+)
+SELECT * FROM moved ORDER BY id
+"""
+
+_SATISFY: Final = f"""
+UPDATE work_item_edges e SET satisfied_at = clock_timestamp()
+WHERE {_OPEN_EDGES}
+RETURNING e.workspace_id, e.item_id
+"""
+
+_READY: Final = f"""
+WITH fewer AS MATERIALIZED (
+  SELECT w.workspace_id, w.id, f.edges
+  FROM unnest($1::uuid[], $2::uuid[], $3::int[]) AS f (workspace_id, id, edges)
+  JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+)
+UPDATE work_items w
+SET open_deps = w.open_deps - f.edges,
+    status = CASE WHEN w.open_deps = f.edges AND {found_work_may(WorkVerb.READY)}
+                  THEN '{WorkStatus.RUNNABLE}' ELSE w.status END
+FROM fewer f WHERE w.workspace_id = f.workspace_id AND w.id = f.id
+RETURNING w.status
+"""
+
+
+async def complete(conn: Connection, finished: Sequence[Finished]) -> list[Settlement]:
+    """Completes items, and enqueues what follows from them; answers in their order.
+
+    A word that counts for nothing says why. A second call finds the items done, and enqueues nothing.
+
+    Raises:
+        Invalid: a follow-up cannot be enqueued, as `enqueue`; nothing of the call counts.
+    """
+    if not finished:
+        return []
+    held = [each.held for each in finished]
+    workspaces, ids, tokens = columns(held)
+    await conn.execute(_LOCK, workspaces, ids)
+    usage = [clean_usage(each.usage) for each in finished]
+    rows = await conn.fetch(_COMPLETE, workspaces, ids, tokens, usage)
+    await add_usage(conn, rows)
+    await _release_dependents(conn, rows)
+    await outbox.insert(conn, [events.done(row, is_late=row["is_late"]) for row in rows])
+    moved = {Held(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
+    enqueued = await _follow_up(conn, {e.held: e for e in finished if e.held in moved}.values())
+    refused = await find_refusals(conn, [each for each in held if each not in moved])
+    return [_settlement(each, moved.get(each), refused.get(each), enqueued.get(each, ())) for each in held]
+
+
+async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
+    """Lets those that wait for what is done wait for less, and wakes workers when some wait for nothing."""
+    if not done:
+        return
+    edges = await conn.fetch(_SATISFY, [row["workspace_id"] for row in done], [row["id"] for row in done])
+    if not edges:
+        return
+    fewer = Counter((row["workspace_id"], row["item_id"]) for row in edges)
+    waiting = await conn.fetch(_READY, [w for w, _ in fewer], [i for _, i in fewer], list(fewer.values()))
+    if any(row["status"] == WorkStatus.RUNNABLE for row in waiting):
+        await conn.execute(NOTIFY)
+
+
+async def _follow_up(conn: Connection, finished: Iterable[Finished]) -> dict[Held, tuple[Enqueued, ...]]:
+    """Enqueues what follows, as much in one call as it takes."""
+    enqueued: dict[Held, tuple[Enqueued, ...]] = {}
+    for portion in _portions(finished):
+        items: list[NewItem] = []
+        for each in portion:
+            start = len(items)
+            items += [_shifted(item, start, each.held) for item in each.follow_ups]
+        made = iter(await enqueue(conn, portion[0].held.workspace_id, items))
+        enqueued |= {each.held: tuple(islice(made, len(each.follow_ups))) for each in portion}
+    return enqueued
+
+
+def _portions(finished: Iterable[Finished]) -> Iterator[list[Finished]]:
+    """Those that have follow-ups, of one workspace, and as many as fit into one call."""
+    portion: list[Finished] = []
+    room = MAX_ITEMS
+    for each in sorted(finished, key=lambda one: one.held.workspace_id):
+        if not each.follow_ups:
+            continue
+        if portion and (
+            portion[0].held.workspace_id != each.held.workspace_id or room < len(each.follow_ups)
+        ):
+            yield portion
+            portion, room = [], MAX_ITEMS
+        portion.append(each)
+        room -= len(each.follow_ups)
+    if portion:
+        yield portion
+
+
+def _shifted(item: NewItem, by: int, parent: Held) -> NewItem:
+    """A follow-up at its place among those of all items, which says what it follows from."""
+    after = tuple(dep + by if isinstance(dep, int) else dep for dep in item.after)
+    return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
+
+
+def _settlement(
+    held: Held, is_late: bool | None, refusal: Refusal | None, enqueued: tuple[Enqueued, ...]
+) -> Settlement:
+    if refusal is not None:
+        return Settlement(held.id, Settled.REFUSED, refusal)
+    return Settlement(held.id, Settled.LATE_DONE if is_late else Settled.DONE, enqueued=enqueued)
+
+
+BUDGET: Final = "budget"
+"""Reason of an item whose transient failures are as many as it may have."""
+
+# The claim of what is repeated is void: its worker has said how it ended.
+_FAIL: Final = f"""
+WITH held AS MATERIALIZED (
+  SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
+    f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
+    CASE WHEN f.is_transient THEN '{BUDGET}' ELSE f.reason END AS reason
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
+              $8::text[], $9::jsonb[])
+    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage)
+  JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
+  WHERE w.lease_token = f.token AND {found_work_may(WorkVerb.FAIL)}
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+), moved AS (
+  UPDATE work_items w
+  SET status = CASE WHEN h.is_repeated THEN '{WorkStatus.RUNNABLE}' ELSE '{WorkStatus.FAILED}' END,
+      failures = w.failures + h.is_transient::int, losses = 0, lease_expires_at = NULL,
+      lease_token = CASE WHEN NOT h.is_repeated THEN w.lease_token END,
+      run_after = CASE WHEN h.is_repeated THEN clock_timestamp() + h.delay ELSE w.run_after END,
+      reason = CASE WHEN NOT h.is_repeated THEN h.reason END,
+      ended_at = CASE WHEN NOT h.is_repeated THEN clock_timestamp() END
+  FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason,
+    h.token, h.error, h.usage, h.is_repeated
+), noted AS (
+  UPDATE work_attempts a
+  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), error = m.error, usage = m.usage,
+      outcome = CASE WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}' ELSE '{AttemptOutcome.FAILED}' END
+  FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
+), letters AS (
+  INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
+  SELECT workspace_id, id, epoch, attempt, kind, reason, error FROM moved WHERE NOT is_repeated
+), said AS (
+  UPDATE work_item_details d SET last_error = m.error
+  FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id
+)
+SELECT * FROM moved ORDER BY id
+"""
+
+
+async def fail(conn: Connection, failures: Sequence[Failed]) -> list[Settlement]:
+    """Notes failed attempts, and what becomes of their items; answers in their order.
+
+    A word that counts for nothing says why; so does the second of two calls.
+    """
+    if not failures:
+        return []
+    held = [each.held for each in failures]
+    rows = await conn.fetch(
+        _FAIL,
+        *columns(held),
+        [clean_error(each.error) for each in failures],
+        [each.is_transient for each in failures],
+        [each.max_attempts for each in failures],
+        [each.delay for each in failures],
+        [each.reason for each in failures],
+        [clean_usage(each.usage) for each in failures],
+    )
+    await add_usage(conn, rows)
+    await outbox.insert(conn, [_event(row) for row in rows])
+    moved = {Held(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
+    refused = await find_refusals(conn, [each for each in held if each not in moved])
+    return [_settlement_failing(each, moved.get(each), refused.get(each)) for each in held]
+
+
+def _event(row: Record) -> Envelope:
+    if row["is_repeated"]:
+        return events.retried(row, row["error"])
+    return events.failed(row, row["reason"], row["error"])
+
+
+def _settlement_failing(held: Held, is_repeated: bool | None, refusal: Refusal | None) -> Settlement:
+    if is_repeated is None:  # done under this very claim is over as well
+        return Settlement(held.id, Settled.REFUSED, refusal or Refusal.DONE)
+    return Settlement(held.id, Settled.RETRIED if is_repeated else Settled.FAILED)

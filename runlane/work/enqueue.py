@@ -1,0 +1,337 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Enqueue by a person or a program of theirs: one act on the trail, however many items it makes.
+
+Enqueue: many items with what they wait for, all of them or none.
+
+Whoever completes an item looks for those that wait for it after it has locked the item; here dependencies are
+locked before they are looked at. So whichever comes second sees the first, and no item waits for a dependency
+that was done meanwhile.
+
+What one call enqueues, before any row: who waits for whom, in an order in which each comes after those.
+
+Ids are drawn in that order, so that an item's id is higher than those of its dependencies, and whoever locks
+several items by id meets them in the order in which they are worked on.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
+from typing import Final
+from uuid import UUID
+
+from runlane.bus import outbox
+from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.core import names
+from runlane.core.errors import Invalid
+from runlane.core.json_values import is_unstorable
+from runlane.db.connection import Connection
+from runlane.db.idempotency import hash_body
+from runlane.work.effects import MAX_AFTER, MAX_KEY
+from runlane.work.model import MAX_ITEMS, Enqueued, NewItem, encode_provenance
+from runlane.work.states import WorkStatus
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Items of one call. `order`: places, dependencies first; of several with one key only the first place.
+
+    `first_of`: place → the place that stands for it. `hashes`: of the body, of places that have a key.
+    """
+
+    items: Sequence[NewItem]
+    order: tuple[int, ...]
+    first_of: Sequence[int]
+    hashes: dict[int, bytes]
+
+    def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
+        """The id of a dependency, given those of the places."""
+        return ids[self.first_of[dep]] if isinstance(dep, int) else dep
+
+
+def make_plan(items: Sequence[NewItem]) -> Plan:
+    """Checks what can be checked without the database.
+
+    Raises:
+        Invalid: `work.too_many`, `work.item`, `work.dependency`, `work.cycle`, or
+            `idempotency.body_mismatch` for one key with two bodies. `fields` has every fault of its kind.
+    """
+    if len(items) > MAX_ITEMS:
+        raise Invalid(f"one call takes {MAX_ITEMS} items", code="work.too_many")
+    _require(_faults_of_items(items), "work.item")
+    _require(_faults_of_dependencies(items), "work.dependency")
+    hashes = {place: _hash(items, place) for place, item in enumerate(items) if item.key is not None}
+    first_of = _first_of(items, hashes)
+    return Plan(items, _order(items, first_of), first_of, hashes)
+
+
+def mismatch(key: str) -> Invalid:
+    """The refusal of a key that stands for something else."""
+    return Invalid(
+        "this key was used with another body",
+        code="idempotency.body_mismatch",
+        fields={"key": f"{key} stands for an item with another body"},
+    )
+
+
+def _require(faults: dict[str, str], code: str) -> None:
+    if faults:
+        raise Invalid(next(iter(faults.values())), code=code, fields=faults)
+
+
+def _faults_of_items(items: Sequence[NewItem]) -> dict[str, str]:
+    faults = {}
+    for place, item in enumerate(items):
+        for name, text in (("key", item.key), ("source", item.source)):
+            if text is not None and (not 1 <= len(text) <= MAX_KEY or is_unstorable(text)):
+                faults[f"items.{place}.{name}"] = f"a text of 1 to {MAX_KEY} characters, without NUL"
+        if item.run_after is not None and item.run_after.tzinfo is None:
+            faults[f"items.{place}.run_after"] = "a moment needs its time zone"
+    return faults
+
+
+def _faults_of_dependencies(items: Sequence[NewItem]) -> dict[str, str]:
+    faults = {}
+    for place, item in enumerate(items):
+        where = f"items.{place}.after"
+        if len(item.after) > MAX_AFTER:
+            faults[where] = f"an item has {MAX_AFTER} dependencies at most"
+        elif len(set(item.after)) < len(item.after):
+            faults[where] = "a dependency is named twice"
+        elif place in item.after:
+            faults[where] = "an item cannot wait for itself"
+        elif any(isinstance(dep, int) and not 0 <= dep < len(items) for dep in item.after):
+            faults[where] = "a place that the call does not have"
+    return faults
+
+
+def _hash(items: Sequence[NewItem], place: int) -> bytes:
+    item = items[place]
+    after = [_named(items, place, dep) for dep in item.after]
+    run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
+    return hash_body(
+        [item.kind, item.lane, item.priority, item.source, run_after, sorted(after), item.payload]
+    )
+
+
+def _named(items: Sequence[NewItem], place: int, dep: UUID | int) -> str:
+    """A dependency as it reads alike in every call: by its key, or by how far off it is."""
+    return f"#{items[dep].key or dep - place}" if isinstance(dep, int) else str(dep)
+
+
+def _first_of(items: Sequence[NewItem], hashes: dict[int, bytes]) -> list[int]:
+    by_key: dict[str, int] = {}
+    first_of = []
+    for place, item in enumerate(items):
+        first = place if item.key is None else by_key.setdefault(item.key, place)
+        if item.key is not None and hashes[first] != hashes[place]:
+            raise mismatch(item.key)
+        first_of.append(first)
+    return first_of
+
+
+def _order(items: Sequence[NewItem], first_of: Sequence[int]) -> tuple[int, ...]:
+    graph: TopologicalSorter[int] = TopologicalSorter()
+    for place, item in enumerate(items):
+        if first_of[place] == place:
+            graph.add(place, *(first_of[dep] for dep in item.after if isinstance(dep, int)))
+    try:
+        return tuple(graph.static_order())
+    except CycleError as error:
+        places = error.args[1]
+        fault = " after ".join(str(place) for place in places[:20])
+        raise Invalid(
+            f"items wait for each other: {fault}", code="work.cycle", fields={"items": fault}
+        ) from error
+
+
+_NAMED: Final = 20
+"""Dependencies that a refusal names."""
+
+_BY_KEY: Final = """
+SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
+"""
+
+_LOCK_DEPENDENCIES: Final = """
+SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
+"""
+
+# One time for all, so that they are claimed in the order of their places. By key, so that two calls with the
+# same keys do not wait for each other both ways.
+_ITEMS: Final = f"""
+INSERT INTO work_items
+  (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
+SELECT $1, i.id, i.kind, i.lane,
+  CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
+  i.priority, i.key, i.body_hash, i.source, i.open_deps,
+  coalesce(i.run_after, asked.at + i.delay)
+FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
+            $10::timestamptz[], $11::interval[])
+  AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
+  (SELECT clock_timestamp() AS at) AS asked
+ORDER BY i.key, i.id
+ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING
+"""
+
+_DETAILS: Final = """
+INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
+SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
+FROM unnest($2::uuid[], $3::text[], $4::text[]) AS d (id, payload, provenance)
+"""
+
+_EDGES: Final = """
+INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
+SELECT $1, e.item_id, e.dep_id, CASE WHEN e.is_done THEN clock_timestamp() END
+FROM unnest($2::uuid[], $3::uuid[], $4::bool[]) AS e (item_id, dep_id, is_done)
+"""
+
+NOTIFY: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
+"""Wakes at commit who waits for something that may be claimed."""
+
+
+class _KeyTaken(Exception):
+    """Another transaction has used one of the keys since we looked."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    """One item as it is written. `dependencies`: id → whether it is done."""
+
+    id: UUID
+    item: NewItem
+    body_hash: bytes | None
+    dependencies: dict[UUID, bool]
+
+    @property
+    def open_deps(self) -> int:
+        return sum(not is_done for is_done in self.dependencies.values())
+
+
+async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[Enqueued]:
+    """Enqueues items of a workspace; answers in their order.
+
+    An item whose key is known is the one that is there, if it was asked for in the same words, for ever.
+    A dependency that is done is one that nobody waits for; one that failed or was cancelled is a barrier.
+
+    Raises:
+        Invalid: as `make_plan`; `work.provenance`; `work.dependency_unknown`, so is one of another workspace.
+    """
+    plan = make_plan(items)
+    if not plan.hashes:
+        return await _write(conn, workspace_id, plan, {})
+    while True:  # each turn finds the key that stopped the one before
+        known = await _find_known(conn, workspace_id, plan)
+        try:
+            async with conn.transaction():
+                return await _write(conn, workspace_id, plan, known)
+        except _KeyTaken:
+            continue
+
+
+async def _find_known(conn: Connection, workspace_id: UUID, plan: Plan) -> dict[int, Enqueued]:
+    """Places whose key is that of an item."""
+    keys = [plan.items[place].key for place in plan.hashes]
+    rows = {row["key"]: row for row in await conn.fetch(_BY_KEY, workspace_id, keys)}
+    known = {}
+    for place, body_hash in plan.hashes.items():
+        key = plan.items[place].key
+        if key is None or (row := rows.get(key)) is None:
+            continue
+        if row["body_hash"] != body_hash:
+            raise mismatch(key)
+        known[place] = Enqueued(row["id"], WorkStatus(row["status"]), is_new=False)
+    return known
+
+
+async def _write(
+    conn: Connection, workspace_id: UUID, plan: Plan, known: dict[int, Enqueued]
+) -> list[Enqueued]:
+    rows = await _make_rows(conn, workspace_id, plan, known)
+    await _insert(conn, workspace_id, list(rows.values()))
+    made = dict(known)
+    for place, row in rows.items():
+        status = WorkStatus.PENDING if row.open_deps else WorkStatus.RUNNABLE
+        made[place] = Enqueued(row.id, status, is_new=True)
+    return [
+        made[first] if first == place else Enqueued(made[first].id, made[first].status, is_new=False)
+        for place, first in enumerate(plan.first_of)
+    ]
+
+
+async def _make_rows(
+    conn: Connection, workspace_id: UUID, plan: Plan, known: dict[int, Enqueued]
+) -> dict[int, _Row]:
+    """A row for each place that is no known item, dependencies first."""
+    new = [place for place in plan.order if place not in known]
+    if not new:
+        return {}
+    drawn = await conn.fetch("SELECT uuidv7() AS id FROM generate_series(1, $1)", len(new))
+    ids = {place: row["id"] for place, row in zip(new, drawn, strict=True)}
+    ids |= {place: each.id for place, each in known.items()}
+    after = {place: [plan.resolve(dep, ids) for dep in plan.items[place].after] for place in new}
+    is_done = dict.fromkeys((ids[place] for place in new), False)
+    is_done |= await _lock(
+        conn, workspace_id, {dep for deps in after.values() for dep in deps} - is_done.keys()
+    )
+    return {
+        place: _Row(
+            ids[place], plan.items[place], plan.hashes.get(place), {dep: is_done[dep] for dep in after[place]}
+        )
+        for place in new
+    }
+
+
+async def _lock(conn: Connection, workspace_id: UUID, wanted: set[UUID]) -> dict[UUID, bool]:
+    if not wanted:
+        return {}
+    rows = await conn.fetch(_LOCK_DEPENDENCIES, workspace_id, list(wanted))
+    if missing := sorted(map(str, wanted - {row["id"] for row in rows})):
+        raise Invalid(
+            "a dependency is no item of this workspace",
+            code="work.dependency_unknown",
+            fields={"after": ", ".join(missing[:_NAMED])},
+        )
+    return {row["id"]: row["status"] == WorkStatus.DONE for row in rows}
+
+
+async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) -> None:
+    if not rows:
+        return
+    ids = [row.id for row in rows]
+    items = [row.item for row in rows]
+    provenances = [encode_provenance(item.provenance) for item in items]
+    done = await conn.execute(
+        _ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
+        [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],
+        [i.source for i in items], [row.open_deps for row in rows], [i.run_after for i in items],
+        [i.delay for i in items],
+    )  # fmt: skip
+    if int(done.rpartition(" ")[2]) < len(rows):
+        raise _KeyTaken
+    await conn.execute(_DETAILS, workspace_id, ids, [i.payload for i in items], provenances)
+    edges = [(row.id, dep, is_done) for row in rows for dep, is_done in row.dependencies.items()]
+    if edges:
+        await conn.execute(_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
+    if any(not row.open_deps for row in rows):
+        await conn.execute(NOTIFY)
+
+
+MAX_ASKED: Final = 1_000
+"""Items of one request."""
+
+
+async def ask(conn: Connection, workspace_id: UUID, items: Sequence[NewItem], act: Act) -> list[Enqueued]:
+    """Enqueues items as `enqueue`, and says who did it. Items that were there are not told of again.
+
+    Raises:
+        Invalid: as `enqueue`.
+    """
+    made = await enqueue(conn, workspace_id, items)
+    new = [(each.id, item.kind) for each, item in zip(made, items, strict=True) if each.is_new]
+    if new:
+        first, kind = new[0]
+        subject, value = names.work_item_subject(first), kind
+        if len(new) > 1:
+            subject, value = names.workspace_subject(workspace_id), f"{len(new)} items"
+        deed = Deed(Action.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
+        await outbox.insert(conn, [acted(act, deed)])
+    return made

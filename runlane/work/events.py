@@ -1,0 +1,114 @@
+"""Events of work items, written by whatever changes them, in the same transaction.
+
+That an item was enqueued or claimed is in its rows only: both happen thousands of times a second. Each end of
+an item has its one event.
+"""
+
+from collections.abc import Sequence
+
+from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.core import names
+from runlane.db.connection import Record
+from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
+from runlane.events.leaf import PayloadT
+from runlane.events.work_payloads import (
+    WorkItemCancelled,
+    WorkItemDone,
+    WorkItemFailed,
+    WorkItemReleased,
+    WorkItemRetried,
+)
+
+
+def done(row: Record, *, is_late: bool) -> Envelope:
+    """The work of an item is done."""
+    payload = WorkItemDone(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], is_late=is_late)
+    return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
+
+
+def failed(row: Record, reason: str, error: str) -> Envelope:
+    """An item failed for good, as far as the queue goes."""
+    payload = WorkItemFailed(
+        item_id=row["id"],
+        kind=row["kind"],
+        attempt=row["attempt"],
+        reason=reason,
+        error=error,
+        failures=row["failures"],
+        epoch=row["epoch"],
+    )
+    return _event(EVENT_CATALOG.work_item.failed, payload, row, row["epoch"])
+
+
+def retried(row: Record, error: str) -> Envelope:
+    """An attempt failed, and there will be another."""
+    payload = WorkItemRetried(
+        item_id=row["id"],
+        kind=row["kind"],
+        attempt=row["attempt"],
+        is_by_hand=False,
+        failures=row["failures"],
+        run_after=row["run_after"].isoformat(),
+        error=error,
+    )
+    return _event(EVENT_CATALOG.work_item.retried, payload, row, f"attempt/{row['attempt']}")
+
+
+def reset(row: Record, act: Act, cause: str | None) -> Envelope:
+    """Somebody has a failed item tried again."""
+    payload = WorkItemRetried(
+        item_id=row["id"],
+        kind=row["kind"],
+        attempt=row["attempt"],
+        is_by_hand=True,
+        failures=0,
+        run_after=None,
+        error=None,
+    )
+    leaf = EVENT_CATALOG.work_item.retried
+    return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=act.actor)
+
+
+def released(row: Record, outcome: str) -> Envelope:
+    """Nobody has an item any more that somebody had."""
+    payload = WorkItemReleased(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], outcome=outcome)
+    return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
+
+
+def cancelled(row: Record, act: Act, cause: str | None) -> Envelope:
+    """Somebody does not want an item any more."""
+    payload = WorkItemCancelled(
+        item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=act.clean_reason
+    )
+    leaf = EVENT_CATALOG.work_item.cancelled
+    return _event(leaf, payload, row, row["epoch"], cause=cause, actor=act.actor)
+
+
+def acted_on(rows: Sequence[Record], action: Action, act: Act) -> Envelope:
+    """What a person did to items of one workspace, for the trail: to a single one by name, else how many."""
+    first = rows[0]
+    subject, value = names.work_item_subject(first["id"]), first["kind"]
+    if len(rows) > 1:
+        subject, value = names.workspace_subject(first["workspace_id"]), f"{len(rows)} items"
+    ordinal = f"{first['id']}/{first['epoch']}"
+    return acted(act, Deed(action, first["workspace_id"], subject, ordinal=ordinal, value=value))
+
+
+def _event(
+    leaf: Leaf[PayloadT],
+    payload: PayloadT,
+    row: Record,
+    ordinal: int | str,
+    *,
+    cause: str | None = None,
+    actor: Actor | None = None,
+) -> Envelope:
+    return envelope(
+        leaf,
+        payload,
+        workspace_id=row["workspace_id"],
+        subject=names.work_item_subject(row["id"]),
+        ordinal=ordinal,
+        cause=cause,
+        actor=actor,
+    )

@@ -1,0 +1,101 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Leases while the work goes on: kept by renewal, given back by a worker that ends."""
+
+from collections.abc import Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.bus import outbox
+from runlane.db.connection import Connection
+from runlane.work import events
+from runlane.work.enqueue import NOTIFY
+from runlane.work.guards import found_work_may
+from runlane.work.model import AttemptOutcome, Held, Renewal, encode_progress
+from runlane.work.states import WorkStatus, WorkVerb
+
+# A lease that has run out is renewed as long as nobody has taken the item back.
+_RENEW: Final = f"""
+WITH held AS MATERIALIZED (
+  SELECT w.workspace_id, w.id, r.lease, r.progress
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::interval[], $5::text[])
+    AS r (workspace_id, id, token, lease, progress)
+  JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+), renewed AS (
+  UPDATE work_items w SET lease_expires_at = greatest(w.lease_expires_at, clock_timestamp() + h.lease)
+  FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
+  RETURNING w.id
+), noted AS (
+  UPDATE work_item_details d SET progress = h.progress::jsonb
+  FROM held h WHERE d.workspace_id = h.workspace_id AND d.item_id = h.id AND h.progress IS NOT NULL
+)
+SELECT id FROM renewed
+"""
+
+_RELEASE: Final = f"""
+WITH held AS MATERIALIZED (
+  SELECT w.workspace_id, w.id
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
+  JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+), moved AS (
+  UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
+  FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.worker
+), noted AS (
+  UPDATE work_attempts a
+  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), outcome = '{AttemptOutcome.RELEASED}'
+  FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
+)
+SELECT * FROM moved ORDER BY id
+"""
+
+
+_STILL_OPEN: Final = f"""
+SELECT w.workspace_id, w.id, w.lease_token
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
+JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.COMPLETE)}
+"""
+
+
+async def renew(conn: Connection, renewals: Sequence[Renewal]) -> set[UUID]:
+    """Prolongs leases, and notes how far the work is; returns the items that their workers still have.
+
+    Never shortens a lease. An item that is not among them was taken back, is somebody else's, or is over:
+    `find_lost` tells. Harmless to repeat.
+    """
+    rows = await conn.fetch(
+        _RENEW,
+        *columns([each.held for each in renewals]),
+        [each.lease for each in renewals],
+        [encode_progress(each.progress) for each in renewals],
+    )
+    return {row["id"] for row in rows}
+
+
+async def find_lost(conn: Connection, held: Sequence[Held]) -> set[Held]:
+    """Those of these claims under which nothing can be completed any more: whoever works on them can stop."""
+    if not held:
+        return set()
+    rows = await conn.fetch(_STILL_OPEN, *columns(held))
+    return set(held) - {Held(row["workspace_id"], row["id"], row["lease_token"]) for row in rows}
+
+
+async def release(conn: Connection, held: Sequence[Held]) -> set[UUID]:
+    """Gives items back at once, uncharged, as a worker does that is to end; returns those that it had.
+
+    Whose work is done all the same before anybody else has claimed it may still complete it.
+    """
+    rows = await conn.fetch(_RELEASE, *columns(held))
+    await outbox.insert(conn, [events.released(row, AttemptOutcome.RELEASED) for row in rows])
+    if rows:
+        await conn.execute(NOTIFY)
+    return {row["id"] for row in rows}
+
+
+def columns(held: Sequence[Held]) -> tuple[list[UUID], list[UUID], list[UUID]]:
+    """Workspaces, ids and tokens, for `unnest`."""
+    return [h.workspace_id for h in held], [h.id for h in held], [h.token for h in held]

@@ -1,0 +1,44 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Prometheus metrics of the work queue, across all workspaces."""
+
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily
+
+from runlane.db.connection import Connection
+from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK
+from runlane.work.kinds import Lane
+
+_HELP: Final = {
+    "due": "Work items that are ready to be claimed.",
+    "delayed": "Work items scheduled for later.",
+    "running": "Work items under a lease.",
+    "aged": "Unfinished work items whose priority was raised by ageing.",
+    "oldest_due_seconds": "Time that the oldest due work item has been waiting.",
+}
+
+# Indexes: work_items_runnable, work_items_leases.
+_COUNTS: Final = f"""
+WITH live AS (
+  SELECT lane, aged, statement_timestamp() - greatest(run_after, created_at) AS waited
+  FROM work_items w WHERE {RUNNABLE_WORK}
+  UNION ALL
+  SELECT lane, aged, NULL FROM work_items w WHERE {RUNNING_WORK}
+)
+SELECT lane, count(*) FILTER (WHERE waited >= '0') AS due, count(*) FILTER (WHERE waited < '0') AS delayed,
+  count(*) FILTER (WHERE waited IS NULL) AS running, count(*) FILTER (WHERE aged > 0) AS aged,
+  extract(epoch FROM greatest(max(waited), '0'))::float8 AS oldest_due_seconds
+FROM live GROUP BY lane
+"""
+
+
+async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
+    """Return the `runlane_work_*` gauges for every lane. Finished items are not read."""
+    rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
+    gauges = []
+    for name, description in _HELP.items():
+        gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["lane"])
+        for lane in Lane:
+            gauge.add_metric([lane], rows[lane][name] if lane in rows else 0)
+        gauges.append(gauge)
+    return gauges

@@ -1,0 +1,103 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Ageing: what is due and waits gains priority, up to a ceiling, so that a busy queue starves nothing.
+
+The row's priority is raised, so a claim costs the same with and without ageing. The bound is a priority and
+no number of steps: a backlog that is ahead ages as well, and would stay ahead for ever.
+
+Archive: what an item was about and how it went leaves the tables of what is under way.
+
+The item itself stays, with its id, its key and its place among the dependencies of others; what failed stays
+a barrier. A retry by hand brings everything back.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.work.guards import work_may
+from runlane.work.states import Ageing, WorkVerb
+
+# $1 seconds of one step, $2 ceiling
+_GAIN: Final = """least(
+  floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $1::int) - w.aged,
+  $2::int - w.priority)"""
+
+_IS_OWED: Final = f"{work_may(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
+
+# Index: work_items_list.
+_FIND: Final = f"""
+SELECT owed.id FROM workspaces s CROSS JOIN LATERAL (
+  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $3 AND {_IS_OWED}
+  ORDER BY w.id LIMIT $4
+) AS owed
+ORDER BY owed.id LIMIT $4
+"""
+
+_AGE: Final = f"""
+WITH owed AS MATERIALIZED (
+  SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w WHERE w.id = ANY($3::uuid[]) AND {_IS_OWED}
+  FOR NO KEY UPDATE SKIP LOCKED
+)
+UPDATE work_items w SET priority = w.priority + o.gain, aged = w.aged + o.gain
+FROM owed o WHERE w.workspace_id = o.workspace_id AND w.id = o.id
+RETURNING w.id
+"""
+
+
+async def find_overdue(conn: Connection, after: UUID, limit: int, rule: Ageing) -> list[UUID]:
+    """Items behind an id, in order, that have waited long enough to rise; none while ageing is off."""
+    if not rule.step_s:
+        return []
+    return [row["id"] for row in await conn.fetch(_FIND, rule.step_s, rule.ceiling, after, limit)]
+
+
+async def age(conn: Connection, ids: Sequence[UUID], rule: Ageing) -> list[UUID]:
+    """Gives these items the priority that they have waited for; returns those that rose.
+
+    Never waits for a claim. Harmless to repeat: what an item has gained is counted on its row.
+    """
+    return [row["id"] for row in await conn.fetch(_AGE, rule.step_s, rule.ceiling, ids)]
+
+
+# Index: work_items_archival.
+_IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $1) AND archived_at IS NULL"
+
+_FIND_ARCHIVING: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
+
+# The attempts that are deleted are still there for the statement that deletes them, and have an index.
+_ARCHIVE: Final = f"""
+WITH chosen AS MATERIALIZED (
+  SELECT workspace_id, id FROM work_items WHERE {_IS_OLD} AND id = ANY($2::uuid[])
+  FOR NO KEY UPDATE SKIP LOCKED
+), details AS (
+  DELETE FROM work_item_details d USING chosen c
+  WHERE d.workspace_id = c.workspace_id AND d.item_id = c.id
+  RETURNING d.workspace_id, d.item_id, to_jsonb(d) AS body
+), attempts AS (
+  DELETE FROM work_attempts a USING chosen c
+  WHERE a.workspace_id = c.workspace_id AND a.item_id = c.id
+), kept AS (
+  INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
+  SELECT d.workspace_id, d.item_id, d.body,
+    coalesce((SELECT jsonb_agg(a ORDER BY a.attempt) FROM work_attempts a
+              WHERE a.workspace_id = d.workspace_id AND a.item_id = d.item_id), '[]')
+  FROM details d
+)
+UPDATE work_items w SET archived_at = clock_timestamp()
+FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
+RETURNING w.id
+"""
+
+
+async def find_ended(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+    """Items behind an id, in order, that ended more than so many days ago and are not archived."""
+    return [row["id"] for row in await conn.fetch(_FIND_ARCHIVING, days, after, limit)]
+
+
+async def archive(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Archives those of these items that ended more than so many days ago; returns them.
+
+    Never waits for whoever is changing one of them. Harmless to repeat.
+    """
+    return [row["id"] for row in await conn.fetch(_ARCHIVE, days, ids)]

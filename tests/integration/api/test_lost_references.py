@@ -1,0 +1,162 @@
+"""What is to refer to something that is deleted at this moment: a clear refusal, and nothing half-written."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+from uuid import UUID, uuid4
+
+import httpx2
+import pytest
+
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.registry.policies import rate_limits
+from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+WAITS: Final = """
+SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+               AND pid <> pg_backend_pid() AND wait_event_type = 'Lock')
+"""
+WRITTEN: Final = (
+    *("targets", "workers", "rates", "exclusions", "outbox"),
+    *("blackout_windows", "notification_rules", "schedules", "projects", "target_group_members"),
+)
+WEEKLY: Final = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
+LOOK: Final = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
+
+IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
+    "target": ("POST", "/v1/targets", {"value": "10.1.2.3", "network": "site"}),
+    "targets": ("POST", "/v1/targets/import", {"format": "csv", "text": "10.1.2.3", "network": "site"}),
+    "move": ("POST", "/v1/targets/{target}/network", {"network": "site"}),
+    "rate": ("PUT", "/v1/rate-limits", {"per_second": 5, "network_id": "{site}"}),
+    "exclusion": ("POST", "/v1/exclusions", {"kind": "port", "value": "22", "network": "site"}),
+    "window": ("POST", "/v1/blackouts", {"network": "site", "weekly": {**WEEKLY}}),
+    "worker": (
+        "POST",
+        "/v1/worker/join",
+        {
+            "name": "host",
+            "toolsets": ["probe"],
+            "slots": {"probe": 1},
+            "version": "1",
+            "protocol": names.WORKER_PROTOCOL,
+            "incarnation": str(uuid4()),
+        },
+    ),
+}
+ABOUT_GROUP: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
+    "member": ("POST", "/v1/target-groups/{group}/members", {"targets": ["{target}"]}),
+    "window": ("POST", "/v1/blackouts", {"group": "team", "weekly": WEEKLY}),
+    "rule": ("PUT", "/v1/notifications/rules", {"name": "n", "types": ["job.failed"], "group": "team"}),
+    "schedule": (
+        "POST",
+        "/v1/schedules",
+        {"name": "nightly", "definition": LOOK, "groups": ["team"], "cron": "0 3 * * *"},
+    ),
+    "project": ("POST", "/v1/projects", {"name": "p", "rules": [{"kind": "group", "value": "team"}]}),
+}
+
+
+async def while_deleted(
+    pool: Pool, ask: Callable[[], Awaitable[httpx2.Response]], *statements: str
+) -> httpx2.Response:
+    """The answer to a request that meets a transaction which has deleted something and not ended yet."""
+    async with pool.acquire() as conn, conn.transaction():
+        for statement in statements:
+            await conn.execute(statement)
+        asking = asyncio.ensure_future(ask())
+
+        async def has_met() -> bool:
+            return asking.done() or bool(await pool.fetchval(WAITS))
+
+        await until(has_met)
+        assert not asking.done(), asking.result().text
+    return await asking
+
+
+def filled(value: object, ids: dict[str, str]) -> object:
+    """The value with `{name}` replaced by ids."""
+    if isinstance(value, dict):
+        return {key: filled(each, ids) for key, each in value.items()}
+    if isinstance(value, list):
+        return [filled(each, ids) for each in value]
+    return value.format(**ids) if isinstance(value, str) else value
+
+
+async def counts(pool: Pool) -> dict[str, int]:
+    """Rows of everything that requests of these tests may write."""
+    counted = [f"(SELECT count(*)::int FROM {table}) AS {table}" for table in WRITTEN]  # noqa: S608
+    return dict(await pool.fetchrow(f"SELECT {', '.join(counted)}") or {})
+
+
+@pytest.mark.parametrize("case", IN_NETWORK)
+async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a_trace(
+    api: ApiWorld, caller: Caller, pool: Pool, case: str
+) -> None:
+    """A worker, and a rate, were answered 500: the foreign key had the last word."""
+    made = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
+    ids = {"site": made.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
+    key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
+    async with pool.acquire() as conn, conn.transaction():
+        enrolment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
+    await pool.execute("UPDATE api_keys SET last_used_at = clock_timestamp()")  # as used a moment ago
+    before = await counts(pool)
+    method, path, body = IN_NETWORK[case]
+    secret = enrolment if case == "worker" else caller.key
+
+    answer = await while_deleted(
+        pool,
+        lambda: caller.http.request(
+            method,
+            path.format(**ids),
+            json=filled(body, ids),
+            headers={"Authorization": f"Bearer {secret}"},
+        ),
+        "UPDATE api_keys SET network_id = NULL, revoked_at = clock_timestamp() WHERE network_id IS NOT NULL",
+        "DELETE FROM internal_networks",
+    )
+
+    assert_problem(answer, 404, "network.not_found")
+    assert await counts(pool) == before
+
+
+@pytest.mark.parametrize("case", ABOUT_GROUP)
+async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_without_a_trace(
+    api: ApiWorld, caller: Caller, pool: Pool, case: str
+) -> None:
+    made = await caller.http.post("/v1/target-groups", json={"name": "team"})
+    ids = {"group": made.json()["id"], "target": await api.add_target(caller)}
+    before = await counts(pool)
+    method, path, body = ABOUT_GROUP[case]
+
+    answer = await while_deleted(
+        pool,
+        lambda: caller.http.request(method, path.format(**ids), json=filled(body, ids)),
+        "DELETE FROM target_groups",
+    )
+
+    problem = answer.json()
+    assert answer.status_code in {404, 422}, answer.text
+    assert "no such group" in str(problem)
+    assert await counts(pool) == before
+
+
+async def test_reference_that_only_its_foreign_key_refuses_is_a_conflict_and_no_failure_of_ours(
+    caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Wherever a writer does not hold what it refers to, the answer was 500."""
+
+    async def holds_nothing(*_: object) -> str:
+        return "site"
+
+    monkeypatch.setattr(rate_limits, "keep_name", holds_nothing)
+    before = await counts(pool)
+
+    answer = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})
+
+    assert_problem(answer, 409, "reference.gone")
+    assert await counts(pool) == before

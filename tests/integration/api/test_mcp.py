@@ -1,0 +1,333 @@
+"""Work items as agents deal with them: over the Model Context Protocol, with the client of its makers."""
+
+import asyncio
+import itertools
+import json
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Literal
+from uuid import UUID, uuid4
+
+import httpx2
+import pytest
+import pytest_asyncio
+from mcp import Client, MCPError
+from mcp.client.streamable_http import streamable_http_client
+
+from runlane.core import names
+from runlane.db.connection import Pool, encode_json
+from runlane.settings import Settings
+from tests.support.api_harness import ApiWorld, Caller, open_api, served
+from tests.support.waiting import WAIT_S
+from tests.support.work.work_queue_harness import Queue, item
+
+pytestmark = pytest.mark.integration
+
+LIST = {
+    "jsonrpc": "2.0",
+    "id": 1,
+    "method": "tools/call",
+    "params": {"name": "list_work_items", "arguments": {}},
+}
+AGENTS = 10
+
+
+class Replicas(httpx2.AsyncHTTPTransport):
+    """Sends each request to the next replica, as a proxy without any memory does."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(verify=False)  # there is no TLS, and its certificates take long to load
+        self._next = itertools.cycle(httpx2.URL(url) for url in urls)
+
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        request.url = request.url.copy_with(port=next(self._next).port)
+        return await super().handle_async_request(request)
+
+
+@pytest_asyncio.fixture
+async def url(api: ApiWorld) -> AsyncIterator[str]:
+    async with served(api.app) as url:
+        yield url
+
+
+@pytest.fixture
+def queue(pool: Pool, caller: Caller) -> Queue:
+    return Queue(pool, caller.workspace_id)
+
+
+@asynccontextmanager
+async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator[Client]:
+    """An agent that is connected; `legacy`: it speaks the protocol with a handshake."""
+    headers = {"Authorization": f"Bearer {key}"}
+    async with (
+        httpx2.AsyncClient(transport=Replicas(urls), headers=headers, timeout=WAIT_S) as http,
+        Client(streamable_http_client(urls[0] + names.MCP_PATH, http_client=http), mode=mode) as client,
+    ):
+        yield client
+
+
+async def told(client: Client, tool: str, **arguments: object) -> Any:
+    """What a tool answers."""
+    result = await client.call_tool(tool, arguments)
+    assert not result.is_error, result.content
+    assert json.loads(result.content[0].text) == result.structured_content  # type: ignore[union-attr]  # one text
+    return result.structured_content
+
+
+async def refusal(client: Client, tool: str, **arguments: object) -> dict[str, Any]:
+    """The problem with which a tool refuses."""
+    result = await client.call_tool(tool, arguments)
+    assert result.is_error, result.structured_content
+    problem: dict[str, Any] = json.loads(result.content[0].text)  # type: ignore[union-attr]  # one text
+    return problem
+
+
+async def failed_item(queue: Queue, **changes: object) -> str:
+    (added,) = await queue.add(item(**changes))
+    await queue.fail(await queue.claim_one(), error="disk is full")
+    return str(added)
+
+
+@pytest.mark.parametrize("mode", ["auto", "legacy"])
+async def test_failed_work_is_found_looked_at_and_retried(
+    url: str, caller: Caller, queue: Queue, mode: Literal["auto", "legacy"]
+) -> None:
+    failed = await failed_item(queue)
+    await queue.add(item())
+
+    async with agent(caller.key, url, mode=mode) as client:
+        page = await told(client, "list_work_items", status="failed")
+        shown = await told(client, "get_work_item", id=page["items"][0]["id"])
+        done = await told(client, "retry_work_item", id=f"work_item:{failed}", reason="disk is mended")
+        after = await told(client, "get_work_item", id=f"work_item:{failed}")
+
+    assert [(each["id"], each["last_error"]) for each in page["items"]] == [(failed, "disk is full")]
+    assert (shown["id"], shown["last_error"], shown["partial"]) == (failed, "disk is full", [])
+    assert [each["outcome"] for each in shown["attempts"]] == ["failed"]
+    assert (done["id"], done["status"], done["changed"]) == (failed, "runnable", True)
+    assert "queued, not done" in done["note"]
+    assert (after["status"], after["last_error"], after["failures"]) == ("runnable", None, 0)
+
+
+async def test_retry_by_an_agent_is_on_the_trail_as_one_by_a_route(
+    url: str, caller: Caller, queue: Queue, pool: Pool
+) -> None:
+    first, second = [await failed_item(queue) for _ in range(2)]
+
+    await caller.http.post(f"/v1/work-items/{first}/retry", json={"reason": "mended"})
+    async with agent(caller.key, url) as client:
+        await told(client, "retry_work_item", id=second, reason="mended")
+
+    acts = await pool.fetch(
+        """SELECT data, attributes ->> 'actorid' AS key_id FROM outbox
+           WHERE type = 'operator.acted' ORDER BY id"""
+    )
+    assert acts[0] == acts[1]
+    assert (acts[1]["data"]["action"], acts[1]["data"]["reason"]) == ("work.retry", "mended")
+    assert acts[1]["key_id"] == str(await pool.fetchval("SELECT id FROM api_keys"))
+
+
+async def test_list_is_filtered_as_the_route_and_goes_page_by_page(
+    url: str, caller: Caller, queue: Queue
+) -> None:
+    added = [str(each) for each in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
+
+    async with agent(caller.key, url) as client:
+        first = await told(client, "list_work_items", source="doc/1", limit=2)
+        rest = await told(client, "list_work_items", source="doc/1", limit=2, after=first["next"])
+        none = await told(client, "list_work_items", kind="extract_assertions")
+
+    assert [each["id"] for each in first["items"] + rest["items"]] == added[2::-1]
+    assert (rest["next"], none["items"]) == (None, [])
+
+
+async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
+    url: str, caller: Caller, queue: Queue
+) -> None:
+    error = "no room. " * 400
+    (large,) = await queue.add(item(payload=encode_json({"text": "x" * 200_000})))
+    await queue.add(*(item(after=(large,), priority=1) for _ in range(30)))
+    for _ in range(12):
+        await queue.fail(await queue.claim_one(), error=error)
+        await queue.retry(large)
+    await queue.fail(await queue.claim_one(), error=error)
+
+    async with agent(caller.key, url) as client:
+        shown = await told(client, "get_work_item", id=str(large))
+        page = await told(client, "list_work_items", status="failed")
+
+    assert set(shown["partial"]) == {"payload", "attempts", "dead_letters", "dependents"}
+    assert (shown["payload"], shown["last_error"]) == ({}, error)
+    assert [each["attempt"] for each in shown["attempts"]] == list(range(4, 14))
+    assert len(json.dumps(shown)) < 30_000
+    assert page["items"][0]["last_error"] == error[:500] + "…"
+
+
+async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
+    api: ApiWorld, url: str, caller: Caller, queue: Queue
+) -> None:
+    (waits,) = await queue.add(item())
+    async with api.caller("others") as stranger:
+        foreign = await failed_item(Queue(queue.pool, stranger.workspace_id), priority=9)
+
+    async with agent(caller.key, url) as client:
+        refused = [
+            await refusal(client, tool, **arguments)
+            for tool, arguments in (
+                ("retry_work_item", {"id": str(waits)}),
+                ("retry_work_item", {"id": foreign}),
+                ("get_work_item", {"id": f"work_item:{foreign}"}),
+                ("get_work_item", {"id": str(uuid4())}),
+                ("get_work_item", {"id": "work_item:x"}),
+                ("get_work_item", {}),
+                ("list_work_items", {"colour": "red"}),
+                ("list_work_items", {"limit": 51}),
+                ("list_work_items", {"after": "x"}),
+            )
+        ]
+        listed = await told(client, "list_work_items")
+
+    assert [each["code"] for each in refused] == [
+        "work.not_failed",
+        *["work_item.not_found"] * 3,
+        *["request.invalid"] * 4,
+        "cursor.invalid",
+    ]
+    assert [set(each["fields"]) for each in refused[4:8]] == [{"id"}, {"id"}, {"colour"}, {"limit"}]
+    assert [each["id"] for each in listed["items"]] == [str(waits)]
+    assert await queue.status(waits) == ["runnable"]
+
+
+async def test_unknown_tool_is_told_which_there_are(url: str, caller: Caller) -> None:
+    async with agent(caller.key, url) as client:
+        with pytest.raises(MCPError, match=r"tool\.unknown: there are list_work_items, get_work_item"):
+            await client.call_tool("cancel_work_item", {"id": str(uuid4())})
+
+
+async def test_tools_say_what_they_take_and_whether_they_change_anything(url: str, caller: Caller) -> None:
+    async with agent(caller.key, url) as client:
+        tools = {tool.name: tool for tool in (await client.list_tools()).tools}
+
+    hints = {name: tool.annotations.read_only_hint for name, tool in tools.items() if tool.annotations}
+    assert hints == {"list_work_items": True, "get_work_item": True, "retry_work_item": False}
+    for tool in tools.values():
+        assert tool.input_schema["additionalProperties"] is False
+        assert tool.output_schema
+        assert "Scope: work_items:" in (tool.description or "")
+
+
+async def test_each_tool_takes_the_scope_of_its_route(
+    api: ApiWorld, url: str, caller: Caller, queue: Queue
+) -> None:
+    failed = await failed_item(queue)
+    async with (
+        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
+        agent(reader.key, url) as reading,
+        agent(writer.key, url) as writing,
+    ):
+        may_not = [
+            await refusal(reading, "retry_work_item", id=failed),
+            await refusal(writing, "get_work_item", id=failed),
+            await refusal(writing, "list_work_items"),
+        ]
+        before = await queue.status(UUID(failed))
+        done = await told(writing, "retry_work_item", id=failed)
+
+    assert [each["code"] for each in may_not] == ["key.scope"] * 3
+    assert "work_items:write" in may_not[0]["detail"]
+    assert (before, done["status"]) == (["failed"], "runnable")
+
+
+async def test_agent_without_a_valid_key_is_told_so_by_its_client(url: str) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(MCPError, match=r"key\.invalid"), flatten_subgroups=True):
+        async with agent("rl_nonsense", url):
+            pass
+
+
+async def test_key_that_is_revoked_is_good_for_no_further_call(url: str, caller: Caller, pool: Pool) -> None:
+    async with agent(caller.key, url) as client:
+        await told(client, "list_work_items")
+        await pool.execute("UPDATE api_keys SET revoked_at = clock_timestamp()")
+
+        with pytest.raises(MCPError, match=r"key\.invalid"):
+            await client.call_tool("list_work_items", {})
+
+
+async def test_refusals_before_a_tool_is_called_have_their_status_and_the_form_of_the_protocol(
+    api: ApiWorld, caller: Caller
+) -> None:
+    async with (
+        api.anybody() as nobody,
+        api.caller_of(caller.workspace_id, ["jobs:read"]) as stranger,
+    ):
+        answers = [
+            await nobody.post(names.MCP_PATH, json=LIST),
+            await stranger.http.post(names.MCP_PATH, json=LIST),
+            await caller.http.post(names.MCP_PATH, json=LIST, headers={"Origin": "http://evil.test"}),
+            await caller.http.get(names.MCP_PATH, headers={"Accept": "text/event-stream"}),
+            await caller.http.post(names.MCP_PATH, content=b" " * (api.settings.body_limit_bytes + 1)),
+        ]
+
+    errors = [answer.json()["error"] for answer in answers]
+    assert [answer.status_code for answer in answers] == [401, 403, 403, 405, 413]
+    assert [error["data"]["code"] for error in errors] == [
+        "key.invalid",
+        "key.scope",
+        "mcp.origin",
+        "method_not_allowed",
+        "body.too_large",
+    ]
+    assert answers[0].headers["www-authenticate"] == "Bearer"
+    assert all(error["message"].startswith(error["data"]["code"]) for error in errors)
+
+
+@pytest.mark.parametrize("mode", ["auto", "legacy"])
+async def test_unexpected_error_says_nothing_of_the_inside_to_an_agent(
+    url: str, caller: Caller, monkeypatch: pytest.MonkeyPatch, mode: Literal["auto", "legacy"]
+) -> None:
+    async def fail(*_: object) -> None:
+        raise ZeroDivisionError("secret inside")
+
+    monkeypatch.setattr("runlane.work.queries.get_item", fail)
+
+    async with agent(caller.key, url, mode=mode) as client:
+        problem = await refusal(client, "get_work_item", id=str(uuid4()))
+
+    assert problem["code"] == "internal"
+    assert "secret" not in str(problem)
+
+
+async def test_of_many_agents_that_retry_an_item_one_has_done_it(
+    url: str, caller: Caller, queue: Queue, pool: Pool
+) -> None:
+    failed = await failed_item(queue)
+
+    async def retry() -> str:
+        async with agent(caller.key, url) as client:
+            result = await client.call_tool("retry_work_item", {"id": failed})
+            return "done" if not result.is_error else json.loads(result.content[0].text)["code"]  # type: ignore[union-attr]  # one text
+
+    done = Counter(await asyncio.gather(*(retry() for _ in range(AGENTS))))
+
+    assert done == {"done": 1, "work.not_failed": AGENTS - 1}
+    assert (await queue.row(UUID(failed)))["epoch"] == 1
+
+
+@pytest.mark.parametrize("mode", ["auto", "legacy"])
+async def test_any_replica_answers_any_request_of_an_agent(
+    settings: Settings, pool: Pool, url: str, caller: Caller, queue: Queue, mode: Literal["auto", "legacy"]
+) -> None:
+    failed = await failed_item(queue)
+
+    async with (
+        open_api(settings, pool) as other,
+        served(other.app) as other_url,
+        agent(caller.key, url, other_url, mode=mode) as client,
+    ):
+        shown = [await told(client, "get_work_item", id=failed) for _ in range(4)]
+        await told(client, "retry_work_item", id=failed)
+        after = [await told(client, "get_work_item", id=failed) for _ in range(2)]
+
+    assert [each["status"] for each in shown + after] == ["failed"] * 4 + ["runnable"] * 2

@@ -1,0 +1,353 @@
+"""Streams of events and notifications: no gap, no repeat, other tenants, slow readers, lost keys."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+from uuid import UUID, uuid4
+
+import httpx2
+import orjson
+import pytest
+
+from api.streaming import feed_hub, feed_stream, sse
+from api.streaming.feed_hub import FeedHub
+from runlane.db.connection import Pool
+from runlane.maintenance import retention
+from runlane.maintenance.model import Retention
+from runlane.settings import Settings
+from runlane.workspaces.api_keys import revoke_key
+from tests.support.api_harness import ApiWorld, assert_problem, open_api, served
+from tests.support.bus.inboxes import add_key, failed, number, tell
+from tests.support.factories import insert_workspace
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+EVENTS = "/v1/events/stream"
+NOTIFICATIONS = "/v1/notifications/stream"
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feed_hub, "LOOK_S", 0.02)
+
+
+@dataclass(slots=True)
+class Reader:
+    """A client of a stream and what it has got. `last_id` is what a browser would come back with."""
+
+    url: str
+    key: str
+    seen: list[tuple[str, dict[str, object]]] = field(default_factory=list)
+    last_id: str | None = None
+
+    def ids(self) -> list[object]:
+        return [data["id"] for name, data in self.seen if name not in {"ready", "resync"}]
+
+    def names(self) -> list[str]:
+        return [name for name, _ in self.seen]
+
+    async def read(self) -> None:
+        """Reads until the stream ends."""
+        headers = {"Authorization": f"Bearer {self.key}"}
+        if self.last_id is not None:
+            headers["Last-Event-ID"] = self.last_id
+        async with (
+            httpx2.AsyncClient(headers=headers, trust_env=False, timeout=60) as client,
+            client.stream("GET", self.url) as response,
+        ):
+            assert response.headers["content-type"].startswith("text/event-stream")
+            event = {"event": "", "data": ""}
+            last_id = self.last_id
+            async for line in response.aiter_lines():
+                name, _, value = line.partition(": ")
+                if name == "id":
+                    last_id = value
+                elif name in event:
+                    event[name] = value
+                elif not line:
+                    self.last_id = last_id  # only now: of an event that is cut off a browser has got nothing
+                    if event["event"]:
+                        self.seen.append((event["event"], orjson.loads(event["data"])))
+                    event = {"event": "", "data": ""}
+
+
+@asynccontextmanager
+async def reading(reader: Reader) -> AsyncIterator[asyncio.Task[None]]:
+    """Reads for the length of the block; its end drops the connection."""
+    task = asyncio.create_task(reader.read())
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+@asynccontextmanager
+async def _held(hub: FeedHub) -> AsyncIterator[None]:
+    """A replica that does not look for what is new, as between two looks."""
+
+    async def idle() -> None:
+        await asyncio.Event().wait()
+
+    following, hub._following = hub._following, asyncio.create_task(idle())
+    assert following is not None
+    following.cancel()
+    await asyncio.wait([following])
+    try:
+        yield
+    finally:
+        hub._following.cancel()
+        hub._following = asyncio.create_task(hub._follow())
+
+
+@asynccontextmanager
+async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
+    """A client that asks for the events and reads nothing by itself."""
+    place = urlsplit(url)
+    small = socket.socket()
+    small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+    small.connect((place.hostname, place.port))
+    slow, writer = await asyncio.open_connection(sock=small, limit=1_024)
+    writer.write(f"GET {EVENTS} HTTP/1.1\r\nHost: api\r\nAuthorization: Bearer {key}\r\n\r\n".encode())
+    try:
+        yield slow
+    finally:
+        writer.transport.abort()
+
+
+async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_none_twice(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    key = await add_key(pool, settings, workspace_id, "ann")
+    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    sent = [failed(workspace_id) for _ in range(1_000)]
+    async with (
+        served(api.app) as one,
+        open_api(away, pool) as other_world,
+        served(other_world.app) as other,
+    ):
+        reader = Reader(f"{one}{EVENTS}?type=job", key)
+        async with reading(reader):
+            await until(lambda: reader.names() == ["ready"])
+            await number(pool, sent[:300])
+            await until(lambda: len(reader.ids()) > 100)
+        await number(pool, sent[300:600])
+        reader.url = f"{other}{EVENTS}?type=job"
+        async with reading(reader):
+            await until(lambda: len(reader.ids()) > 400)
+            await number(pool, sent[600:])
+            await until(lambda: len(reader.ids()) >= 1_000)
+
+    assert reader.ids() == [str(event.id) for event in sent]
+    assert set(reader.names()) == {"ready", "event"}
+
+
+@pytest.mark.parametrize("stream", [EVENTS, NOTIFICATIONS])
+async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read_all_again(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
+) -> None:
+    key = await add_key(pool, settings, workspace_id, "ann")
+    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    sent = [failed(workspace_id, uuid4()) for _ in range(9)]
+
+    async def tell_all(start: int, end: int) -> None:
+        await number(pool, sent[start:end])
+        await tell(pool, sent[start:end])
+
+    async with (
+        served(api.app) as one,
+        open_api(away, pool) as other_world,
+        served(other_world.app) as other,
+    ):
+        reader, slow = Reader(f"{one}{stream}?type=job", key), Reader(f"{other}{stream}?type=job", key)
+        async with reading(slow), reading(reader):
+            await until(lambda: reader.names() == slow.names() == ["ready"])
+            hub = other_world.app.state.resources.events
+            hub = hub if stream == EVENTS else other_world.app.state.resources.notifications
+            async with _held(hub):
+                await tell_all(0, 3)
+                await until(lambda: len(reader.ids()) == 3)
+                come_back = Reader(f"{other}{stream}?type=job", key, list(reader.seen), reader.last_id)
+                async with reading(come_back):
+                    await until(lambda: len(hub._followers) == 2)
+                    await tell_all(3, 6)
+            async with reading(come_back):
+                await tell_all(6, 9)
+                await until(lambda: len(slow.ids()) == len(come_back.ids()) == 9)
+
+    assert set(come_back.names()) == {"ready", stream.split("/")[2].removesuffix("s")}
+    assert come_back.ids() == slow.ids()
+
+
+async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_missed(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    """The oldest row has a number far behind those that the reader has seen, and nothing was pruned."""
+    key = await add_key(pool, settings, workspace_id, "ann")
+    run_id = uuid4()
+    async with served(api.app) as url:
+        reader = Reader(f"{url}{NOTIFICATIONS}", key)
+        async with reading(reader):
+            await until(lambda: reader.names() == ["ready"])
+            await tell(pool, [failed(workspace_id, run_id) for _ in range(25)])
+            await until(lambda: len(reader.ids()) == 21)
+        early = await pool.fetchval("SELECT min(seq) FROM notifications")
+        await pool.execute("DELETE FROM notifications WHERE NOT is_digest")
+        for _ in range(5):
+            await tell(pool, [failed(workspace_id, run_id)])
+        reader.last_id = str(early)
+        async with reading(reader):
+            await until(lambda: len(reader.ids()) == 22)
+
+    assert reader.names() == ["ready"] + ["notification"] * 22
+    assert reader.seen[-1][1]["events"] == 10
+
+
+async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_is_not(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    key = await add_key(pool, settings, workspace_id, "ann")
+    await tell(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
+    newest = await pool.fetchval("SELECT max(seq) FROM notifications")
+    await pool.execute("UPDATE notifications SET updated_at = updated_at - interval '31 days'")
+    async with pool.acquire() as conn:
+        (rule,) = (each for each in retention.rules(Retention()) if each.table == "notifications")
+        assert await retention.prune_rows(conn, rule, 4) == 4
+        assert await retention.prune_rows(conn, rule, 4) == 2
+
+    async with served(api.app) as url:
+        early, late = Reader(f"{url}{NOTIFICATIONS}", key), Reader(f"{url}{NOTIFICATIONS}", key)
+        early.last_id, late.last_id = str(newest - 1), str(newest)
+        async with reading(early), reading(late):
+            await until(lambda: early.names() == ["resync"])
+            await tell(pool, [failed(workspace_id, uuid4())])
+            await until(lambda: len(early.ids()) == len(late.ids()) == 1)
+
+    assert late.names() == ["notification"]
+
+
+async def test_notifications_reach_their_recipient_and_nobody_else(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    theirs = await insert_workspace(pool, "theirs")
+    keys = [await add_key(pool, settings, workspace_id, name) for name in ("ann", "ben")]
+    keys.append(await add_key(pool, settings, theirs, "ann"))
+    run_id = uuid4()
+    async with served(api.app) as url:
+        ann, ben, other = (Reader(f"{url}{NOTIFICATIONS}", key) for key in keys)
+        events = Reader(f"{url}{EVENTS}?severity=medium", keys[2])
+        async with reading(ann), reading(ben), reading(other), reading(events):
+            await until(lambda: all(reader.seen for reader in (ann, ben, other, events)))
+            await tell(pool, [failed(workspace_id, run_id) for _ in range(30)])
+            await number(pool, [failed(workspace_id)])
+            await until(lambda: len(ann.ids()) == len(ben.ids()) == 21)
+            await tell(pool, [failed(workspace_id, run_id)])
+            await until(lambda: len(ann.ids()) == 22)
+            await tell(pool, [failed(theirs)])
+            await number(pool, [failed(theirs)])
+            await until(lambda: other.ids() and events.ids())
+
+    assert not set(ann.ids()) & set(ben.ids())
+    assert ann.ids()[-1] == ann.ids()[-2]  # the digest has grown
+    assert ann.seen[-1][1]["events"] == 11
+    assert ann.seen[-1][1]["text"] == "11 times job failed"
+    assert (len(other.ids()), len(events.ids())) == (1, 1)
+
+
+@pytest.mark.slow
+async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed_hub, "BACKLOG", 300)
+    monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
+    key = await add_key(pool, settings, workspace_id, "ann")
+    hub = api.app.state.resources.events
+    sent = [failed(workspace_id, error="long enough " * 160) for _ in range(3_000)]
+    async with served(api.app) as url, idling(url, key) as slow:
+        quick = Reader(f"{url}{EVENTS}?type=job", key)
+        async with reading(quick):
+            await until(lambda: quick.seen and len(hub._followers) == 2)
+            for start in range(0, len(sent), 100):
+                await number(pool, sent[start : start + 100])
+                await until(lambda start=start: len(quick.ids()) >= start)  # type: ignore[misc]  # bound now
+            await until(lambda: len(quick.ids()) == len(sent))
+            await until(lambda: len(hub._followers) == 1)
+        text = b""
+        while b"event: resync" not in text[-4_000:]:
+            piece = await slow.read(65_536)
+            assert piece
+            text += piece
+
+
+async def test_stream_ends_when_its_key_is_revoked(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed_stream, "KEY_S", 0.05)
+    key = await add_key(pool, settings, workspace_id, "ann")
+    async with served(api.app) as url:
+        reader = Reader(f"{url}{NOTIFICATIONS}", key)
+        async with reading(reader) as task:
+            await until(lambda: reader.seen)
+            assert not task.done()
+            async with pool.acquire() as conn, conn.transaction():
+                await revoke_key(conn, await conn.fetchval("SELECT id FROM api_keys"))
+            await until(task.done)
+            task.result()
+
+
+@pytest.mark.parametrize("last_id", ["nonsense", "-1", "999999", "1"])
+async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_from_there(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
+) -> None:
+    key = await add_key(pool, settings, workspace_id, "ann")
+    await number(pool, [failed(workspace_id) for _ in range(20)])
+    await pool.execute("UPDATE bus_state SET pruned_seq = 10")
+    sent = [failed(workspace_id) for _ in range(3)]
+    async with served(api.app) as url:
+        reader = Reader(f"{url}{EVENTS}", key, last_id=last_id)
+        async with reading(reader):
+            await until(lambda: reader.seen)
+            await number(pool, sent)
+            await until(lambda: len(reader.ids()) == 3)
+
+    assert reader.names() == ["resync", "event", "event", "event"]
+    assert reader.ids() == [str(event.id) for event in sent]
+
+
+async def test_idle_stream_says_how_far_the_feed_has_come(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed_stream, "PING_S", 0.05)
+    theirs = await insert_workspace(pool, "theirs")
+    key = await add_key(pool, settings, workspace_id, "ann")
+    async with served(api.app) as url:
+        reader = Reader(f"{url}{EVENTS}?type=job", key)
+        async with reading(reader):
+            await until(lambda: reader.seen)
+            await number(pool, [failed(theirs) for _ in range(50)])
+            newest = await pool.fetchval("SELECT last_seq FROM bus_state")
+            await until(lambda: reader.last_id == str(newest))
+
+    assert reader.ids() == []
+
+
+async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
+    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed_hub, "MOST_OF_WORKSPACE", 1)
+    key = await add_key(pool, settings, workspace_id, "ann")
+    jobs = await add_key(pool, settings, workspace_id, "jobs", ["jobs:read"])
+    async with served(api.app) as url, api.anybody(key) as http, api.anybody(jobs) as stranger:
+        reader = Reader(f"{url}{EVENTS}", key)
+        async with reading(reader):
+            await until(lambda: reader.seen)
+            assert_problem(await http.get(EVENTS), 409, "stream.too_many")
+            for path in (EVENTS, NOTIFICATIONS):
+                assert_problem(await stranger.get(path), 403, "key.scope")
+        hub = api.app.state.resources.events
+        await until(lambda: not hub._followers)
+        assert hub._following is None

@@ -1,0 +1,88 @@
+"""Every route of the API, as its own description lists them: none reaches what is another workspace's.
+
+A route that is added is in these tests at once. One that names a new kind of thing fails until one is made.
+"""
+
+from collections.abc import Mapping
+
+import httpx2
+import pytest
+
+from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_resources import (
+    operations,
+    things_of,
+)
+
+pytestmark = pytest.mark.integration
+
+
+BODIES: Mapping[str, dict[str, object]] = {
+    "/v1/findings/{finding_id}/status": {"status": "accepted", "reason": "mine"},
+    "/v1/integrations/{integration_id}": {"name": "mine"},
+    "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},
+    "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
+    "/v1/target-groups/{group_id}": {"name": "mine"},
+    "/v1/target-groups/{group_id}/members": {"values": ["x.test"]},
+    "/v1/target-groups/{group_id}/members/remove": {"values": ["x.test"]},
+    "/v1/jobs/{job_id}/priority": {"priority": "high"},
+    "/v1/networks/{network_id}": {"name": "mine"},
+    "/v1/projects/{project_id}": {"name": "mine"},
+    "/v1/runs/{run_id}/priority": {"priority": "high"},
+    "/v1/runs/{run_id}/steps/{step_id}/priority": {"priority": "high"},
+    "/v1/schedules/{schedule_id}": {"name": "mine"},
+    "/v1/targets/{target_id}/network": {"network": None},
+}
+MAKES_ITS_OWN = {("PUT", "/v1/secrets/{name}")}
+NOT_A_DOCUMENT = {
+    "/v1/jobs/{job_id}/tail",
+    "/v1/screenshots/{screenshot_id}/image",
+    "/v1/jobs/{job_id}/result",
+}
+"""Routes that answer something else than a document, or nothing yet, to the owner."""
+
+
+ENDLESS = {"/v1/events/stream", "/v1/notifications/stream"}
+"""Streams of what is to come; `test_streams` is about them."""
+
+
+async def call(caller: Caller, method: str, path: str, things: Mapping[str, str]) -> httpx2.Response:
+    """Calls an operation about these things, as somebody would who has read that they are there."""
+    headers = {"If-Match": '"1"'} if method == "PATCH" else {}
+    body = BODIES.get(path, {}) if method not in {"GET", "DELETE"} else None
+    return await caller.http.request(method, path.format_map(things), json=body, headers=headers)
+
+
+async def test_no_operation_reaches_what_another_workspace_has(api: ApiWorld) -> None:
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
+        things = await things_of(api, theirs)
+        named = [each for each in operations(api) if "{" in each[1] and each not in MAKES_ITS_OWN]
+        answers = {(method, path): await call(ours, method, path, things) for method, path in named}
+        owned = {
+            path: (await call(theirs, "GET", path, things)).status_code
+            for method, path in named
+            if method == "GET" and path not in NOT_A_DOCUMENT
+        }
+
+    wrong = {
+        each: answer.text
+        for each, answer in answers.items()
+        if answer.status_code != (403 if each[1].startswith("/v1/platform/") else 404)
+    }
+    assert not wrong
+    assert len(named) > 40
+    assert set(owned.values()) == {200}, owned
+
+
+async def test_no_list_shows_what_another_workspace_has(api: ApiWorld) -> None:
+    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
+        things = await things_of(api, theirs)
+        listed_by = {path for method, path in operations(api) if method == "GET" and "{" not in path}
+        paths = sorted(listed_by - ENDLESS)
+        hidden = {path: (await ours.http.get(path)).text for path in paths}
+        shown = "".join([(await theirs.http.get(path)).text for path in paths])
+
+    unlisted = ("screenshot_id", "step_id", "delivery_id", "lane")
+    listed = set(things.values()) - {things[name] for name in unlisted}
+    assert not [thing for thing in listed if thing not in shown]
+    assert not [(path, thing) for path, text in hidden.items() for thing in listed if thing in text]

@@ -1,0 +1,232 @@
+"""Every request that changes something is told on the bus: each operation of the API's description is called.
+
+A route that is added fails here until it publishes, or stands among the exceptions with a reason.
+"""
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+
+import httpx2
+import pytest
+
+from runlane.db.connection import Pool
+from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_resources import DEFINITION, MANIFEST, operations, things_of
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.integration
+
+
+WORKER_ACTS = ("rotate", "drain", "undrain", "revoke")
+
+SILENT: Mapping[str, str] = {
+    **{
+        f"POST /v1/platform/workers/{{worker_id}}/{act}": "a shared worker belongs to no workspace"
+        for act in WORKER_ACTS
+    },
+    "DELETE /v1/platform/workers/{worker_id}": "a shared worker belongs to no workspace",
+    "POST /v1/notifications/read": "a person's own mark on what was told",
+    "POST /v1/notifications/unread": "likewise",
+    "POST /v1/integrations/{integration_id}/test": "a test is no event; its delivery shows what became of it",
+    "POST /v1/platform/secrets/rotate": "the same values, encrypted with another key",
+    "POST /v1/platform/summaries/rebuild": "what is known is counted anew, nothing is changed",
+    "POST /v1/platform/dead-letters/purge": "entries of no workspace are on nobody's trail; it is logged",
+}
+"""Operations that change something and tell nothing, with the reason."""
+
+ELSEWHERE: Mapping[str, str] = {
+    "POST /v1/integrations/{integration_id}/backfill": (
+        "test_api_integrations.py"
+        "::test_what_happened_before_an_integration_was_connected_is_delivered_once_when_it_is_wanted"
+    ),
+    "POST /v1/jobs/{job_id}/remerge": (
+        "test_remerge.py::test_kept_result_is_merged_in_a_new_run_without_a_worker"
+    ),
+    "POST /v1/work-items": (
+        "test_api_work_items.py::test_items_with_edges_are_enqueued_at_once_and_told_as_one_act"
+    ),
+    "POST /v1/operations/{operation_id}/abort": "test_cancel_many.py::test_aborted_operation_leaves_the_rest",
+}
+"""Operations that need more of a scene than there is here, with the test that looks at their event."""
+
+CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
+    ("POST /v1/targets", {"value": "told.test"}),
+    ("POST /v1/targets/import", {"format": "csv", "text": "value\nmore.test\n"}),
+    ("POST /v1/targets/tags", {"targets": ["{target_id}"], "add": ["told"]}),
+    ("POST /v1/networks", {"name": "told", "cidrs": ["10.2.0.0/16"]}),
+    ("POST /v1/targets/{target_id}/network", {"network": "told"}),
+    ("PATCH /v1/networks/{network_id}", {"name": "renamed"}),
+    ("DELETE /v1/networks/{network_id}", None),
+    ("POST /v1/target-groups", {"name": "told"}),
+    ("PATCH /v1/target-groups/{group_id}", {"name": "renamed"}),
+    ("POST /v1/target-groups/{group_id}/members", {"targets": ["{target_id}"]}),
+    ("POST /v1/target-groups/{group_id}/members/remove", {"targets": ["{target_id}"]}),
+    ("DELETE /v1/target-groups/{group_id}", None),
+    ("POST /v1/projects", {"name": "told", "rules": [{"kind": "domain", "value": "y.test"}]}),
+    ("PATCH /v1/projects/{project_id}", {"name": "renamed"}),
+    ("DELETE /v1/projects/{project_id}", None),
+    ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "told"}}),
+    ("DELETE /v1/definitions/{definition_id}", None),
+    ("PUT /v1/config-profiles", {"tool": "dnsprobe", "name": "told", "options": {}}),
+    ("DELETE /v1/config-profiles/{profile_id}", None),
+    ("POST /v1/connectors", {"manifest": {**MANIFEST, "slug": "told-echo"}}),
+    ("POST /v1/connectors/{slug}/disable", None),
+    ("POST /v1/connectors/{slug}/enable", None),
+    ("POST /v1/platform/connectors", {"manifest": {**MANIFEST, "slug": "shared-echo"}}),
+    ("POST /v1/platform/connectors/shared-echo/disable", None),
+    ("POST /v1/platform/connectors/shared-echo/enable", None),
+    ("PUT /v1/secrets/{name}", {"value": "another value"}),
+    ("DELETE /v1/secrets/{name}", None),
+    ("POST /v1/integrations", {
+        "kind": "webhook", "name": "told", "config": {"url": "https://hooks.example.com/told"},
+    }),
+    ("PATCH /v1/integrations/{integration_id}", {"name": "renamed"}),
+    ("POST /v1/integrations/{integration_id}/rotate", None),
+    ("POST /v1/deliveries/{delivered_id}/replay", None),
+    ("POST /v1/integrations/{integration_id}/replay", {"since": "2026-01-01T00:00Z"}),
+    ("POST /v1/integrations/{integration_id}/disable", None),
+    ("POST /v1/integrations/{integration_id}/enable", None),
+    ("DELETE /v1/integrations/{integration_id}", None),
+    ("POST /v1/schedules", {
+        "name": "told", "every_s": 3_600, "definition": DEFINITION, "targets": ["{target_id}"],
+    }),
+    ("PATCH /v1/schedules/{schedule_id}", {"name": "renamed"}),
+    ("POST /v1/schedules/{schedule_id}/run", None),
+    ("POST /v1/schedules/{schedule_id}/pause", None),
+    ("POST /v1/schedules/{schedule_id}/resume", None),
+    ("DELETE /v1/schedules/{schedule_id}", None),
+    ("PUT /v1/notifications/rules", {"name": "told"}),
+    ("DELETE /v1/notifications/rules/{rule_id}", None),
+    ("POST /v1/notifications/mutes", {"type": "scan", "for_s": 3_600}),
+    ("DELETE /v1/notifications/mutes/{mute_id}", None),
+    ("POST /v1/pauses", {"toolset": "probe"}),
+    ("DELETE /v1/pauses/{pause_id}", None),
+    ("POST /v1/platform/pauses", None),
+    ("DELETE /v1/platform/pauses/{made}", None),
+    ("PUT /v1/job-limits", {"max_in_progress": 7}),
+    ("DELETE /v1/job-limits/{limit_id}", None),
+    ("PUT /v1/platform/job-limits", {"toolset": "nmap", "max_in_progress": 7}),
+    ("DELETE /v1/platform/job-limits/{made}", None),
+    ("PUT /v1/rate-limits", {"per_second": 7}),
+    ("DELETE /v1/rate-limits/{rate_id}", None),
+    ("PUT /v1/platform/rate-limits", {"per_second": 7}),
+    ("DELETE /v1/platform/rate-limits/{made}", None),
+    ("POST /v1/exclusions", {"kind": "domain", "value": "told-off.test"}),
+    ("DELETE /v1/exclusions/{exclusion_id}", None),
+    ("POST /v1/platform/exclusions", {"kind": "domain", "value": "never.test"}),
+    ("DELETE /v1/platform/exclusions/{made}", None),
+    ("POST /v1/blackouts", {"starts_at": "2040-01-01T00:00Z", "ends_at": "2040-01-02T00:00Z"}),
+    ("DELETE /v1/blackouts/{window_id}", None),
+    ("POST /v1/findings/{finding_id}/status", {"status": "confirmed", "reason": "seen"}),
+    ("POST /v1/findings/status", {
+        "findings": ["{finding_id}", "{other_finding_id}"], "status": "accepted", "reason": "seen",
+    }),
+    ("POST /v1/platform/lanes/{lane}/pause", {"reason": "a test"}),
+    ("POST /v1/platform/lanes/{lane}/resume", None),
+    ("POST /v1/dead-letters/redrive", {"lane": "audit"}),
+    ("POST /v1/dead-letters/purge", {"lane": "audit"}),
+    ("POST /v1/runs", {"definition": "domain_discovery", "targets": ["{target_id}"]}),
+    ("POST /v1/runs/{run_id}/priority", {"priority": "high"}),
+    ("POST /v1/runs/{run_id}/steps/{step_id}/priority", {"priority": "low"}),
+    ("POST /v1/jobs/{job_id}/priority", {"priority": "critical"}),
+    ("POST /v1/runs/{run_id}/pause", None),
+    ("POST /v1/runs/{run_id}/resume", None),
+    ("POST /v1/jobs/{job_id}/cancel", None),
+    ("POST /v1/jobs/{job_id}/rerun", None),
+    ("POST /v1/jobs/cancel", {"run": "{run_id}"}),
+    ("POST /v1/runs/{run_id}/steps/{step_id}/cancel", None),
+    ("POST /v1/runs/{run_id}/cancel", None),
+    ("POST /v1/runs/{run_id}/rerun", None),
+    *((f"POST /v1/workers/{{worker_id}}/{act}", None) for act in WORKER_ACTS),
+    ("DELETE /v1/workers/{worker_id}", None),
+    ("POST /v1/work-items/{item_id}/retry", None),
+    ("POST /v1/work-items/{item_id}/cancel", None),
+    ("POST /v1/work-items/retry", {"ids": ["{other_item_id}"]}),
+    ("POST /v1/work-items/cancel", {"ids": ["{other_item_id}"]}),
+)  # fmt: skip
+"""Calls in an order in which each finds something to change. `{made}`: the id in the answer before."""
+
+
+@asynccontextmanager
+async def operator(api: ApiWorld, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
+    async with pool.acquire() as conn, conn.transaction():
+        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+    async with api.anybody(key.plaintext) as http:
+        yield http
+
+
+async def scene(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
+    """One thing of each kind, with two deliveries that have ended and a lane."""
+    things = await things_of(api, caller)
+    await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('audit')")
+    delivered = """
+    INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body, state,
+                            ended_at)
+    VALUES ($1, $2, gen_random_uuid(), 'job.failed', 'job/x', 1, '{}', 'delivered', now()) RETURNING id
+    """
+    for _ in range(2):
+        made = await pool.fetchval(delivered, caller.workspace_id, things["integration_id"])
+    return things | {"delivered_id": str(made)}
+
+
+def filled(value: object, things: Mapping[str, str]) -> object:
+    if isinstance(value, str):
+        return value.format_map(things) if value.startswith("{") else value
+    if isinstance(value, list):
+        return [filled(each, things) for each in value]
+    return {name: filled(each, things) for name, each in value.items()} if isinstance(value, dict) else value
+
+
+def described(route: str) -> str:
+    """The operation of a call, as the description has it."""
+    method, path = route.split(" ")
+    parts = path.replace("{delivered_id}", "{delivery_id}").replace("/shared-echo/", "/{slug}/").split("/")
+    kinds = {
+        "pauses": "pause_id",
+        "job-limits": "limit_id",
+        "rate-limits": "rate_id",
+        "exclusions": "exclusion_id",
+    }
+    named = [
+        f"{{{kinds[before]}}}" if part == "{made}" else part
+        for before, part in zip(["", *parts], parts, strict=False)
+    ]
+    return f"{method} {'/'.join(named)}"
+
+
+async def test_every_request_that_changes_something_is_told(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    things = await scene(api, caller, pool)
+    silent, refused = [], {}
+    async with operator(api, pool) as ops:
+        for route, body in CALLS:
+            method, path = route.split(" ")
+            client = ops if path.startswith("/v1/platform/") else caller.http
+            headers = {"If-Match": '"1"'} if method == "PATCH" else {}
+            before = await pool.fetchval("SELECT count(*) FROM outbox")
+            answer = await client.request(
+                method, path.format_map(things), json=filled(body, things), headers=headers
+            )
+            if not answer.is_success:
+                refused[route] = answer.text
+                continue
+            things["made"] = str(answer.json().get("id"))
+            if await pool.fetchval("SELECT count(*) FROM outbox") == before:
+                silent.append(route)
+
+    assert not refused
+    assert not silent
+
+
+def test_every_operation_is_called_or_has_a_reason_not_to_be(api: ApiWorld) -> None:
+    changing = {f"{method} {path}" for method, path in operations(api) if method != "GET"}
+    called = {described(route) for route, _ in CALLS}
+
+    assert called | SILENT.keys() | ELSEWHERE.keys() == changing
+    assert not called & (SILENT.keys() | ELSEWHERE.keys())
+    for place in ELSEWHERE.values():
+        file, _, name = place.partition("::")
+        assert f"def {name}(" in (ROOT / "tests/integration" / file).read_text()

@@ -1,0 +1,256 @@
+"""Schedules on real servers: rows told to Temporal, and what becomes of each fire."""
+
+import asyncio
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from uuid import UUID, uuid4
+
+import pytest
+from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
+from temporalio.service import RPCError
+
+from runlane.core import names
+from runlane.maintenance.model import Part
+from runlane.registry.automation.schedule_spec import FireOutcome, timing_of
+from runlane.settings import Settings
+from tests.support.api_harness import assert_problem
+from tests.support.registry.schedule_harness import YEARLY, ScheduleWorld, is_found, served
+from tests.support.registry.sweep_harness import sweep_world
+from tests.support.waiting import until
+from workflows.schedules import spec_of
+
+pytestmark = pytest.mark.integration
+
+
+async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create(
+        cron="30 2 * * mon-fri", time_zone="Europe/Berlin", catch_up_s=7200
+    )
+    await schedule_harness.relay()
+    made = await schedule_harness.told(schedule)
+    await schedule_harness.act(schedule, "pause")
+    await schedule_harness.relay()
+    paused = await schedule_harness.told(schedule)
+    shown = (await schedule_harness.caller.http.get(f"/v1/schedules/{schedule}")).json()
+    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.relay()
+    resumed = await schedule_harness.told(schedule)
+    await schedule_harness.act(schedule, "delete")
+    await schedule_harness.relay()
+
+    assert made.policy.catchup_window == timedelta(hours=2)
+    assert (made.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
+    assert (shown["next_fires"], shown["paused_at"] is not None) == ([], True)
+    with pytest.raises(RPCError):
+        await schedule_harness.told(schedule)
+    assert await schedule_harness.events("scan.schedule.%") == [
+        "scan.schedule.created", "scan.schedule.updated", "scan.schedule.updated", "scan.schedule.deleted",
+    ]  # fmt: skip
+    gone = await schedule_harness.caller.http.get(f"/v1/schedules/{schedule}")
+    assert_problem(gone, 404, "schedule.not_found")
+
+
+async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is_told_again(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    schedule = await schedule_harness.create()
+    await schedule_harness.relay()
+    await schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule))).pause(
+        note="maintenance"
+    )
+
+    await schedule_harness.act(schedule, "pause")
+    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.relay()
+
+    state = (await schedule_harness.told(schedule)).state
+    assert (state.paused, state.note) == (True, "maintenance")
+
+
+async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    cases: list[tuple[dict[str, object], datetime]] = [
+        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 3, 26, tzinfo=UTC)),
+        ({"cron": "*/20 1,2 * * *", "time_zone": "America/New_York"}, datetime(2027, 11, 7, tzinfo=UTC)),
+        ({"cron": "*/45 5-7/2 * */2 sun,wed"}, datetime(2027, 12, 1, tzinfo=UTC)),
+        ({"every_s": 5400}, datetime(2027, 12, 1, tzinfo=UTC)),
+    ]
+    plain = {"time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
+    for spec, start_at in cases:
+        schedule = await schedule_harness.create(f"fires {uuid4()}")
+        await schedule_harness.relay()
+        timing = timing_of(plain | spec, UUID(schedule))
+        wanted = replace(
+            await schedule_harness.told(schedule), spec=replace(spec_of(timing), start_at=start_at)
+        )
+        handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
+        await schedule_harness.client.create_schedule(handle.id, wanted)
+        meant = (await handle.describe()).info.next_action_times
+        await handle.delete()
+
+        assert timing.fires(start_at - timedelta(seconds=1), len(meant)) == list(meant)
+
+
+async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_run_once(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    schedule = await schedule_harness.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
+    await schedule_harness.relay()
+    handle = schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
+    since, until_then = datetime(2026, 1, 1, 3, 30, tzinfo=UTC), datetime(2026, 1, 1, 6, 30, tzinfo=UTC)
+    backfill = ScheduleBackfill(since, until_then, overlap=ScheduleOverlapPolicy.ALLOW_ALL)
+
+    async def outcomes() -> list[object]:
+        return [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
+
+    async with served(schedule_harness):
+        await handle.backfill(backfill)
+        await until(lambda: is_found(outcomes, ["ran", "buffered", "skipped"]))
+        (ran, *_) = [entry for entry in await schedule_harness.ledger(schedule) if entry["outcome"] == "ran"]
+        await schedule_harness.caller.http.post(f"/v1/runs/{ran['run_id']}/cancel")
+        await schedule_harness.relay()
+        await until(lambda: is_found(outcomes, ["ran", "ran", "skipped"]))
+        again = await schedule_harness.fire(schedule, 4)
+
+    ledger = await schedule_harness.ledger(schedule)
+    assert [entry["due_at"] for entry in ledger] == [f"2026-01-01T0{hour}:00:00Z" for hour in (4, 5, 6)]
+    runs = (await schedule_harness.caller.http.get("/v1/runs")).json()["items"]
+    assert {run["id"] for run in runs} == {entry["run_id"] for entry in ledger} - {None}
+    assert {(run["trigger"], run["name"]) for run in runs} == {("schedule", "nightly")}
+    assert again.outcome in {FireOutcome.RAN, FireOutcome.SKIPPED}
+    assert len(runs) == 2
+
+
+async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
+
+    first, second = await asyncio.gather(schedule_harness.fire(schedule), schedule_harness.fire(schedule))
+
+    assert first == second
+    assert first.outcome is FireOutcome.RAN
+    assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
+
+
+async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    replacing = await schedule_harness.create("replacing", overlap="cancel_other")
+    both = await schedule_harness.create("both", overlap="allow")
+
+    fired = [await schedule_harness.fire(schedule, hour) for schedule in (replacing, both) for hour in (0, 1)]
+
+    status = {
+        row["id"]: row["status"]
+        for row in await schedule_harness.api.pool.fetch("SELECT id, status FROM job_histories")
+    }
+    assert [status[each.run_id] for each in fired] == ["cancelled", "accepted", "accepted", "accepted"]
+
+
+async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_nothing(
+    schedule_harness: ScheduleWorld,
+) -> None:
+    schedule = await schedule_harness.create(overlap="cancel_other")
+    first = await schedule_harness.fire(schedule, 0)
+    await schedule_harness.api.pool.execute("UPDATE targets SET deleted_at = clock_timestamp()")
+
+    second = await schedule_harness.fire(schedule, 1)
+
+    assert second.outcome is FireOutcome.SKIPPED
+    assert second.reason is not None
+    assert second.reason.startswith("run.no_target")
+    status = await schedule_harness.api.pool.fetchval(
+        "SELECT status FROM job_histories WHERE id = $1", first.run_id
+    )
+    assert status == "accepted"
+
+
+async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
+    await schedule_harness.act(schedule, "delete")
+
+    fired = await schedule_harness.fire(schedule)
+
+    assert fired.outcome is None
+    assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 0
+
+
+async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_schedule_is_told_again(
+    schedule_harness: ScheduleWorld, settings: Settings
+) -> None:
+    schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60)
+    await schedule_harness.relay()
+    await schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule))).delete()
+    await schedule_harness.api.pool.execute(
+        "UPDATE schedules SET expected_at = date_trunc('hour', clock_timestamp()) - interval '5 hours'"
+    )
+
+    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
+        report = await sweeps.sweep(Part.MISSED_FIRES)
+        again = await sweeps.sweep(Part.MISSED_FIRES)
+    await schedule_harness.relay()
+
+    ledger = await schedule_harness.ledger(schedule)
+    assert (report.changed, again.changed) == (1, 0)
+    assert {entry["outcome"] for entry in ledger} == {"missed"}
+    assert len(ledger) in {5, 6}
+    assert all("catch-up" in str(entry["reason"]) for entry in ledger)
+    assert not (await schedule_harness.told(schedule)).state.paused
+    assert await schedule_harness.events("scan.schedule.missed") == ["scan.schedule.missed"]
+
+
+async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_stays(
+    schedule_harness: ScheduleWorld, settings: Settings
+) -> None:
+    schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60, ends_at="2099-01-01T00:00:00Z")
+    await schedule_harness.api.pool.execute("UPDATE schedules SET expected_at = '2026-01-01T00:00Z'")
+    await schedule_harness.api.pool.execute(
+        """UPDATE schedules SET spec = spec || '{"ends_at": "2026-01-01T02:00:00Z"}'"""
+    )
+    await schedule_harness.fire(schedule, 1)
+
+    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
+        await sweeps.sweep(Part.MISSED_FIRES)
+
+    outcomes = [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
+    assert outcomes == ["missed", "ran", "missed"]
+    data = await schedule_harness.api.pool.fetchval(
+        "SELECT data FROM outbox WHERE type = 'scan.schedule.missed'"
+    )
+    assert data["fires"] == 2
+    assert await schedule_harness.api.pool.fetchval("SELECT expected_at FROM schedules") is None
+
+
+async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harness: ScheduleWorld) -> None:
+    body = {
+        "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "targets": [str(uuid4())],
+        "definition": {"name": "x", "jobs": {"a": {"run": "nothing"}}},
+    }  # fmt: skip
+
+    answer = await schedule_harness.caller.http.post("/v1/schedules", json=body)
+
+    problem = assert_problem(answer, 422, "schedule.invalid")
+    assert problem["fields"].keys() == {"cron", "time_zone", "targets", "jobs.a.run"}  # type: ignore[attr-defined]
+
+
+async def test_name_is_taken_once_and_another_workspace_sees_nothing(schedule_harness: ScheduleWorld) -> None:
+    schedule = await schedule_harness.create()
+    body = {
+        "name": "nightly",
+        "definition": "domain_discovery",
+        "targets": [schedule_harness.target],
+    } | YEARLY
+
+    twin = await schedule_harness.caller.http.post("/v1/schedules", json=body)
+    async with schedule_harness.api.caller("theirs") as theirs:
+        listed = (await theirs.http.get("/v1/schedules")).json()["items"]
+        shown = await theirs.http.get(f"/v1/schedules/{schedule}")
+        ledger = await theirs.http.get(f"/v1/schedules/{schedule}/firings")
+        paused = await theirs.http.post(f"/v1/schedules/{schedule}/pause")
+        foreign = await theirs.http.post("/v1/schedules", json=body)
+
+    assert_problem(twin, 409, "schedule.duplicate")
+    assert listed == []
+    for answer in (shown, ledger, paused):
+        assert_problem(answer, 404, "schedule.not_found")
+    assert_problem(foreign, 422, "schedule.invalid")

@@ -1,0 +1,137 @@
+"""What somebody else puts on the stream, or makes of what is there: it stops nothing and hides nothing."""
+
+from collections.abc import Iterator
+from datetime import timedelta
+from uuid import UUID, uuid4
+
+import pytest
+from redis.asyncio import Redis
+
+from lanes.sinks.audit import AuditSink
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from tests.support.bus.event_bus import (
+    audited,
+    cancelled,
+    entries,
+    lane,
+    produce,
+    publish,
+    quick_lanes,
+    reaches,
+    relay,
+    running,
+)
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+
+
+@pytest.fixture(autouse=True)
+def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with quick_lanes(monkeypatch):
+        yield
+
+
+class Unordered(AuditSink):
+    """Writes the trail as the lanes without order do."""
+
+    is_ordered = False
+
+
+def entry(workspace_id: UUID, sequence: str) -> dict[str, str]:
+    """An entry as a stranger would write it, with a number of his own."""
+    return {
+        "id": str(uuid4()),
+        "type": "job.cancelled",
+        "source": names.EVENT_SOURCE,
+        "specversion": "1.0",
+        "time": "2026-11-30T10:00:00.000000Z",
+        "subject": "job/x",
+        "workspaceid": str(workspace_id),
+        "sequence": sequence,
+        "datacontenttype": "application/json",
+        "data": "{}",
+    }
+
+
+async def ids_in_the_trail(pool: Pool) -> list[UUID]:
+    return [row["event_id"] for row in await pool.fetch("SELECT event_id FROM audit_events ORDER BY bus_seq")]
+
+
+@pytest.mark.parametrize("sink", [AuditSink(), Unordered()], ids=["ordered", "unordered"])
+@pytest.mark.parametrize("number", ["4", "7", "1000000000000", "99999999999999999999"])
+async def test_number_that_a_stranger_made_up_moves_no_lane_and_hides_no_event(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: AuditSink, number: str
+) -> None:
+    """A lane that believed it would count what is between as lost, and take all that follows for handled."""
+    events = [cancelled(workspace_id) for _ in range(6)]
+    await publish(pool, settings, events[:3])
+    async with running(lane(settings, sink)):
+        await reaches(pool, 3)
+        await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]  # texts
+        await until(lambda: _is_set_aside(redis))
+        async with running(relay(settings)):
+            await produce(pool, events[3:])
+            await reaches(pool, 6)
+
+    assert await audited(pool) == [1, 2, 3, 4, 5, 6]
+    assert await ids_in_the_trail(pool) == [event.id for event in events]
+    (row,) = await pool.fetch("SELECT last_seq, read_seq, lost FROM lane_checkpoints WHERE lane = 'audit'")
+    assert tuple(row) == (6, 6, 0)
+
+
+async def _is_set_aside(redis: Redis) -> bool:
+    return bool(await redis.exists(names.DLQ_PREFIX + "_unroutable"))
+
+
+@pytest.mark.parametrize("number", ["0x10", "1e3", "inf", " 7", "9" * 5_000, "3"])
+async def test_entry_with_an_odd_number_does_not_stop_what_is_published(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, number: str
+) -> None:
+    events = [cancelled(workspace_id) for _ in range(6)]
+    await publish(pool, settings, events[:3])
+    await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]  # texts
+
+    async with running(relay(settings)), running(lane(settings)):
+        await produce(pool, events[3:])
+        await reaches(pool, 6)
+
+    assert await ids_in_the_trail(pool) == [event.id for event in events]
+
+
+@pytest.mark.parametrize("sink", [AuditSink(), Unordered()], ids=["ordered", "unordered"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {b"subject": b"job/\0"},
+        {b"actorid": b"\0"},
+        {b"time": b"0001-01-01T00:00:00+23:59"},
+        {b"time": b"9999-12-31T23:59:59-23:59"},
+        {b"data": b'{"reason": "\\u0000"}'},
+        {b"subject": b"x" * 100_000},
+    ],
+)
+async def test_entry_that_the_database_cannot_take_holds_up_no_lane(
+    pool: Pool,
+    redis: Redis,
+    settings: Settings,
+    workspace_id: UUID,
+    sink: AuditSink,
+    change: dict[bytes, bytes],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("lanes.consumer.unordered.IDLE", timedelta(milliseconds=20))
+    monkeypatch.setattr("lanes.consumer.unordered.LOOK", timedelta(0))
+    await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
+    kept = await entries(redis)
+    kept[2] |= change
+    await redis.delete(names.EVENT_STREAM)
+    for fields in kept:
+        await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # bytes, unknown to its types
+
+    async with running(lane(settings, sink)):
+        await reaches(pool, 5)
+
+    assert {1, 2, 4, 5} <= set(await audited(pool))

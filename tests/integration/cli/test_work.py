@@ -1,0 +1,172 @@
+"""`runlane work …` against a real API: what it prints, and with which exit code."""
+
+import json
+from collections.abc import AsyncIterator
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+
+from runlane.cli.errors import ExitCode
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from tests.support.api_harness import ApiWorld, Caller, open_api
+from tests.support.cli import Terminal
+from tests.support.work.kind_packages import Install, install_example, installing
+from tests.support.work.work_queue_harness import Queue, item
+
+pytestmark = pytest.mark.integration
+
+PAYLOAD = '{"folder": "mail"}'
+
+install = pytest.fixture(installing)
+
+
+@pytest_asyncio.fixture
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+    """The API of an installation with the example's kinds."""
+    install_example(install)
+    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(away, pool) as opened:
+        yield opened
+
+
+@pytest.fixture
+def queue(pool: Pool, caller: Caller) -> Queue:
+    return Queue(pool, caller.workspace_id)
+
+
+async def made(terminal: Terminal, *arguments: str) -> list[dict[str, str]]:
+    """Enqueues; what became of the items."""
+    done = await terminal.run("work", "enqueue", *arguments, "--json")
+    assert done.code == 0, done.err
+    items: list[dict[str, str]] = json.loads(done.out)["items"]
+    return items
+
+
+async def failed_item(queue: Queue, **changes: object) -> str:
+    (added,) = await queue.add(item(**changes))
+    await queue.fail(await queue.claim_one())
+    return str(added)
+
+
+async def test_item_is_enqueued_after_another_and_shown_with_what_holds_it_up(terminal: Terminal) -> None:
+    (first,) = await made(
+        terminal, "seal_folder", "--payload", PAYLOAD, "--source", "mail", "--priority", "9"
+    )
+    (second,) = await made(
+        terminal, "seal_folder", "--payload", PAYLOAD, "--after", f"work_item:{first['id']}", "--key", "k"
+    )
+
+    shown = await terminal.run("work", "show", second["id"][-8:])
+    listed = await terminal.run("work", "list", "--source", "mail")
+    as_json = await terminal.run("work", "show", f"work_item:{first['id']}", "--json")
+
+    assert (first["status"], second["status"]) == ("runnable", "pending")
+    held_up = shown.out.split("blocked by\n")[1].splitlines()[1]
+    assert held_up.split("\t")[:3] == [first["id"], "seal_folder", "runnable"]
+    assert "mail" in shown.out
+    (row,) = listed.out.splitlines()[1:]
+    assert row.split("\t")[:5] == [first["id"], "seal_folder", "general", "runnable", "9"]
+    assert as_json.json["payload"] == {"folder": "mail"}
+
+
+async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal) -> None:
+    items = [
+        {"kind": "digest_file", "payload": {"folder": "mail", "name": "a.txt"}},
+        {"kind": "seal_folder", "payload": {"folder": "mail"}, "after": [0]},
+    ]
+    (terminal.cwd / "items.json").write_text(json.dumps(items))
+
+    done = await terminal.run("work", "enqueue", "@items.json", "--reason", "for the archive")
+
+    assert [line.split("\t")[1:] for line in done.out.splitlines()] == [
+        ["STATUS", "NEW"],
+        ["runnable", "True"],
+        ["pending", "True"],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"),
+    [
+        (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
+        (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is not a valid number"),
+        (("@nothing.json",), ExitCode.USAGE, "nothing.json"),
+        (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them in the file"),
+        (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),
+        (("paint_fence",), ExitCode.REFUSED, "code: kind.unknown"),
+        (("render_doc",), ExitCode.REFUSED, "code: kind.no_handler"),
+    ],
+)
+async def test_what_cannot_be_enqueued_is_said(
+    terminal: Terminal, arguments: tuple[str, ...], code: ExitCode, said: str
+) -> None:
+    done = await terminal.run("work", "enqueue", *arguments)
+
+    assert (done.code, done.out) == (code, "")
+    assert said in done.err
+
+
+async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Queue) -> None:
+    one = await failed_item(queue, source="doc/1")
+    other = await failed_item(queue, source="doc/2")
+
+    failed = await terminal.run("work", "list", "--status", "failed", "--json")
+    of_one = await terminal.run("work", "retry", f"work_item:{one}", "--reason", "mended", "--json")
+    again = await terminal.run("work", "retry", one)
+    by_filter = await terminal.run("work", "retry", "--source", "doc/2")
+    letters = await terminal.run("work", "dead-letters", "--closed", "--json")
+
+    found = json.loads(failed.out)["items"]
+    assert [(each["id"], each["last_error"]) for each in found] == [(other, "it broke"), (one, "it broke")]
+    assert of_one.json == {"id": one, "status": "runnable", "changed": True}
+    assert (again.code, "code: work.not_failed" in again.err) == (ExitCode.REFUSED, True)
+    assert "Requeued 1 item." in by_filter.err
+    assert await queue.status(UUID(one), UUID(other)) == ["runnable", "runnable"]
+    assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
+
+
+async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal, queue: Queue) -> None:
+    one, two, three = await queue.add(item(1), item(2), item(3))
+
+    of_one = await terminal.run("work", "cancel", str(one), "--json")
+    unasked = await terminal.run("work", "cancel", "--kind", "render_doc")
+    nothing = await terminal.run("work", "cancel")
+    of_kind = await terminal.run("work", "cancel", "--kind", "render_doc", "--yes", "--json")
+
+    assert of_one.json["changed"] is True
+    assert (unasked.code, "Confirm with --yes" in unasked.err) == (ExitCode.USAGE, True)
+    assert nothing.code == ExitCode.USAGE
+    assert of_kind.json == {"items": 2}
+    assert await queue.status(one, two, three) == ["cancelled"] * 3
+
+
+async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: Queue) -> None:
+    await queue.add(item(1), item(2, after=(0,)))
+
+    counts = await terminal.run("work", "counts")
+    kinds = await terminal.run("work", "kinds")
+    as_json = await terminal.run("work", "kinds", "--json")
+
+    assert [line.split("\t") for line in counts.out.splitlines()] == [
+        ["LANE", "KIND", "STATUS", "ITEMS", "DUE"],
+        ["general", "render_doc", "pending", "1", "0"],
+        ["general", "render_doc", "runnable", "1", "1"],
+    ]
+    done_here = {line.split("\t")[0]: line.split("\t")[-1] for line in kinds.out.splitlines()}
+    assert (done_here["seal_folder"], done_here["render_doc"]) == ("True", "False")
+    payloads = {each["name"]: each["payload"] for each in json.loads(as_json.out)["items"]}
+    assert set(payloads["seal_folder"]["properties"]) == {"folder"}
+
+
+async def test_wait_ends_at_a_barrier_and_at_its_limit(terminal: Terminal, queue: Queue) -> None:
+    first, second = await queue.add(item(), item(after=(0,)))
+
+    early = await terminal.run("work", "wait", str(second), "--timeout", "0", "--json")
+    await queue.cancel(first)
+    barred = await terminal.run("work", "wait", str(second))
+
+    assert (early.code, json.loads(early.out)["status"]) == (ExitCode.TIMED_OUT, "pending")
+    assert barred.code == ExitCode.RUN_CANCELLED
+    assert str(first) in barred.err

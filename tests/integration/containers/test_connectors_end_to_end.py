@@ -1,0 +1,196 @@
+"""Connectors from a step to the inventory: server, gateway, scan worker in container mode, a host to scan."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from uuid import UUID
+
+import docker
+import psutil
+import pytest
+import pytest_asyncio
+
+from runlane.bus.audit import Act
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.registry.definitions.connectors import NewConnector, add_connector
+from runlane.registry.definitions.service import read_definition
+from runlane.registry.runs.cancel import cancel_run
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.scanner.config import ContainerSettings
+from runlane.scanner.containers.engine import Engine
+from runlane.scanner.containers.host import short
+from runlane.scanner.worker import run_scan_worker
+from runlane.settings import Settings
+from runlane.tools.connectors import Manifest, load_manifest, read_manifest
+from tests.integration.containers.container_jobs import CONNECTORS, LabHost
+from tests.support.scanner.worker_harness import World, core_of, world_of
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+NMAP = "ports_scanner/nmap"
+ECHO = "bench/echo"
+
+
+@pytest_asyncio.fixture
+async def full_deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
+    async with world_of(settings, pool, tmp_path) as world, core_of(world.settings):
+        yield world
+
+
+def shipped(folder: str, digest: str) -> Manifest:
+    raw = load_manifest((CONNECTORS / folder / "manifest.yaml").read_bytes())
+    assert isinstance(raw, dict)
+    return read_manifest({**raw, "digest": digest})
+
+
+async def start(
+    full_deployment: World,
+    manifest: Manifest,
+    target: tuple[str, str],
+    config: Mapping[str, object] | None = None,
+) -> UUID:
+    """Adds a connector to the workspace and starts a run of it over one target."""
+    async with full_deployment.pool.acquire() as conn, conn.transaction():
+        await add_connector(conn, NewConnector(full_deployment.workspace_id, manifest), Act(name="me"))
+        step = {"run": manifest.slug, "config": dict(config or {})}
+        definition = await read_definition(
+            conn, full_deployment.workspace_id, {"name": "t", "jobs": {"only": step}}
+        )
+        target_id = await conn.fetchval(
+            "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, $2, $3) RETURNING id",
+            full_deployment.workspace_id,
+            *target,
+        )
+        started = await start_run(
+            conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+        )
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+    return started.run_id
+
+
+@asynccontextmanager
+async def container_worker(
+    full_deployment: World, engine: Engine, *images: str, network: str = "bridge"
+) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    containers = ContainerSettings(frozenset(images), network=network)
+    settings = replace(full_deployment.scan_settings(), toolsets={"container": 2}, containers=containers)
+    worker = asyncio.create_task(run_scan_worker(settings, stop, engine))
+    try:
+        await until(lambda: worker.done() or full_deployment.is_online("one"))
+        yield
+    finally:
+        stop.set()
+        await worker
+
+
+def of_job(client: docker.APIClient, job_id: UUID) -> list[str]:
+    """Ids of the containers that were made for a job."""
+    label = f"{names.CONTAINER_JOB}={job_id}"
+    return [each["Id"] for each in client.containers(all=True, filters={"label": label})]
+
+
+def mode_of(engine_url: str, image: str) -> dict[str, str]:
+    """Settings of a process in container mode."""
+    return {
+        "DOCKER_HOST": engine_url,
+        "RUNLANE_CONTAINER_ALLOWED_IMAGES": image,
+        "RUNLANE_WORKER_TOOLSETS": "container=2",
+    }
+
+
+async def only_job(full_deployment: World) -> UUID:
+    job_id: UUID = await full_deployment.pool.fetchval("SELECT id FROM jobs")
+    return job_id
+
+
+async def test_what_nmap_finds_in_a_container_reaches_the_inventory(
+    full_deployment: World, engine: Engine, nmap_image: str, lab_host: LabHost, client: docker.APIClient
+) -> None:
+    await full_deployment.pool.execute(
+        "UPDATE workspaces SET allowed_networks = ARRAY[$1::cidr]", lab_host.subnet
+    )
+    manifest = shipped(NMAP, nmap_image)
+
+    async with container_worker(full_deployment, engine, nmap_image, network=lab_host.network):
+        run_id = await start(full_deployment, manifest, ("ip", lab_host.address), {"ports": "22,2222,8080"})
+        assert await full_deployment.closed(run_id) == "completed"
+
+    ports = await full_deployment.pool.fetch("SELECT host(address), port FROM ports ORDER BY port")
+    assert [tuple(row) for row in ports] == [(lab_host.address, 2222), (lab_host.address, 8080)]
+    attempt = await full_deployment.pool.fetchrow(
+        "SELECT argv[1] AS program, tool_version, is_complete FROM job_attempts"
+    )
+    assert attempt is not None
+    assert tuple(attempt) == ("/usr/bin/nmap", "7.93", True)
+    assert of_job(client, await only_job(full_deployment)) == []
+
+
+async def test_image_that_is_not_allowed_sends_the_job_back_uncharged(
+    full_deployment: World, engine: Engine, busybox: str
+) -> None:
+    """The host's own list decides: a row of the server allows nothing."""
+    async with container_worker(full_deployment, engine, f"sha256:{'0' * 64}"):
+        run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"))
+        await until(lambda: full_deployment.has_staged(run_id, 1))
+        await until(lambda: full_deployment.has_status(run_id, "pending", 1))
+
+    row = await full_deployment.pool.fetchrow(
+        "SELECT outcome, charged, staged_error FROM job_attempts LIMIT 1"
+    )
+    assert row is not None
+    assert (row["outcome"], row["charged"]) == ("rejected", False)
+    assert row["staged_error"] == f"this host does not allow the image {short(busybox)} of echo"
+    assert await full_deployment.pool.fetchval("SELECT failures FROM jobs") == 0
+
+
+async def test_killed_worker_leaves_no_container_and_its_successor_goes_on(
+    full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
+) -> None:
+    """Containers of a worker that was killed ran on for ever."""
+    mode = mode_of(engine_url, busybox)
+    worker = await full_deployment.spawn_scan_worker(**mode)
+    run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
+    job_id = await only_job(full_deployment)
+    await until(lambda: of_job(client, job_id))
+
+    worker.send_signal(signal.SIGKILL)
+    await worker.wait()
+    await until(lambda: not of_job(client, job_id))
+    successor = await full_deployment.spawn_scan_worker(**mode)
+
+    await until(lambda: of_job(client, job_id))  # the next attempt
+    async with full_deployment.pool.acquire() as conn, conn.transaction():
+        await cancel_run(conn, full_deployment.workspace_id, run_id)
+    await until(lambda: not of_job(client, job_id))
+    successor.terminate()
+    await successor.wait()
+
+
+async def test_killed_worker_and_guard_leave_no_container_after_the_next_start(
+    full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
+) -> None:
+    mode = mode_of(engine_url, busybox)
+    worker = await full_deployment.spawn_scan_worker(**mode)
+    await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
+    job_id = await only_job(full_deployment)
+    await until(lambda: of_job(client, job_id))
+    orphans = of_job(client, job_id)
+
+    for guard in psutil.Process(worker.pid).children():
+        if "runlane.scanner.containers.watchdog" in guard.cmdline():
+            guard.kill()
+    worker.send_signal(signal.SIGKILL)
+    await worker.wait()
+    assert of_job(client, job_id) == orphans
+    successor = await full_deployment.spawn_scan_worker(**mode)
+
+    await until(lambda: not set(orphans) & set(of_job(client, job_id)))
+    successor.terminate()
+    await successor.wait()
+    assert of_job(client, job_id) == []

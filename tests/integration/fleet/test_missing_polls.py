@@ -1,0 +1,342 @@
+"""Scan workers that beat and take no work: told to renew their polls, lost if that does not help."""
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+
+from runlane.db.connection import Pool
+from runlane.gateway import poll_recorder
+from runlane.maintenance import workers
+from runlane.maintenance.model import Part, Report
+from runlane.registry.fleet import polls
+from runlane.registry.fleet.polls import Polled
+from runlane.registry.runs.explain import why_run
+from runlane.scanner import polling
+from runlane.scanner.worker import run_scan_worker
+from runlane.settings import Settings
+from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.scanner.gateway_host import RawHost, raw_host
+from tests.support.scanner.worker_harness import World, core_of, free_port, gateway_on, world_of
+from tests.support.scanner.worker_host import (
+    NOTHING,
+    Host,
+    claimed_host,
+    dispatch,
+    joined_host,
+    next_of,
+    open_stream,
+)
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+LONG = timedelta(minutes=2)
+LOOK_S = 0.5
+"""What counts as long in tests where processes run."""
+
+
+@pytest_asyncio.fixture
+async def deployment(
+    settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[World]:
+    monkeypatch.setattr(poll_recorder, "NOTE_S", 0.1)
+    monkeypatch.setattr(polling, "_ABANDON_S", 1.0)
+    async with world_of(settings, pool, tmp_path) as world:
+        yield world
+
+
+@pytest_asyncio.fixture
+async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
+    async with sweep_world(settings.model_copy(update={"worker_poll_timeout_s": LOOK_S}), pool) as sweeps:
+        yield sweeps
+
+
+class TestWhoIsTold:
+    @pytest_asyncio.fixture
+    async def patient(self, settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
+        async with sweep_world(settings, pool) as sweeps:
+            yield sweeps
+
+    async def test_worker_that_lets_work_wait_is_told_once_and_then_lost(
+        self, deployment: World, patient: SweepWorld
+    ) -> None:
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+
+            told = await patient.sweep(Part.MISSING_POLLS)
+            again = await patient.sweep(Part.MISSING_POLLS)
+            is_told = await row_of(deployment, host, "status", "not_polling")
+            await deployment.pool.execute("UPDATE workers SET not_polling_since = now() - $1::interval", LONG)
+            lost = await patient.sweep(Part.MISSING_POLLS)
+
+        assert (told, again, lost) == (Report(1, 1), Report(1, 0), Report(1, 1))
+        assert is_told == ("online", ["probe"])
+        assert await row_of(deployment, host, "status", "not_polling") == ("offline", ["probe"])
+        assert await deployment.pool.fetchval("SELECT count(*) FROM worker_losses") == 1
+        assert await loss_reasons(deployment) == ["not_polling"]
+
+    async def test_worker_that_polls_is_left_alone_whoever_noted_it(
+        self, deployment: World, patient: SweepWorld
+    ) -> None:
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await note(deployment, host)
+
+            assert await patient.sweep(Part.MISSING_POLLS) == Report()
+
+    async def test_worker_that_is_full_or_has_nothing_to_take_is_left_alone(
+        self, deployment: World, patient: SweepWorld
+    ) -> None:
+        async with claimed_host(deployment, 1) as (host, _, _):
+            await came_long_ago(deployment, host)
+            nothing_waits = await patient.sweep(Part.MISSING_POLLS)
+            await waiting_batch(deployment)
+            await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 1}'")
+            is_full = await patient.sweep(Part.MISSING_POLLS)
+            await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 2}'")
+            has_room = await patient.sweep(Part.MISSING_POLLS)
+
+        assert (nothing_waits, is_full, has_room) == (Report(), Report(), Report(1, 1))
+
+    @pytest.mark.parametrize(
+        ("seen", "steady"), [(LONG, LONG), (timedelta(0), LONG / 4)], ids=["gone", "just back"]
+    )
+    async def test_missing_polls_say_nothing_while_no_gateway_noted_any(
+        self, deployment: World, patient: SweepWorld, seen: timedelta, steady: timedelta
+    ) -> None:
+        await deployment.stop_gateway()
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await deployment.pool.execute(
+                """UPDATE gateway_replicas
+                   SET seen_at = now() - $1::interval, healthy_since = now() - $2::interval""",
+                seen,
+                steady,
+            )
+
+            assert await patient.sweep(Part.MISSING_POLLS) == Report()
+
+    async def test_new_life_of_a_worker_is_given_time(self, deployment: World, patient: SweepWorld) -> None:
+        async with joined_host(deployment) as host:
+            await waiting_batch(deployment)
+            await came_long_ago(deployment, host)
+            await note(deployment, host)
+            await patient.sweep(Part.MISSING_POLLS)
+            await host.api.leave()
+            async with joined_host(deployment, host.joined.token) as next_life:
+                await deployment.pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp()")
+
+                assert await patient.sweep(Part.MISSING_POLLS) == Report()
+                assert await row_of(deployment, next_life, "status", "not_polling") == ("online", [])
+        assert await deployment.pool.fetchval("SELECT count(*) FROM worker_polls") == 0
+
+
+async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_only(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    await dispatched_run(pool, workspace_id, Shape(batches=3))
+    await pool.execute(
+        """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
+                                   task_queue, priority, size, closed_at)
+           SELECT workspace_id, run_id, step_id, workflow_id, 'x', n, task_queue, priority, size, now()
+           FROM (SELECT * FROM dispatches LIMIT 1) d, generate_series(1, 20000) n"""
+    )
+    await pool.execute("VACUUM ANALYZE dispatches")
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
+        await conn.execute("SET LOCAL enable_seqscan = off")  # the few rows of the other tables
+        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {workers._FIND}", UUID(int=0), 1_000, 60.0)
+    found = "\n".join(row[0] for row in rows)
+
+    assert "dispatches_queued" in found
+    assert "jobs_dispatched" in found
+    assert not re.search("Seq Scan on (dispatches|jobs|workers|worker_polls)", found)
+
+
+@pytest.mark.slow
+async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
+    deployment: World, sweeps: SweepWorld
+) -> None:
+    async def is_told() -> bool:
+        return (await sweeps.sweep(Part.MISSING_POLLS)).changed > 0
+
+    async with (
+        core_of(deployment.settings),
+        line_to(deployment.settings.gateway_port) as line,
+        worker_on(deployment, line),
+    ):
+        await until(lambda: deployment.pool.fetchval("SELECT count(*) FROM worker_polls"))
+        line.die()
+        run_id = await deployment.start_run(1)
+        await until(is_told)
+        assert await deployment.closed(run_id) == "completed"
+        await until(lambda: deployment.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
+    assert await deployment.attempts(run_id) == {"completed": 1}
+    assert await loss_reasons(deployment) == []
+
+
+@pytest.mark.slow
+async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_polls(
+    deployment: World, sweeps: SweepWorld
+) -> None:
+    async def sweep_finds(status: str) -> bool:
+        await sweeps.sweep(Part.MISSING_POLLS)
+        return bool(
+            await deployment.pool.fetchval("SELECT status = $1 AND not_polling <> '{}' FROM workers", status)
+        )
+
+    async def is_seen_again() -> bool:
+        return bool(await deployment.pool.fetchval("SELECT stream_seen_at > $1 FROM workers", seen))
+
+    other = deployment.settings.model_copy(update={"gateway_port": free_port()})
+    async with (
+        core_of(deployment.settings),
+        gateway_on(other),
+        raw_host(deployment) as host,
+        open_stream(deployment, host.host) as messages,
+        beating(host),
+    ):
+        run_id = await deployment.start_run(1)
+        await until(lambda: sweep_finds("online"))
+        assert await next_of(messages, "renew_polls") == ["probe"]
+
+        await until(lambda: sweep_finds("offline"))
+        async with deployment.pool.acquire() as conn:
+            why = await why_run(conn, deployment.workspace_id, run_id)
+        seen = await deployment.pool.fetchval("SELECT stream_seen_at FROM workers")
+        await until(is_seen_again)
+        is_back_too_soon = await deployment.is_online("host")
+
+        poll = asyncio.create_task(host.poll())
+        await until(lambda: deployment.is_online("host"))
+        poll.cancel()
+        await asyncio.wait([poll])
+
+    assert not is_back_too_soon
+    assert [group.explanation.text for step in why.steps for group in step.groups] == [
+        "no live worker for the tool set probe (1 not polling)"
+    ]
+    assert await loss_reasons(deployment) == ["not_polling"]
+    assert await row_of(deployment, host.host, "not_polling") == ([],)
+
+
+async def waiting_batch(deployment: World) -> None:
+    """A batch that has waited for long on the queue of the workspace's workers."""
+    await dispatch(deployment, await deployment.start_run(2))
+    await deployment.pool.execute("UPDATE dispatches SET created_at = now() - $1::interval", LONG)
+
+
+async def came_long_ago(deployment: World, host: Host) -> None:
+    """A host that is there since long, as is a gateway."""
+    await deployment.pool.execute(
+        "UPDATE workers SET joined_at = now() - $2::interval, stream_seen_at = now() WHERE id = $1",
+        UUID(host.joined.worker_id),
+        LONG,
+    )
+    async with deployment.pool.acquire() as conn:
+        await polls.note_gateway(conn, "gateway", 120)
+
+
+async def note(deployment: World, host: Host) -> None:
+    async with deployment.pool.acquire() as conn:
+        await polls.note(conn, [Polled(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")])
+
+
+async def row_of(deployment: World, host: Host, *columns: str) -> tuple[object, ...]:
+    row = await deployment.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
+    assert row is not None
+    return tuple(row[column] for column in columns)
+
+
+async def loss_reasons(deployment: World) -> list[str]:
+    rows = await deployment.pool.fetch("SELECT data FROM outbox WHERE type = 'worker.timed_out'")
+    return [row["data"]["reason"] for row in rows]
+
+
+@asynccontextmanager
+async def beating(host: RawHost) -> AsyncIterator[None]:
+    async def beat() -> None:
+        while True:
+            await host.host.api.heartbeat(NOTHING)
+            await asyncio.sleep(1)
+
+    task = asyncio.create_task(beat())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+@dataclass(slots=True)
+class Line:
+    """A line to a server that can die: who is on it then hears nothing any more; others are served."""
+
+    address: str = ""
+    pipes: set[asyncio.Task[None]] = field(default_factory=set)
+    writers: list[asyncio.StreamWriter] = field(default_factory=list)
+    inner: list[asyncio.StreamWriter] = field(default_factory=list)
+
+    def die(self) -> None:
+        """Ends every connection on the server's side, and tells the client nothing."""
+        for pipe in self.pipes:
+            pipe.cancel()
+        for writer in self.inner:
+            writer.close()
+
+    async def pass_on(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serves a connection."""
+        inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", port)
+        self.writers.append(writer)
+        self.inner.append(inner_writer)
+        for ends in ((reader, inner_writer), (inner_reader, writer)):
+            self.pipes.add(asyncio.create_task(_pipe(*ends)))
+
+
+async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await reader.read(65_536):
+            writer.write(data)
+            await writer.drain()
+        writer.close()
+
+
+@asynccontextmanager
+async def line_to(port: int) -> AsyncIterator[Line]:
+    line = Line()
+    server = await asyncio.start_server(partial(line.pass_on, port), "127.0.0.1", 0)
+    line.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with server:
+        yield line
+        line.die()
+        for writer in [*line.writers, *line.inner]:
+            writer.close()
+            with suppress(OSError):
+                await writer.wait_closed()
+
+
+@asynccontextmanager
+async def worker_on(deployment: World, line: Line) -> AsyncIterator[None]:
+    """A scan worker that reaches the gateway over a line."""
+    stop = asyncio.Event()
+    settings = replace(deployment.scan_settings(), temporal_address=line.address)
+    worker = asyncio.create_task(run_scan_worker(settings, stop))
+    try:
+        await until(lambda: deployment.is_online("one"))
+        yield
+    finally:
+        stop.set()
+        await worker

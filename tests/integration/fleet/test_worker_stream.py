@@ -1,0 +1,113 @@
+"""The control stream of scan workers: what goes down it, and what its being open says."""
+
+import asyncio
+from uuid import uuid4
+
+import orjson
+import pytest
+
+from api.worker import control
+from runlane.core import names
+from runlane.core.errors import Conflict
+from runlane.registry.runs.cancel import cancel_run
+from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from tests.support.factories import insert_workspace
+from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_host import NOTHING, column, has, joined_host, next_of, open_stream
+from tests.support.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.integration
+
+
+class TestStream:
+    async def test_cancelled_run_is_told_to_workers_of_its_workspace_only(self, deployment: World) -> None:
+        other = await insert_workspace(deployment.pool, "other")
+        pepper = deployment.settings.key_pepper.get_secret_value().encode()
+        async with deployment.pool.acquire() as conn:
+            key = await create_key(conn, NewKey("enrol", other, [Scope.WORKER_JOIN]), pepper)
+        run_id = await deployment.start_run(1)
+        async with (
+            joined_host(deployment) as host,
+            joined_host(deployment, key.plaintext) as stranger,
+            open_stream(deployment, host) as mine,
+            open_stream(deployment, stranger) as theirs,
+        ):
+            async with deployment.pool.acquire() as conn, conn.transaction():
+                await cancel_run(conn, deployment.workspace_id, run_id)
+            assert await next_of(mine, "cancel_run") == str(run_id)
+            assert await next_of(theirs, "ping") == 1
+            assert theirs.empty()
+
+    async def test_cancelled_jobs_are_told_to_their_worker(self, deployment: World) -> None:
+        async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
+            notice = {"kind": "cancel_jobs", "worker": host.joined.worker_id, "jobs": [["j", 3], ["k", 1]]}
+            await deployment.pool.execute(
+                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(notice).decode()
+            )
+            async with asyncio.timeout(WAIT_S):
+                assert await messages.get() == {"cancel_jobs": [["j", 3], ["k", 1]]}
+
+    async def test_malformed_notices_are_survived(self, deployment: World) -> None:
+        async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
+            for notice in (
+                "",
+                "[]",
+                "{",
+                '{"kind": "drain", "worker": "no id"}',
+                '{"kind": "cancel_run", "run": "x"}',
+            ):
+                await deployment.pool.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, notice)
+            drain = {"kind": "drain", "worker": host.joined.worker_id}
+            await deployment.pool.execute(
+                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(drain).decode()
+            )
+            assert await next_of(messages, "drain") is True
+
+    async def test_broken_stream_takes_the_worker_off_line_after_the_grace(self, deployment: World) -> None:
+        async with joined_host(deployment) as host:
+            async with open_stream(deployment, host):
+                assert await column(deployment, host, "status") == "online"
+            await until(lambda: has(deployment, host, "status", "offline"), 10)
+        assert (
+            await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 1
+        )
+
+    async def test_stream_that_comes_back_in_time_keeps_the_worker(self, deployment: World) -> None:
+        async with joined_host(deployment) as host:
+            async with open_stream(deployment, host):
+                pass
+            async with open_stream(deployment, host) as messages:
+                await next_of(messages, "ping")
+                await next_of(messages, "ping")
+                assert await column(deployment, host, "status") == "online"
+        assert (
+            await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 0
+        )
+
+    async def test_stop_of_the_api_is_no_disconnect(self, deployment: World) -> None:
+        async with joined_host(deployment) as host, open_stream(deployment, host):
+            await deployment.stop_api()
+            seen = await column(deployment, host, "stream_seen_at")
+            status = await column(deployment, host, "status")
+            await deployment.start_api()
+        assert seen is not None
+        assert status == "online"
+
+    async def test_worker_whose_replica_died_with_it_is_found(
+        self, deployment: World, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(control, "SILENT_S", 0.5)
+        async with joined_host(deployment) as host:
+            await deployment.pool.execute(
+                """UPDATE workers SET stream_replica = 'gone',
+                heartbeat_at = heartbeat_at - interval '1 minute',
+                                      stream_seen_at = clock_timestamp() - interval '1 minute'"""
+            )
+            await until(lambda: has(deployment, host, "status", "offline"), 15)
+
+    async def test_stream_of_a_replaced_life_is_closed(self, deployment: World) -> None:
+        async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
+            await deployment.pool.execute("UPDATE workers SET incarnation = $1", uuid4())
+            assert await next_of(messages, "ended")
+            with pytest.raises(Conflict):
+                await host.api.heartbeat(NOTHING)

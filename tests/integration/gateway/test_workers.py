@@ -1,0 +1,136 @@
+"""Workers of the SDK behind the gateway: what they need is let through, and a pushed cancel arrives."""
+
+import asyncio
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+import structlog.testing
+from temporalio import activity, workflow
+from temporalio.client import Client
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from runlane.core import names
+from runlane.doctor.gateway import check_gateway
+from runlane.doctor.results import Level
+from tests.support.scanner.gateway_host import present_host
+from tests.support.scanner.tls_proxy import tls_in_front_of
+from tests.support.scanner.worker_harness import World, core_of
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+async def test_scan_worker_makes_no_call_that_is_refused(deployment: World) -> None:
+    """A new version of the SDK may make other calls; this tells which."""
+    with structlog.testing.capture_logs() as logs:
+        async with core_of(deployment.settings), deployment.scan_worker():
+            run_id = await deployment.start_run(3)
+            assert await deployment.closed(run_id) == "completed"
+
+    assert [each for each in logs if each["event"] == "call_refused"] == []
+    assert await deployment.attempts(run_id) == {"completed": 3}
+
+
+async def test_run_goes_on_when_the_gateway_is_back(deployment: World) -> None:
+    async with core_of(deployment.settings), deployment.scan_worker():
+        run_id = await deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: deployment.has_status(run_id, "in_progress", 3))
+
+        await deployment.stop_gateway()
+        await until(lambda: deployment.has_staged(run_id, 3))
+        await deployment.start_gateway()
+
+        assert await deployment.closed(run_id) == "completed"
+    assert await deployment.attempts(run_id) == {"completed": 3}
+
+
+async def test_scan_worker_reaches_a_gateway_behind_tls(deployment: World) -> None:
+    async with (
+        core_of(deployment.settings),
+        tls_in_front_of(deployment.settings.gateway_port, deployment.folder) as front,
+    ):
+        worker = await deployment.spawn_scan_worker(
+            RUNLANE_GATEWAY_PUBLIC_ADDRESS=front.address, SSL_CERT_FILE=str(front.authority)
+        )
+        run_id = await deployment.start_run(1)
+        assert await deployment.closed(run_id) == "completed"
+        worker.terminate()
+        await worker.wait()
+
+
+async def test_doctor_tells_the_gateway_from_temporal_itself(deployment: World) -> None:
+    async def level(address: str) -> Level:
+        settings = deployment.settings.model_copy(update={"gateway_public_address": address})
+        (check,) = await check_gateway(settings)
+        return check.level
+
+    assert await level("") is Level.OK
+    assert await level(deployment.settings.temporal_address) is Level.FAIL
+    assert await level("127.0.0.1:1") is Level.WARN
+
+
+@workflow.defn(sandboxed=False)
+class CancelsSilence:
+    """Starts an activity that never beats, and cancels it when told to."""
+
+    def __init__(self) -> None:
+        self._is_enough = False
+
+    @workflow.run
+    async def run(self, queue: str) -> None:
+        """Ends when the activity has."""
+        silence = workflow.start_activity(
+            "silence",
+            task_queue=queue,
+            start_to_close_timeout=timedelta(minutes=5),
+            cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+        )
+        await workflow.wait_condition(lambda: self._is_enough)
+        silence.cancel()
+        await asyncio.wait([silence])
+
+    @workflow.signal
+    def enough(self) -> None:
+        """Cancels the activity."""
+        self._is_enough = True
+
+
+async def test_cancel_is_pushed_to_an_activity_that_never_beats(deployment: World) -> None:
+    begun, cancelled = asyncio.Event(), asyncio.Event()
+
+    @activity.defn
+    async def silence() -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+
+    direct = await Client.connect(deployment.settings.temporal_address)
+    core = f"test-{uuid4()}"
+    async with present_host(deployment) as host:
+        behind = await Client.connect(
+            deployment.settings.gateway_address,
+            api_key=host.token,
+            tls=False,
+            rpc_metadata={names.GATEWAY_INCARNATION_KEY: host.incarnation},
+        )
+        async with (
+            Worker(behind, task_queue=host.queue, activities=[silence]),
+            Worker(
+                direct,
+                task_queue=core,
+                workflows=[CancelsSilence],
+                workflow_runner=UnsandboxedWorkflowRunner(),
+            ),
+        ):
+            handle = await direct.start_workflow(
+                CancelsSilence.run, host.queue, id=f"silence/{uuid4()}", task_queue=core
+            )
+            async with asyncio.timeout(60):
+                await begun.wait()
+                await handle.signal(CancelsSilence.enough)
+                await cancelled.wait()
+                await handle.result()

@@ -1,0 +1,385 @@
+"""Integrations over the API and the command line, and one event on its whole way to a receiver."""
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+from standardwebhooks import Webhook
+from temporalio.client import Client
+from temporalio.worker import Worker
+
+from lanes.relays.commands import run_command_relay
+from lanes.sinks.integrations import IntegrationsSink
+from runlane.bus.audit import Act
+from runlane.core import names
+from runlane.core.crypto import Keyring
+from runlane.db.connection import Pool
+from runlane.events import Severity
+from runlane.integrations import secrets
+from runlane.integrations.replay import Past, backfill
+from runlane.integrations.secrets import MAX_REPLACED, Place, open_secrets
+from runlane.settings import Settings
+from runlane.worker import RUNNER, run_deliveries
+from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api, served
+from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, cancelled, delivery_world, detected
+from tests.support.bus.event_bus import lane, produce, relay, running
+from tests.support.bus.inboxes import number
+from tests.support.bus.receivers import Received, Receiver, Reply, receiver
+from tests.support.cli import Terminal
+from tests.support.factories import insert_workspace
+from tests.support.waiting import until
+from workflows.delivery import DeliverWorkflow
+
+pytestmark = pytest.mark.integration
+
+PATH = "/v1/integrations"
+SECRET = "the-value-of-a-header"
+HOOK = {
+    "kind": "webhook",
+    "name": "siem",
+    "config": {"url": "https://hooks.example.com/in"},
+    "secrets": {"header.X-Token": SECRET},
+    "events": ["job.*"],
+}
+
+
+async def connected(caller: Caller, **changes: object) -> dict[str, object]:
+    """Connects a webhook; what was answered."""
+    answer = await caller.http.post(PATH, json={**HOOK, **changes})
+    assert answer.status_code == 201, answer.text
+    made: dict[str, object] = answer.json()
+    return made
+
+
+@asynccontextmanager
+async def ways_of(api: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryWorld]:
+    """Deliveries of the workspace of a caller."""
+    async with delivery_world(api.settings, api.pool, caller.workspace_id) as opened:
+        yield opened
+
+
+def ok(_request: Received) -> Reply:
+    return Reply(200, b"thanks")
+
+
+def troubled(_request: Received) -> Reply:
+    return Reply(500)
+
+
+async def test_integration_is_connected_changed_and_disconnected_and_each_act_is_audited(
+    caller: Caller, pool: Pool
+) -> None:
+    made = await connected(caller)
+    path = f"{PATH}/{made['id']}"
+    twice = await caller.http.post(PATH, json=HOOK)
+    shown = await caller.http.get(path)
+    tag = {"If-Match": shown.headers["ETag"]}
+    edited = await caller.http.patch(path, json={"events": [], "name": "other"}, headers=tag)
+    stale = await caller.http.patch(path, json={"name": "third"}, headers=tag)
+    for act in ("disable", "disable", "enable", "enable"):
+        assert (await caller.http.post(f"{path}/{act}", json={})).status_code == 200
+    gone = await caller.http.delete(path, params={"reason": "no longer"})
+    again = await caller.http.delete(path)
+
+    assert str(made["signing_key"]).startswith("whsec_")
+    assert_problem(twice, 409, "integration.duplicate")
+    assert edited.json()["name"] == "other"
+    assert_problem(stale, 412, "etag.stale")
+    assert gone.status_code == 200
+    assert_problem(again, 404, "integration.not_found")
+    assert (await caller.http.get(PATH)).json()["items"] == []
+    audited = await pool.fetch(
+        "SELECT type, data->'changes' AS changes FROM outbox WHERE type ~ '^integ' ORDER BY id"
+    )
+    assert [tuple(row) for row in audited] == [
+        ("integration.connected", None),
+        ("integration.settings.updated", ["name", "events"]),
+        ("integration.settings.updated", ["status"]),
+        ("integration.settings.updated", ["status"]),
+        ("integration.disconnected", None),
+    ]
+
+
+async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    made = await connected(caller)
+    path = f"{PATH}/{made['id']}"
+    shown = await caller.http.get(path)
+    listed = await caller.http.get(PATH)
+    tag = {"If-Match": shown.headers["ETag"]}
+    elsewhere = {"config": {"url": "https://elsewhere.example.com/"}}
+    moved = await caller.http.patch(path, json=elsewhere, headers=tag)
+    whole = await caller.http.patch(path, json={**elsewhere, "secrets": {}}, headers=tag)
+
+    assert_problem(moved, 422, "integration.secrets")
+    assert whole.status_code == 200, whole.text
+    assert SECRET not in shown.text + listed.text + json.dumps(made) + moved.text
+    assert str(made["signing_key"]) not in shown.text + listed.text + whole.text
+    stored = await pool.fetch("SELECT string_agg(t::text, '') AS all FROM integrations t")
+    assert SECRET not in stored[0]["all"]
+    async with pool.acquire() as conn:
+        keyring = Keyring.of(api.settings.secret_key_texts)
+        left = await open_secrets(conn, _place(caller, made), keyring)
+    assert left.secrets == {}
+    assert left.signing == (made["signing_key"],)
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"config": {"url": "https://127.0.0.1/"}}, "integration.config"),
+        ({"config": {"url": "http://example.com/"}}, "integration.config"),
+        ({"config": {}}, "integration.config"),
+        ({"events": ["no.such"]}, "integration.events"),
+        ({"events": ["notification.*"]}, "integration.events"),
+        ({"min_severity": "none"}, "request.invalid"),
+        ({"kind": "pigeon"}, "request.invalid"),
+        ({"secrets": {"header.Host": "x"}}, "integration.config"),
+        ({"secrets": {"signing": "x"}}, "integration.config"),
+    ],
+)
+async def test_what_cannot_be_an_integration_is_refused(
+    caller: Caller, changes: dict[str, object], code: str
+) -> None:
+    answer = await caller.http.post(PATH, json={**HOOK, **changes})
+
+    assert_problem(answer, 422, code)
+    assert SECRET not in answer.text
+
+
+async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rotates_twice(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    made = await connected(caller)
+    place, keyring = _place(caller, made), Keyring.of(api.settings.secret_key_texts)
+    path = f"{PATH}/{made['id']}/rotate"
+    rotated = [(await caller.http.post(path)).json()["signing_key"] for _ in range(2)]
+    edited = await caller.http.patch(
+        f"{PATH}/{made['id']}", json={"secrets": {}}, headers={"If-Match": '"3"'}
+    )
+    async with pool.acquire() as conn:
+        all_of_them = (await open_secrets(conn, place, keyring)).signing
+        await conn.execute("UPDATE integration_secrets SET expires_at = now() WHERE expires_at IS NOT NULL")
+        later = (await open_secrets(conn, place, keyring)).signing
+    more = [await caller.http.post(path) for _ in range(MAX_REPLACED + 1)]
+
+    assert edited.status_code == 200
+    assert all_of_them == (rotated[1], rotated[0], made["signing_key"])
+    assert later == (rotated[1],)
+    assert [answer.status_code for answer in more[:-1]] == [200] * MAX_REPLACED
+    assert_problem(more[-1], 409, "integration.too_many_keys")
+
+
+async def test_keys_of_secrets_are_rotated_for_integrations_too(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    made = await connected(caller)
+    newer = Keyring.of(["newer " * 8, *api.settings.secret_key_texts])
+    async with pool.acquire() as conn, conn.transaction():
+        rotated = [await secrets.rotate(conn, newer) for _ in range(2)]
+        opened = await open_secrets(conn, _place(caller, made), Keyring.of(["newer " * 8]))
+
+    assert rotated == [2, 0]
+    assert opened.secrets == {"header.X-Token": SECRET}
+
+
+async def test_deliveries_are_shown_and_made_once_more_by_hand(api: ApiWorld, caller: Caller) -> None:
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
+        hook = await ways.connect(target.url)
+        await ways.hear(*(cancelled(caller.workspace_id) for _ in range(3)))
+        await ways.deliver(hook)
+        rows = (await caller.http.get(f"{PATH}/{hook}/deliveries")).json()["items"]
+        path = f"/v1/deliveries/{rows[0]['id']}"
+        again = [(await caller.http.post(f"{path}/replay", json={})).json()["id"] for _ in range(2)]
+        since = {"since": rows[-1]["created_at"]}
+        bulk = [(await caller.http.post(f"{PATH}/{hook}/replay", json=since)).json() for _ in range(2)]
+        await ways.deliver(hook)
+        shown = (await caller.http.get(path)).json()
+        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+            seen = (await reader.http.get(path)).json()
+            refused = await reader.http.post(f"{path}/replay", json={})
+
+    assert [row["state"] for row in rows] == ["delivered"] * 3
+    assert again[0] == again[1]
+    assert bulk == [{"deliveries": 2, "has_more": False}, {"deliveries": 0, "has_more": False}]
+    sent = [request.headers["webhook-id"] for request in target.received]
+    assert sorted(sent[:3]) == sorted(sent[3:])
+    assert shown["tries"][0]["excerpt"] == "thanks"
+    assert shown["body"]["type"] == "job.cancelled"
+    assert seen["tries"][0]["excerpt"] is None
+    assert_problem(refused, 403, "key.scope")
+    acts = await ways.told("operator.")
+    assert len(acts) == 2
+
+
+async def test_keys_that_may_not_change_an_integration_see_the_host_of_its_address_and_a_hint(
+    api: ApiWorld, caller: Caller
+) -> None:
+    token = "XQ4f9sYc7hQ2LmZ8wpB3"
+    url = f"https://hooks.example.com:8443/in/{token}"
+    made = await connected(caller, config={"url": url}, events=[])
+    async with api.caller_of(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
+        seen = [await reader.http.get(f"{PATH}/{made['id']}"), await reader.http.get(PATH)]
+        events = await reader.http.get("/v1/events")
+    full = await caller.http.get(f"{PATH}/{made['id']}")
+
+    assert seen[0].json()["config"] == {"url": "https://hooks.example.com:8443/***wpB3"}
+    assert seen[1].json()["items"][0]["config"] == seen[0].json()["config"]
+    assert full.json()["config"] == {"url": url}
+    assert token not in "".join(answer.text for answer in (*seen, events))
+
+
+async def test_a_delivery_that_got_its_id_a_moment_before_is_replayed_from_its_own_time_on(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
+        hook = await ways.connect(target.url)
+        await ways.hear(cancelled(caller.workspace_id))
+        await ways.deliver(hook)
+        made_at = await pool.fetchval(
+            "UPDATE deliveries SET created_at = date_trunc('milliseconds', created_at) + interval '1 ms'"
+            " RETURNING created_at"
+        )
+        again = await caller.http.post(f"{PATH}/{hook}/replay", json={"since": made_at.isoformat()})
+
+    assert again.json() == {"deliveries": 1, "has_more": False}
+
+
+async def test_what_happened_before_an_integration_was_connected_is_delivered_once_when_it_is_wanted(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    theirs = await insert_workspace(pool, "theirs")
+    old = [cancelled(caller.workspace_id) for _ in range(3)]
+    findings = [detected(caller.workspace_id, None, severity) for severity in ("low", "critical")]
+    await number(pool, [*old, *findings, cancelled(theirs)])
+    since = {"since": (await pool.fetchval("SELECT now() - interval '1 hour'")).isoformat()}
+    async with ways_of(api, caller) as ways, receiver(ok) as target:
+        hook = await ways.connect(target.url, events=["job.*", "vulnerability.*"], least=Severity.INFO)
+        loud = await ways.connect(target.url, least=Severity.HIGH)
+        await number(pool, [cancelled(caller.workspace_id)])  # after it was connected: the lane tells it
+        asked = [
+            await caller.http.post(f"{PATH}/{hook}/backfill", json=since | more)
+            for more in ({"events": ["vulnerability.detected"]}, {}, {})
+        ]
+        asked.append(await caller.http.post(f"{PATH}/{loud}/backfill", json=since))
+        while await ways.deliver(hook) or await ways.deliver(loud):
+            pass
+        refused = [
+            await caller.http.post(f"{PATH}/{hook}/backfill", json=body)
+            for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"events": ["notification.*"]})
+        ]
+        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+            foreign = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
+
+    assert [answer.json() for answer in asked] == [
+        {"deliveries": 2, "has_more": False},
+        {"deliveries": 3, "has_more": False},
+        {"deliveries": 0, "has_more": False},
+        {"deliveries": 1, "has_more": False},
+    ]
+    told = [request.headers["webhook-id"] for request in target.received]
+    assert sorted(told) == sorted(str(each.id) for each in (*old, *findings, findings[1]))
+    assert_problem(refused[0], 422, "integration.time")
+    assert_problem(refused[1], 422, "integration.events")
+    assert_problem(foreign, 403, "key.scope")
+    assert len(await ways.told("operator.")) == 3
+
+
+async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
+    old = [cancelled(caller.workspace_id) for _ in range(25)]
+    await number(pool, old)
+    past = Past(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
+    async with ways_of(api, caller) as ways:
+        hook = await ways.connect(NOWHERE)
+        found = []
+        for _ in range(4):
+            async with pool.acquire() as conn, conn.transaction():
+                found.append(await backfill(conn, ways.place(hook), past, Act()))
+
+    assert [(each.deliveries, each.has_more) for each in found] == [
+        (10, True), (10, True), (5, False), (0, False),
+    ]  # fmt: skip
+    rows = await pool.fetch("SELECT event_id FROM deliveries ORDER BY sequence, id")
+    assert [row["event_id"] for row in rows] == [each.id for each in old]
+
+
+async def test_a_test_is_no_event_and_is_attempted_once(api: ApiWorld, caller: Caller) -> None:
+    async with ways_of(api, caller) as ways, receiver(troubled) as target:
+        hook = await ways.connect(target.url)
+        sent = await caller.http.post(f"{PATH}/{hook}/test")
+        await ways.deliver(hook)
+        shown = (await caller.http.get(f"/v1/deliveries/{sent.json()['id']}")).json()
+        await caller.http.post(f"{PATH}/{hook}/disable", json={})
+        refused = await caller.http.post(f"{PATH}/{hook}/test")
+
+    assert sent.status_code == 202
+    assert (shown["state"], shown["status"], shown["attempts"]) == ("failed", 500, 1)
+    assert target.received[0].json["type"] == "integration.test"
+    assert_problem(refused, 409, "integration.disabled")
+    assert await ways.told() == ["integration.connected", "integration.settings.updated"]
+
+
+@pytest.mark.each_redis
+@pytest.mark.slow
+async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
+    settings: Settings, pool: Pool, tmp_path: Path
+) -> None:
+    """Outbox, relay, lane, command, workflow, transport: and a second event while the workflow has ended."""
+    inside = settings.model_copy(update={"outbound_allowed_networks": "127.0.0.0/8"})
+    temporal = await Client.connect(settings.temporal_address)
+    core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
+    async with open_api(inside, pool) as world, world.caller("ours") as caller, served(world.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+        async with (
+            core,
+            running(lambda stop: run_deliveries(inside, stop)),
+            running(relay(inside)),
+            running(lane(inside, IntegrationsSink())),
+            running(lambda stop: run_command_relay(inside, stop)),
+            receiver(ok) as target,
+        ):
+            added = await terminal.run(
+                "integration",
+                "create",
+                "webhook",
+                "siem",
+                "--set",
+                f"url=http://127.0.0.1:{target.port}",
+                "--json",
+            )
+            assert added.code == 0, added.err
+            await until(lambda: _has_lane(pool))
+            for number in (1, 2):
+                await produce(pool, [cancelled(caller.workspace_id)])
+                await until(partial(_reached, target, number))
+            tested = await terminal.run("integration", "test", "siem")
+        listed = await terminal.run("integration", "deliveries", "siem", "--json")
+        removed = await terminal.run("integration", "delete", "siem")
+
+    key = json.loads(added.out)["signing_key"]
+    for request in target.received:
+        assert Webhook(key).verify(request.body, dict(request.headers))
+    assert (tested.code, removed.code) == (0, 0), tested.err + removed.err
+    states = [(row["type"], row["state"]) for row in json.loads(listed.out)["items"]]
+    assert states.count(("job.cancelled", "delivered")) == 2
+    assert ("integration.test", "delivered") in states
+
+
+async def _has_lane(pool: Pool) -> bool:
+    query = "SELECT heartbeat_at IS NOT NULL FROM lane_checkpoints WHERE lane = 'integrations'"
+    return bool(await pool.fetchval(query))
+
+
+def _reached(target: Receiver, number: int) -> bool:
+    return [request.json["type"] for request in target.received].count("job.cancelled") == number
+
+
+def _place(caller: Caller, made: dict[str, object]) -> Place:
+    return Place(caller.workspace_id, UUID(str(made["id"])))

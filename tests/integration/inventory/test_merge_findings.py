@@ -1,0 +1,167 @@
+"""Findings become vulnerabilities, and resolve when they are looked for and not found."""
+
+import pytest
+
+from runlane.tools import Category
+from tests.support.registry.merge_harness import World, at, types
+from tests.support.scanner.scan_records import LOOKED, ORIGIN, finding
+
+pytestmark = pytest.mark.integration
+
+FINDINGS = Category.VULNERABILITIES
+ROW = "SELECT * FROM vulnerabilities WHERE workspace_id = $1"
+
+
+async def test_finding_is_stored_with_its_place_and_one_event(merge_harness: World) -> None:
+    web = {"url": ORIGIN, "status": 200}
+    await merge_harness.merge(Category.HTTP_PROBE, merge_harness.job(Category.HTTP_PROBE, web))
+    job = merge_harness.job(
+        FINDINGS, finding(evidence="ref: refs/heads/main", references=["https://a", 'q"{,'])
+    )
+
+    merged = await merge_harness.merge(FINDINGS, job)
+
+    row = await merge_harness.row(ROW)
+    service = await merge_harness.row("SELECT id FROM asset_services WHERE workspace_id = $1")
+    assert (row["check_id"], row["severity"], row["status"]) == ("exposed-git", "high", "open")
+    assert (row["service_id"], row["tool_id"], row["run_id"]) == (
+        service["id"],
+        "webcheck",
+        merge_harness.run_id,
+    )
+    assert (row["cwe"], row["reference_urls"]) == (["CWE-527"], ["https://a", 'q"{,'])
+    assert types(merged) == ["vulnerability.detected"]
+    assert merged.envelopes[0].subject == f"vulnerability/{row['id']}"
+    assert merged.summaries[job.job_id].new == 1
+
+
+async def test_same_fault_at_another_place_or_asset_is_another_finding(merge_harness: World) -> None:
+    other = await merge_harness.add_asset("app2.lab.test")
+    here = merge_harness.job(
+        FINDINGS, finding(), finding(url="http://app.lab.test:9090/.git/HEAD"), finding()
+    )
+    there = merge_harness.job(FINDINGS, finding(url="http://app2.lab.test:8080/.git/HEAD"), asset_id=other)
+
+    merged = await merge_harness.merge(FINDINGS, here, there)
+
+    assert len(await merge_harness.rows(ROW)) == 3
+    assert (merged.summaries[here.job_id].new, merged.summaries[here.job_id].updated) == (2, 1)
+
+
+async def test_finding_about_a_foreign_host_is_left_out(merge_harness: World) -> None:
+    job = merge_harness.job(FINDINGS, finding(url="http://bank.example/.git/HEAD"))
+
+    assert (await merge_harness.merge(FINDINGS, job)).summaries[job.job_id].outside == 1
+    assert await merge_harness.rows(ROW) == []
+
+
+async def test_secret_in_the_evidence_is_masked(merge_harness: World) -> None:
+    planted = "AKIA" + "Q" * 16
+    await merge_harness.merge(
+        FINDINGS, merge_harness.job(FINDINGS, finding(evidence=f"KEY={planted} and more"))
+    )
+
+    evidence = (await merge_harness.row(ROW))["evidence"]
+    assert planted not in evidence
+    assert evidence.endswith("and more")
+
+
+async def test_late_result_of_an_earlier_check_changes_no_attribute(merge_harness: World) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(severity="critical"), minute=9))
+
+    await merge_harness.merge(
+        FINDINGS, merge_harness.job(FINDINGS, finding(severity="low", cwe=[]), minute=1)
+    )
+
+    row = await merge_harness.row(ROW)
+    assert (row["severity"], row["cwe"], row["first_seen"], row["last_seen"]) == (
+        "critical",
+        ["CWE-527"],
+        at(1),
+        at(9),
+    )
+
+
+async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harness: World) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+    told: list[list[str]] = []
+    for minute in (1, 2):
+        merged = await merge_harness.merge(
+            FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED)
+        )
+        told.append(types(merged))
+    row = await merge_harness.row(ROW)
+    assert (row["status"], row["resolved_at"], row["missed"]) == ("resolved", at(2), 2)
+    assert told == [[], ["vulnerability.resolved"]]
+
+    back = await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=3))
+
+    assert types(back) == ["vulnerability.reopened"]
+    row = await merge_harness.row(ROW)
+    assert (row["status"], row["resolved_at"], row["missed"]) == ("open", None, 0)
+
+
+async def test_every_event_of_a_finding_names_the_run_that_saw_it(merge_harness: World) -> None:
+    """Whoever is told of many gets one digest of each run."""
+    merges = [
+        await merge_harness.merge(
+            FINDINGS, merge_harness.job(FINDINGS, *found, minute=minute, coverage=LOOKED)
+        )
+        for minute, found in enumerate(((finding(),), (), (), (finding(),)))
+    ]
+
+    told = [(event.type, event.data["run_id"]) for merged in merges for event in merged.envelopes]
+    run_id = str(merge_harness.run_id)
+    assert told == [
+        ("vulnerability.detected", run_id),
+        ("vulnerability.resolved", run_id),
+        ("vulnerability.reopened", run_id),
+    ]
+
+
+async def test_late_sighting_from_before_the_misses_reopens_nothing(merge_harness: World) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+    await merge_harness.merge(
+        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED) for minute in (4, 5))
+    )
+
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=2))
+
+    row = await merge_harness.row(ROW)
+    assert (row["status"], row["resolved_at"], row["last_seen"]) == ("resolved", at(5), at(2))
+
+
+@pytest.mark.parametrize("status", ["accepted", "false_positive"])
+async def test_judgement_of_a_person_stays(merge_harness: World, status: str) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+    await merge_harness.pool.execute("UPDATE vulnerabilities SET status = $1", status)
+
+    await merge_harness.merge(
+        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED) for minute in (1, 2, 3))
+    )
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=4))
+
+    assert (await merge_harness.row(ROW))["status"] == status
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"complete": False},
+        {"reachable": False},
+        {"tool_id": "other"},
+        {"coverage": {"url": ORIGIN, "checks": ["exposed-env"]}},
+        {"coverage": {"url": "http://app.lab.test/", "checks": ["exposed-git"]}},
+        {"coverage": {"url": ORIGIN}},
+    ],
+)
+async def test_check_that_did_not_look_there_resolves_nothing(
+    merge_harness: World, changes: dict[str, object]
+) -> None:
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+
+    for minute in (1, 2):
+        values = {"minute": minute, "coverage": LOOKED} | changes
+        await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, **values))  # type: ignore[arg-type]
+
+    assert (await merge_harness.row(ROW))["missed"] == 0

@@ -1,0 +1,82 @@
+"""Pictures of web services: a row for each job, and the object that it refers to."""
+
+import pytest
+import pytest_asyncio
+
+from runlane.core import names
+from runlane.db.connection import Pool
+from tests.support.registry.merge_harness import World, at, picture, png
+from tests.support.scanner.scan_records import PICTURE, PORTS, URL
+
+pytestmark = pytest.mark.integration
+
+ROW = "SELECT * FROM screenshots WHERE workspace_id = $1"
+
+
+@pytest_asyncio.fixture
+async def merge_harness(pool: Pool) -> World:
+    world = await World.make(pool)
+    scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
+    await world.merge(PORTS, world.job(PORTS, scan))
+    return world
+
+
+async def test_picture_is_a_row_of_its_service_and_run(merge_harness: World) -> None:
+    job = merge_harness.job(PICTURE, picture(URL), minute=1)
+
+    merged = await merge_harness.merge(PICTURE, job)
+    again = await merge_harness.merge(PICTURE, job)
+
+    assert merged.summaries[job.job_id].new == 1
+    assert [each.type for each in merged.envelopes] == ["asset.screenshot.captured"]
+    assert again.envelopes == []
+    row = await merge_harness.row(ROW)
+    service = await merge_harness.row("SELECT id FROM asset_services WHERE workspace_id = $1")
+    assert (row["service_id"], row["run_id"], row["job_id"]) == (
+        service["id"],
+        merge_harness.run_id,
+        job.job_id,
+    )
+    assert merged.envelopes[0].data["service_id"] == str(service["id"])
+    assert (row["url"], row["width"], row["height"], row["size_bytes"]) == (URL, 1280, 800, len(png()))
+    assert row["object_key"] == names.picture_key(
+        merge_harness.workspace_id, merge_harness.run_id, job.job_id, 1
+    )
+    assert row["observed_at"] == at(1)
+
+
+async def test_picture_of_another_host_or_an_unknown_port_is_left_out(merge_harness: World) -> None:
+    job = merge_harness.job(PICTURE, picture("http://else.test:8080/"), picture("http://app.lab.test:81/"))
+
+    merged = await merge_harness.merge(PICTURE, job)
+
+    assert merged.summaries[job.job_id].outside == 2
+    assert await merge_harness.rows(ROW) == []
+
+
+async def test_only_the_first_picture_of_a_job_counts(merge_harness: World) -> None:
+    job = merge_harness.job(PICTURE, picture(URL), picture(URL, b"x"))
+
+    merged = await merge_harness.merge(PICTURE, job)
+
+    assert (merged.summaries[job.job_id].new, merged.summaries[job.job_id].outside) == (1, 1)
+    assert (await merge_harness.row(ROW))["size_bytes"] == len(png())
+
+
+async def test_picture_goes_with_its_run(merge_harness: World) -> None:
+    await merge_harness.merge(PICTURE, merge_harness.job(PICTURE, picture(URL)))
+
+    await merge_harness.pool.execute("DELETE FROM job_histories WHERE id = $1", merge_harness.run_id)
+
+    assert await merge_harness.rows(ROW) == []
+    assert len(await merge_harness.rows("SELECT id FROM asset_services WHERE workspace_id = $1")) == 1
+
+
+async def test_late_picture_does_not_replace_a_newer_one(merge_harness: World) -> None:
+    newer = merge_harness.job(PICTURE, picture(URL, b"newer"), minute=5)
+    older = merge_harness.job(PICTURE, picture(URL), minute=1, job_id=newer.job_id)
+
+    await merge_harness.merge(PICTURE, newer)
+    await merge_harness.merge(PICTURE, older)
+
+    assert (await merge_harness.row(ROW))["size_bytes"] == len(png(b"newer"))

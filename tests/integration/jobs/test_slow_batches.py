@@ -1,0 +1,81 @@
+"""A job that lasts for hours: what its batch has found otherwise does not wait for it."""
+
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+
+from runlane.maintenance.model import Part, Report
+from runlane.registry.lifecycle.states import Outcome
+from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.scanner.scan_host import Done
+from tests.support.waiting import until
+from workflows.dispatcher import Limits
+
+pytestmark = pytest.mark.integration
+
+IN_ONE = Limits(least_batch=2)
+IN_A_SHARD = Limits(least_batch=2, budget=1, window=1, open_shards=1)
+
+AGE_BATCHES = "UPDATE dispatches SET created_at = created_at - interval '10 min'"
+AGE_STAGED = "UPDATE job_attempts SET staged_at = staged_at - interval '5 min' WHERE staged_at IS NOT NULL"
+
+
+@pytest.mark.parametrize(("limits", "jobs"), [(IN_ONE, 2), (IN_A_SHARD, 4)], ids=["run", "shard"])
+async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
+    sweeps: SweepWorld, idle_harness: RunWorld, limits: Limits, jobs: int
+) -> None:
+    gate = Gate()
+    idle_harness = replace(idle_harness, limits=limits)
+    async with idle_harness.workers(), idle_harness.host(gate.tool) as host:
+        run_id = await idle_harness.start(graph(a=[]), count=jobs)
+        await until(lambda: len(host.jobs) == jobs)
+        batch = UUID(host.batches[-1].dispatch_id)
+        await host.stage(await host.delivery(batch, [(host.jobs[-1], Done())]))
+
+        young = await sweeps.sweep(Part.SLOW_BATCHES)
+        await idle_harness.pool.execute(AGE_BATCHES)
+        await idle_harness.pool.execute(AGE_STAGED)
+        asked = await sweeps.sweep(Part.SLOW_BATCHES)
+        await sweeps.relay()
+        await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE status = 'completed'")
+        counts = await idle_harness.count_jobs(run_id)
+        again = await sweeps.sweep(Part.SLOW_BATCHES)
+        is_open = await idle_harness.value("SELECT closed_at IS NULL FROM dispatches WHERE id = $1", batch)
+
+        gate.open()
+        status = await idle_harness.end_of(run_id)
+
+    assert (young, asked, again) == (Report(), Report(1, 1), Report())
+    assert counts == {"completed": 1, "in_progress": jobs - 1}
+    assert is_open
+    assert status == "completed"
+    assert await idle_harness.row("SELECT count(*), max(attempt) FROM job_attempts") == (jobs, 1)
+
+
+async def test_job_that_failed_beside_one_that_lasts_is_tried_again_meanwhile(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    gate = Gate()
+    idle_harness = replace(idle_harness, limits=IN_ONE)
+    async with idle_harness.workers(), idle_harness.host(gate.tool) as host:
+        run_id = await idle_harness.start(graph(a=[]), count=2)
+        await until(lambda: len(host.jobs) == 2)
+        failed = Done(Outcome.TOOL_FAILED, error="no luck")
+        await host.stage(await host.delivery(UUID(host.batches[0].dispatch_id), [(host.jobs[1], failed)]))
+        await idle_harness.pool.execute(AGE_BATCHES)
+        await idle_harness.pool.execute(AGE_STAGED)
+
+        await sweeps.sweep(Part.SLOW_BATCHES)
+        await sweeps.relay()
+        await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE failures = 1 AND status = 'pending'")
+        await idle_harness.end_back_off(run_id)
+        await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE status = 'completed'")
+        counts = await idle_harness.count_jobs(run_id)
+
+        gate.open()
+        status = await idle_harness.end_of(run_id)
+
+    assert counts == {"completed": 1, "in_progress": 1}
+    assert status == "completed"

@@ -1,0 +1,74 @@
+"""Batches that come back without anybody having taken their jobs: they must not spin through the queue."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from temporalio import activity
+from temporalio.worker import Worker
+
+from runlane.bus.audit import Act
+from runlane.core import names
+from runlane.registry.definitions.connectors import NewConnector, add_connector, switch_connector
+from runlane.registry.definitions.service import read_definition
+from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
+from runlane.tools.connectors import read_manifest
+from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.scanner.manifests import ECHO
+from tests.support.scanner.scan_host import Done, enrol
+
+pytestmark = pytest.mark.integration
+
+RESTS = """
+SELECT count(*) = 1 FROM jobs
+WHERE status = 'pending' AND dispatch_id IS NULL AND due_at > clock_timestamp() + interval '2 seconds'
+"""
+
+
+async def test_job_of_a_host_that_only_answers_rests_before_it_is_dispatched_again(
+    run_harness: RunWorld,
+) -> None:
+    host = await enrol(run_harness.pool, run_harness.workspace_id)
+    answered = asyncio.Event()
+
+    @activity.defn(name=names.RUN_BATCH_ACTIVITY)
+    async def run_batch(batch: BatchInput) -> BatchResult:
+        answered.set()
+        return BatchResult(batch.dispatch_id)
+
+    async with Worker(
+        run_harness.temporal,
+        task_queue=names.scan_queue(host.workspace_id, "probe"),
+        activities=[run_batch],
+        graceful_shutdown_timeout=timedelta(seconds=1),
+    ):
+        run_id = await run_harness.start(graph(a=[]))
+        await answered.wait()
+        await run_harness.until(RESTS)
+        await run_harness.cancel(run_id)
+        await run_harness.end_of(run_id)
+
+
+async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(run_harness: RunWorld) -> None:
+    pool, workspace_id = run_harness.pool, run_harness.workspace_id
+    async with pool.acquire() as conn, conn.transaction():
+        await add_connector(conn, NewConnector(workspace_id, read_manifest(ECHO)), Act())
+        off = await switch_connector(conn, workspace_id, "echo", Act(), enabled=False)
+        step = {"name": "test", "jobs": {"a": {"run": "echo"}}}
+        definition = await read_definition(conn, workspace_id, step)
+
+    async with run_harness.host(lambda _step, _job: Done(), toolset="container"):
+        run_id = await run_harness.start(definition)
+        await run_harness.until(
+            "SELECT blocked_reason = $2 FROM job_histories WHERE id = $1",
+            run_id,
+            f"the tool {off['tool_id']} is switched off",
+        )
+        dispatched = await run_harness.value("SELECT count(*) FROM dispatches")
+        async with pool.acquire() as conn, conn.transaction():
+            await switch_connector(conn, workspace_id, "echo", Act(), enabled=True)
+        await run_harness.relay()
+        status = await run_harness.end_of(run_id)
+
+    assert dispatched == 0
+    assert status == "completed"

@@ -1,0 +1,83 @@
+"""The command relay on real servers: what it does when one of them is away or a connection is lost."""
+
+import asyncio
+from uuid import UUID, uuid4
+
+import pytest
+import structlog.testing
+from temporalio.client import Client
+
+from lanes.relays.commands import relay_once, run_command_relay
+from lanes.runner import supervise
+from runlane.bus.checkpoints import read_bus
+from runlane.db import commands
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from tests.support.waiting import WAIT_S, until
+from workflows.dispatcher import Limits
+
+pytestmark = pytest.mark.integration
+
+LISTENING = (
+    "SELECT pid FROM pg_stat_activity WHERE application_name = 'runlane-commands' AND query LIKE 'LISTEN%'"
+    " AND datname = current_database()"
+)
+
+
+async def test_relay_that_no_longer_hears_of_commands_ends_to_be_started_again(
+    settings: Settings, pool: Pool
+) -> None:
+    async def is_listening() -> bool:
+        return await pool.fetchval(LISTENING) is not None
+
+    relay = asyncio.create_task(run_command_relay(settings, asyncio.Event()))
+    await until(is_listening)
+
+    await pool.execute("SELECT pg_terminate_backend($1)", await pool.fetchval(LISTENING))
+
+    with pytest.raises(ConnectionResetError):
+        async with asyncio.timeout(WAIT_S):
+            await relay
+
+
+async def test_relay_without_temporal_says_so_in_one_line_per_try(settings: Settings) -> None:
+    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    stop = asyncio.Event()
+
+    with structlog.testing.capture_logs() as lines:
+        relay = asyncio.create_task(supervise("commands", lambda event: run_command_relay(away, event), stop))
+        await until(lambda: len(lines) >= 2)
+        stop.set()
+        await relay
+
+    assert {(line["event"], line["log_level"]) for line in lines} == {("part_interrupted", "warning")}
+    assert all("exc_info" not in line and "Temporal" in line["error"] for line in lines)
+
+
+async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds_up_no_other(
+    settings: Settings, pool: Pool, workspace_id: UUID
+) -> None:
+    client = await Client.connect(settings.temporal_address)
+    async with pool.acquire() as conn:
+        poisonous = await commands.write_fire(
+            conn, workspace_id, f"schedule/{uuid4()}/fire-x", {"no": "date"}
+        )
+        good = await commands.write_start(conn, workspace_id, uuid4())  # of a run that is gone: nothing to do
+
+    with structlog.testing.capture_logs() as lines:
+        rounds = [await relay_once(pool, client, Limits()) for _ in range(2)]
+        await pool.execute("UPDATE commands SET due_at = clock_timestamp()")
+        rounds.append(await relay_once(pool, client, Limits()))
+
+    assert [(each.done, each.failed) for each in rounds] == [(1, 1), (0, 0), (0, 1)]
+    assert [line["command"] for line in lines if line["event"] == "command_put_aside"] == [poisonous] * 2
+    row = await pool.fetchrow(
+        "SELECT attempts, error, parked_at, done_at FROM commands WHERE id = $1", poisonous
+    )
+    assert row is not None
+    assert (row["attempts"], row["done_at"]) == (2, None)
+    assert row["error"].startswith("KeyError")
+    assert row["parked_at"] is not None
+    assert await pool.fetchval("SELECT done_at IS NOT NULL FROM commands WHERE id = $1", good)
+    async with pool.acquire() as conn:
+        assert (await read_bus(conn)).commands_aside == 1

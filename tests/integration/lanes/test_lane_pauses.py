@@ -1,0 +1,271 @@
+"""A lane that the platform's operator has paused handles nothing, holds up no other, and goes on later."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from uuid import UUID
+
+import httpx2
+import pytest
+from redis.asyncio import Redis
+
+from lanes.sinks.audit import AuditSink
+from lanes.sinks.projection import ProjectionSink
+from runlane.bus.dead_letters import LetterStatus
+from runlane.db.connection import Connection, Pool
+from runlane.events import EVENT_POLICY, BusEvent
+from runlane.settings import Settings
+from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.bus.event_bus import (
+    are_published,
+    audited,
+    cancelled,
+    checkpoint,
+    entries,
+    lane,
+    produce,
+    quick_lanes,
+    relay,
+    running,
+)
+from tests.support.cli import Terminal
+from tests.support.factories import LETTER
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with quick_lanes(monkeypatch):
+        yield
+
+
+@asynccontextmanager
+async def operator(api: ApiWorld) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
+    pepper = check_pepper(api.settings.key_pepper.get_secret_value())
+    async with api.pool.acquire() as conn, conn.transaction():
+        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+    async with api.anybody(key.plaintext) as http:
+        yield http, key.plaintext
+
+
+async def of_projection(pool: Pool) -> int:
+    return await pool.fetchval("SELECT last_seq FROM lane_checkpoints WHERE lane = 'projection'") or 0
+
+
+async def last_seq(pool: Pool) -> int:
+    found: int = await pool.fetchval("SELECT last_seq FROM bus_state")
+    return found
+
+
+async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it_in_order(
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+) -> None:
+    path = "/v1/platform/lanes/audit"
+    async with (
+        operator(api) as (ops, _),
+        running(relay(settings)),
+        running(lane(settings)) as driver,
+        running(lane(settings, ProjectionSink())),
+    ):
+        await produce(pool, [cancelled(caller.workspace_id) for _ in range(3)])
+        await until(lambda: _is_at(pool, 3))
+        paused = [await ops.post(f"{path}/pause", json={"reason": "the archive moves"}) for _ in range(2)]
+        stopped_at = await checkpoint(pool)
+        await produce(pool, [cancelled(caller.workspace_id) for _ in range(20)])
+        await driver.restart()
+        await until(lambda: _projection_has_all(pool))
+        shown = {each["lane"]: each for each in (await ops.get("/v1/platform/lanes")).json()["lanes"]}
+        ready = (await ops.get("/readyz")).json()
+        metrics = (await ops.get("/v1/platform/metrics")).text
+        while_paused = await checkpoint(pool)
+        resumed = [await ops.post(f"{path}/resume") for _ in range(2)]
+        await until(lambda: _audit_has_all(pool))
+        ready_again = (await ops.get("/readyz")).json()
+
+    assert [answer.json()["changed"] for answer in (*paused, *resumed)] == [True, False, True, False]
+    assert while_paused == stopped_at
+    assert (shown["audit"]["health"], shown["projection"]["health"]) == ("paused", "ok")
+    assert (shown["audit"]["paused_by"], shown["audit"]["pause_reason"]) == ("ops", "the archive moves")
+    assert (ready, ready_again) == ({"status": "ok", "warnings": ["lane.paused"]}, {"status": "ok"})
+    assert 'bridge_lane_paused{lane="audit"} 1.0' in metrics
+    rows = await audited(pool)
+    assert (len(set(rows)), rows) == (len(rows), sorted(rows))
+    acts = await pool.fetch(
+        """SELECT workspace_id, data FROM audit_events
+           WHERE type = 'operator.acted' AND data ->> 'action' LIKE 'lane.%' ORDER BY audit_id"""
+    )
+    assert [(row["data"]["action"], row["data"]["value"], row["data"]["reason"]) for row in acts] == [
+        ("lane.pause", "audit", "the archive moves"),
+        ("lane.resume", "audit", None),
+    ]
+    assert {row["workspace_id"] for row in acts} == {caller.workspace_id}
+
+
+async def _is_at(pool: Pool, place: int) -> bool:
+    return await checkpoint(pool) >= place
+
+
+async def _projection_has_all(pool: Pool) -> bool:
+    return await of_projection(pool) == await last_seq(pool) > 20
+
+
+async def _audit_has_all(pool: Pool) -> bool:
+    return await checkpoint(pool) == await last_seq(pool)
+
+
+@pytest.mark.slow
+async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+) -> None:
+    """It would stop all others with it; what the stream could not keep for it is in the outbox."""
+    path = "/v1/platform/lanes/audit"
+    async with (
+        operator(api) as (ops, _),
+        running(relay(settings, cap=100)),
+        running(lane(settings)),
+        running(lane(settings, ProjectionSink())),
+    ):
+        await produce(pool, [cancelled(caller.workspace_id)])
+        await until(lambda: _is_at(pool, 1))
+        await ops.post(f"{path}/pause")
+        stopped_at = await checkpoint(pool)
+        await produce(pool, [cancelled(caller.workspace_id) for _ in range(500)])
+        await until(lambda: are_published(pool))
+        while_paused = await checkpoint(pool)
+        await ops.post(f"{path}/resume")
+        await until(lambda: _audit_has_every(pool))
+
+    assert while_paused == stopped_at
+    assert await audited(pool) == await _to_be_audited(pool)
+    assert await pool.fetchval("SELECT lost FROM lane_checkpoints WHERE lane = 'audit'") == 0
+
+
+async def _audit_has_every(pool: Pool) -> bool:
+    return await are_published(pool) and await _audit_has_all(pool)
+
+
+async def _to_be_audited(pool: Pool) -> list[int]:
+    types = [name for name, policy in EVENT_POLICY.items() if policy.persist]
+    rows = await pool.fetch("SELECT bus_seq FROM outbox WHERE type = ANY ($1) ORDER BY bus_seq", types)
+    return [row["bus_seq"] for row in rows]
+
+
+class Counting(AuditSink):
+    """Remembers what it was given."""
+
+    def __init__(self) -> None:
+        self.types: list[str] = []
+
+    async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+        self.types += [event.envelope.type for event in events]
+        await super().handle(conn, events)
+
+
+async def test_letter_that_is_to_be_redriven_waits_for_its_paused_lane(
+    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+) -> None:
+    sink = Counting()
+    async with operator(api) as (ops, _), running(relay(settings)), running(lane(settings, sink)):
+        await produce(pool, [cancelled(caller.workspace_id)])
+        await until(lambda: _is_at(pool, 1))
+        await ops.post("/v1/platform/lanes/audit/pause")
+        await pool.execute(LETTER, caller.workspace_id, "audit", "job.cancelled", 1)
+        await caller.http.post("/v1/dead-letters/redrive", json={"lane": "audit"})
+        handled = len(sink.types)
+        await asyncio.wait_for(_turns(pool), 60)
+        assert await pool.fetchval("SELECT status FROM dead_letters") == LetterStatus.ASKED
+        assert len(sink.types) == handled
+        await ops.post("/v1/platform/lanes/audit/resume")
+        await until(lambda: _is_decided(pool))
+
+
+async def _turns(pool: Pool) -> None:
+    """Waits until an event has gone through another lane's turn, and this one has looked again and again."""
+    for _ in range(3):
+        before = await pool.fetchval("SELECT clock_timestamp()")
+        await until(lambda before=before: _has_looked(pool, before))  # type: ignore[misc]  # bound now
+
+
+async def _has_looked(pool: Pool, since: object) -> bool:
+    query = "SELECT max(query_start) > $1 FROM pg_stat_activity WHERE application_name = 'runlane-audit'"
+    return bool(await pool.fetchval(query, since))
+
+
+async def _is_decided(pool: Pool) -> bool:
+    return bool(await pool.fetchval("SELECT status FROM dead_letters") != LetterStatus.ASKED)
+
+
+async def test_pause_of_no_lane_and_without_the_platforms_key_is_refused(
+    api: ApiWorld, caller: Caller
+) -> None:
+    async with operator(api) as (ops, _):
+        for verb in ("pause", "resume"):
+            assert_problem(await ops.post(f"/v1/platform/lanes/mail/{verb}"), 404, "lane.not_found")
+            refused = await caller.http.post(f"/v1/platform/lanes/audit/{verb}")
+            assert_problem(refused, 403, "key.scope")
+
+
+async def test_operator_pauses_a_lane_and_purges_entries_of_no_workspace_on_the_command_line(
+    api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
+) -> None:
+    await redis.xadd("oasm:events", {"type": "job.abolished", "authorization": "Bearer x"})
+    async with running(lane(settings)), operator(api) as (_, key), served(api.app) as url:
+        await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
+        letter: UUID = await pool.fetchval("SELECT id FROM dead_letters")
+        terminal = Terminal(url, key, tmp_path, api.settings)
+        none = await terminal.run("dlq", "purge", "--unroutable")
+        foreign = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(letter)]})
+        purged = await terminal.run(
+            "dlq", "purge", "--unroutable", str(letter), "--reason", "a test", "--json"
+        )
+        listed = await terminal.run("dlq", "list", "--unroutable", "--json")
+        await until(lambda: _is_gone(pool, redis))
+        paused = await terminal.run("lane", "pause", "audit", "--reason", "a move")
+        status = await terminal.run("lane", "status")
+        again = await terminal.run("lane", "pause", "audit")
+        resumed = await terminal.run("lane", "resume", "audit", "--json")
+
+    assert none.code != 0
+    assert foreign.json() == {"letters": 0}
+    assert (purged.json, listed.json) == ({"letters": 1}, {"items": []})
+    assert ("audit was paused" in paused.err, "was already paused" in again.err) == (True, True)
+    assert "a move" in status.out + status.err
+    assert resumed.json == {"lane": "audit", "changed": True}
+
+
+async def _is_gone(pool: Pool, redis: Redis) -> bool:
+    left = await pool.fetchval("SELECT count(*) FROM dead_letters")
+    return left == 0 and await entries(redis, "oasm:events:dlq:_unroutable") == []
+
+
+class Stuck(ProjectionSink):
+    """Does not come to an end until it may."""
+
+    def __init__(self) -> None:
+        self.began, self.may_end = asyncio.Event(), asyncio.Event()
+
+    async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+        self.began.set()
+        await self.may_end.wait()
+        await super().handle(conn, events)
+
+
+async def test_lane_that_stands_still_in_its_sink_holds_up_no_other(
+    pool: Pool, settings: Settings, workspace_id: UUID
+) -> None:
+    sink = Stuck()
+    async with running(relay(settings)), running(lane(settings)), running(lane(settings, sink)):
+        await produce(pool, [cancelled(workspace_id)])
+        await asyncio.wait_for(sink.began.wait(), 60)
+        await produce(pool, [cancelled(workspace_id) for _ in range(300)])
+        await until(lambda: _is_at(pool, 301))
+        behind = await of_projection(pool)
+        sink.may_end.set()
+        await until(lambda: _projection_has_all(pool))
+
+    assert behind == 0
+    assert await audited(pool) == list(range(1, 302))

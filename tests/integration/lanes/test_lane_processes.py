@@ -1,0 +1,102 @@
+"""Lanes in processes of their own: killed or frozen in the middle of an event, by real signals."""
+
+import asyncio
+import os
+import signal
+from collections.abc import Iterator
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+from redis.asyncio import Redis
+
+from lanes.consumer import reader
+from lanes.consumer.reader import MAX_ATTEMPTS
+from runlane.bus.retries import CRASHED
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from tests.support.bus.event_bus import (
+    are_published,
+    audited,
+    cancelled,
+    checkpoint,
+    entries,
+    lane,
+    produce,
+    quick_lanes,
+    relay,
+    running,
+)
+from tests.support.bus.lane_process import IN_THE_MIDDLE, Deed, lane_process
+from tests.support.waiting import WAIT_S, until
+
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
+
+
+@pytest.fixture(autouse=True)
+def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(reader, "STANDBY", timedelta(milliseconds=20))
+    with quick_lanes(monkeypatch):
+        yield
+
+
+async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
+    await produce(pool, [cancelled(workspace_id) for _ in range(count)])
+    async with running(relay(settings)):
+        await until(lambda: are_published(pool))
+
+
+async def lane_reaches(pool: Pool, sequence: int) -> None:
+    async def is_there() -> bool:
+        return await checkpoint(pool) >= sequence
+
+    await until(is_there)
+
+
+async def test_frozen_process_loses_its_turn_and_spoils_no_order_when_it_goes_on(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
+) -> None:
+    await publish(pool, settings, workspace_id, 250)
+
+    async with lane_process(settings, Deed.WAIT, 150) as frozen:
+        assert frozen.stdout
+        assert frozen.stdin
+        async with asyncio.timeout(WAIT_S):
+            assert await frozen.stdout.readline() == IN_THE_MIDDLE
+        os.kill(frozen.pid, signal.SIGSTOP)
+        async with running(lane(settings)):
+            await lane_reaches(pool, 250)
+            frozen.stdin.write(b"\n")
+            os.kill(frozen.pid, signal.SIGCONT)
+            await publish(pool, settings, workspace_id, 50)
+            await lane_reaches(pool, 300)
+        await publish(pool, settings, workspace_id, 50)
+        await lane_reaches(pool, 350)
+
+    assert await audited(pool) == list(range(1, 351))
+    assert await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}") == []
+
+
+# the sink writes the audit trail in any order then, which the audit lane itself never does
+@pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
+async def test_event_that_ends_its_process_each_time_is_dead_lettered_alone(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, is_ordered: bool
+) -> None:
+    await publish(pool, settings, workspace_id, 30)
+
+    async with lane_process(settings, Deed.END, 10, is_ordered=is_ordered) as process:
+        assert process.stdout
+        await lane_reaches(pool, 30)
+        await until(lambda: has_forgotten(redis))
+    ends = (await process.stdout.read()).count(IN_THE_MIDDLE)
+
+    assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
+    (letter,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
+    assert letter[b"dlqerror"].decode() == CRASHED
+    # with others, until it is known who did it, and then alone
+    assert MAX_ATTEMPTS < ends <= MAX_ATTEMPTS + 2
+
+
+async def has_forgotten(redis: Redis) -> bool:
+    return not await redis.exists(f"{names.EVENT_STREAM}:failures:audit")

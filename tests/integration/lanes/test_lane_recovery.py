@@ -1,0 +1,129 @@
+"""Lanes after a death before the acknowledgement, and after a loss of what Redis held: nothing twice."""
+
+from uuid import UUID
+
+import pytest
+from redis.asyncio import Redis
+
+from lanes.consumer.counters import Tally
+from lanes.consumer.ordered import OrderedLoop
+from lanes.consumer.reader import open_bus
+from lanes.consumer.sink import Sink
+from lanes.consumer.unordered import UnorderedLoop
+from lanes.relays.outbox import Relay
+from runlane.bus import checkpoints, stream
+from runlane.bus.audit import Act
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.events import Lane, Severity
+from runlane.notifications import rules
+from runlane.notifications.rules import NewRule
+from runlane.settings import Settings
+from tests.support.bus.crashing_lanes import SINKS, handle_and_die
+from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering
+from tests.support.bus.event_bus import CAP, cancelled, lane, produce, publish, quick_lanes, running
+from tests.support.bus.inboxes import add_key
+from tests.support.bus.receivers import receiver
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+
+RELAY_TURNS = 2
+"""After a loss: one finds the stream gone, one fills it."""
+
+LANE_TURNS = 2
+"""After a loss: one makes the group, one handles."""
+
+WRITTEN = {
+    Lane.AUDIT: "SELECT event_id FROM audit_events WHERE type = 'job.cancelled'",
+    Lane.NOTIFICATIONS: "SELECT unnest(event_ids) FROM notifications WHERE type = 'job.cancelled'",
+    Lane.INTEGRATIONS: "SELECT event_id FROM deliveries",
+}
+
+
+@pytest.fixture(autouse=True)
+async def _lanes_and_a_recipient(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
+    await add_key(pool, settings, workspace_id, "ann")
+    async with pool.acquire() as conn, conn.transaction():
+        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), Act())
+        for sink in SINKS:
+            await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
+
+
+async def written(pool: Pool, sink: Sink) -> list[UUID]:
+    return sorted(row[0] for row in await pool.fetch(WRITTEN[sink.lane]))
+
+
+async def pending(redis: Redis, sink: Sink) -> int:
+    return int((await redis.xpending(names.EVENT_STREAM, sink.lane))["pending"])
+
+
+async def catch_up(pool: Pool, redis: Redis, settings: Settings, sink: Sink) -> None:
+    async def is_there() -> bool:
+        query = "SELECT c.last_seq = b.last_seq FROM lane_checkpoints c, bus_state b WHERE lane = $1"
+        return await pool.fetchval(query, sink.lane) and not await pending(redis, sink)
+
+    async with running(lane(settings, sink)):
+        await until(is_there)
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.slow
+async def test_lanes_killed_between_commit_and_acknowledgement_write_and_send_nothing_twice(
+    pool: Pool,
+    redis: Redis,
+    settings: Settings,
+    ways: DeliveryWorld,
+    monkeypatch: pytest.MonkeyPatch,
+    is_flushed: bool,
+) -> None:
+    *before, after = events = [cancelled(ways.workspace_id) for _ in range(4)]
+    async with receiver(answering(200)) as served:
+        hook = await ways.connect(served.url, events=["job.cancelled"])
+        await publish(pool, settings, before)
+
+        await handle_and_die(settings)
+        for sink in SINKS:
+            assert await written(pool, sink) == sorted(event.id for event in before)
+            assert await pending(redis, sink) >= len(before)
+        assert await ways.deliver(hook) == len(before)
+        if is_flushed:
+            await redis.flushdb()
+        await publish(pool, settings, [after])
+        with quick_lanes(monkeypatch):
+            for sink in SINKS:
+                await catch_up(pool, redis, settings, sink)
+        await ways.deliver(hook)
+
+    once_each = sorted(event.id for event in events)
+    assert [await written(pool, sink) for sink in SINKS] == [once_each] * len(SINKS)
+    assert sorted(UUID(request.headers["webhook-id"]) for request in served.received) == once_each
+
+
+@pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
+async def test_lane_goes_on_two_turns_after_each_kind_of_loss_and_repeats_nothing(
+    pool: Pool, redis: Redis, ways: DeliveryWorld, sink: Sink
+) -> None:
+    await ways.connect(NOWHERE, events=["job.cancelled"])
+    epoch_after = {
+        "PING": 1,  # no loss yet: stream and group are made
+        f"XGROUP DESTROY {names.EVENT_STREAM} {sink.lane}": 1,
+        f"DEL {names.EVENT_STREAM}": 2,
+        "FLUSHDB": 3,
+    }
+    events = []
+
+    async with pool.acquire() as conn:
+        relay = Relay(conn, stream.Publisher(redis, cap=CAP), cap=CAP)
+        kind = OrderedLoop if sink.is_ordered else UnorderedLoop
+        loop = kind(sink, conn, open_bus(redis, sink.lane), Tally())
+        for loss, epoch in epoch_after.items():
+            await redis.execute_command(*loss.split())  # type: ignore[no-untyped-call]  # the library's
+            events.append(cancelled(ways.workspace_id))
+            await produce(pool, events[-1:])
+            for turn in [relay.turn] * RELAY_TURNS + [loop.turn] * LANE_TURNS:
+                await turn()
+
+            assert await written(pool, sink) == sorted(event.id for event in events), loss
+            assert await pool.fetchval("SELECT epoch FROM bus_state") == epoch, loss
+    assert await pool.fetchval("SELECT sum(lost) FROM lane_checkpoints") == 0

@@ -1,0 +1,282 @@
+"""Beside the backlog of one workspace the events of all others go on: in the outbox they take turns."""
+
+import random
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+
+from lanes.relays import outbox
+from lanes.relays.backpressure import READ_LIMIT
+from runlane.bus import outbox as bus_outbox
+from runlane.db.connection import Connection, Pool
+from runlane.events import BusEvent
+from runlane.workspaces import service as workspace_service
+from tests.support.bus.event_bus import created, produce
+
+pytestmark = pytest.mark.integration
+
+MADE = 1
+"""Events of a workspace that was just made: that it was."""
+
+
+@pytest_asyncio.fixture
+async def neighbours(pool: Pool) -> list[UUID]:
+    async with pool.acquire() as conn, conn.transaction():
+        return [await workspace_service.create_workspace(conn, f"neighbour {n}") for n in range(3)]
+
+
+@pytest_asyncio.fixture
+async def conn(pool: Pool) -> AsyncIterator[Connection]:
+    async with pool.acquire() as conn:
+        yield conn
+
+
+async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
+    await produce(pool, [created(workspace_id) for _ in range(count)])
+
+
+class Turns:
+    """Turns of the relay, as far as the database is concerned."""
+
+    def __init__(self, conn: Connection) -> None:
+        self._conn = conn
+        self._served_to = bus_outbox.FIRST
+        self.bound = bus_outbox.Bound()
+
+    async def take(self, limit: int) -> list[BusEvent]:
+        self.bound.note_look(await bus_outbox.bus(self._conn, self.bound.last_id))
+        async with self._conn.transaction():
+            given = await bus_outbox.sequence(self._conn, limit, self.bound.last_id, self._served_to)
+        assert given is not None
+        self.bound.note_numbers(given, limit)
+        self._served_to = given.served_to
+        return given.events
+
+
+async def written(conn: Connection) -> dict[UUID, list[UUID]]:
+    """Ids of the events of each workspace, in the order in which they were written."""
+    found: defaultdict[UUID, list[UUID]] = defaultdict(list)
+    for row in await conn.fetch("SELECT workspace_id, event_id FROM outbox ORDER BY id"):
+        found[row["workspace_id"]].append(row["event_id"])
+    return found
+
+
+def by_workspace(events: Sequence[BusEvent]) -> dict[UUID, list[UUID]]:
+    found: defaultdict[UUID, list[UUID]] = defaultdict(list)
+    for event in events:
+        found[event.envelope.workspace_id].append(event.envelope.id)
+    return found
+
+
+async def test_event_of_a_neighbour_is_in_the_next_turn_whatever_waits_before_it(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    await write(pool, workspace_id, 2_000)
+    for neighbour in neighbours:
+        await write(pool, neighbour, 5)
+
+    events = await Turns(conn).take(500)
+
+    assert len(events) == 500
+    found = by_workspace(events)
+    assert {each: len(found[each]) for each in neighbours} == dict.fromkeys(neighbours, MADE + 5)
+    assert max(e.sequence for e in events if e.envelope.workspace_id != workspace_id) <= 4 * (MADE + 5)
+
+
+async def test_two_backlogs_go_on_side_by_side(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    await write(pool, workspace_id, 1_000)
+    await write(pool, neighbours[0], 1_000)
+
+    found = by_workspace(await Turns(conn).take(500))
+
+    assert 200 <= len(found[neighbours[0]]) <= 250 + MADE
+    assert len(found[workspace_id]) >= 500 / 2 - len(neighbours)
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_every_event_gets_the_next_number_in_the_order_of_its_workspace(
+    pool: Pool,
+    conn: Connection,
+    workspace_id: UUID,
+    neighbours: list[UUID],
+    seed: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(bus_outbox, "WORKSPACES", seed + 1)
+    chance = random.Random(seed)
+    turns, events = Turns(conn), list[BusEvent]()
+    for _ in range(12):
+        for each in chance.sample([workspace_id, *neighbours], 2):
+            await write(pool, each, chance.choice([1, 3, 40, 150]))
+        events += await turns.take(chance.choice([1, 2, 10, 60]))
+    while more := await turns.take(100):
+        events += more
+
+    assert [event.sequence for event in events] == list(range(1, len(events) + 1))
+    assert by_workspace(events) == await written(conn)
+
+
+async def test_bound_follows_when_a_backlog_is_over(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    turns = Turns(conn)
+    await write(pool, workspace_id, 300)
+    await write(pool, neighbours[0], 5)
+    while await turns.take(61):
+        pass
+    await write(pool, workspace_id, 1)
+    for _ in range(3):
+        await turns.take(61)
+
+    assert turns.bound.last_id == await conn.fetchval("SELECT max(id) FROM outbox")
+
+
+async def test_with_room_for_few_events_nobody_waits_for_the_backlogs_of_all_others(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    """Those with the oldest events would be the first each time."""
+    for each in neighbours:
+        await write(pool, each, 100)
+    await write(pool, workspace_id, 1)
+    turns = Turns(conn)
+
+    found = [await turns.take(1) for _ in range(2 * (1 + len(neighbours)))]
+
+    assert workspace_id in {event.envelope.workspace_id for events in found for event in events}
+
+
+async def test_of_more_workspaces_than_a_turn_looks_at_each_has_its_turn(
+    pool: Pool, conn: Connection, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bus_outbox, "WORKSPACES", 5)
+    await write(pool, workspace_id, 1_000)
+    others = await add_workspaces(conn, 38)
+    for each in others:
+        await write(pool, each, 2)
+    turns = Turns(conn)
+
+    found = by_workspace([event for _ in range(9) for event in await turns.take(60)])
+
+    assert {each: len(found[each]) for each in others} == dict.fromkeys(others, 2)
+
+
+async def test_events_of_a_workspace_that_is_gone_are_numbered_in_their_order(
+    pool: Pool, conn: Connection, workspace_id: UUID
+) -> None:
+    (gone,) = await add_workspaces(conn, 1)
+    await write(pool, workspace_id, 100)
+    await write(pool, gone, 30)
+    await write(pool, workspace_id, 100)
+    await conn.execute("DELETE FROM workspaces WHERE id = $1", gone)
+    turns, events = Turns(conn), list[BusEvent]()
+
+    while more := await turns.take(20):
+        events += more
+
+    assert [event.sequence for event in events] == list(range(1, len(events) + 1))
+    assert by_workspace(events) == await written(conn)
+
+
+async def add_workspaces(conn: Connection, count: int) -> list[UUID]:
+    rows = await conn.fetch(
+        "INSERT INTO workspaces (name) SELECT 'other ' || n FROM generate_series(1, $1::int) n RETURNING id",
+        count,
+    )
+    return [row["id"] for row in rows]
+
+
+@pytest.mark.slow
+async def test_a_turn_reads_no_more_beside_a_large_backlog(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    touched = []
+    await write(pool, workspace_id, 3_000)
+    for _ in range(2):
+        await write(pool, neighbours[0], 3)
+        await conn.execute("ANALYZE outbox")
+        touched.append(await _buffers_of_a_turn(conn))
+        for _ in range(9):
+            await write(pool, workspace_id, 3_000)
+
+    assert touched[1] <= 1.2 * touched[0]
+
+
+@pytest.mark.slow
+async def test_a_turn_reads_little_more_beside_thousands_of_workspaces(
+    pool: Pool, conn: Connection, workspace_id: UUID
+) -> None:
+    await write(pool, workspace_id, 2_000)
+    touched = []
+    for count in (1_000, 5_000):
+        others = await add_workspaces(conn, count)
+        await produce(pool, [created(each) for each in others])
+        await conn.execute("ANALYZE outbox, workspaces")
+        touched.append(await _buffers_of_a_turn(conn))
+
+    assert touched[1] <= 1.2 * touched[0], touched
+
+
+@pytest.mark.slow
+async def test_a_turn_reads_no_more_of_many_backlogs_than_it_may_number(
+    pool: Pool, conn: Connection, workspace_id: UUID
+) -> None:
+    others = [workspace_id, *await add_workspaces(conn, 40)]
+    for each in others:
+        await write(pool, each, 2 * READ_LIMIT // len(others))
+    for each in others:
+        await write(pool, each, 200)
+
+    (seen,) = [part for part in parts(await _plan_of_a_turn(conn)) if part.get("Subplan Name") == "CTE seen"]
+
+    assert seen["Actual Rows"] <= 2 * READ_LIMIT + len(others)
+
+
+@pytest.mark.slow
+async def test_a_turn_passes_no_backlog_though_statistics_know_of_no_other_workspace(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+) -> None:
+    while await Turns(conn).take(500):
+        pass
+    await write(pool, workspace_id, 20_000)
+    await conn.execute("ANALYZE outbox")
+    for each in neighbours:
+        await write(pool, each, 1)
+
+    scans = [part for part in parts(await _plan_of_a_turn(conn)) if part.get("Relation Name")]
+
+    assert sum(int(scan.get("Rows Removed by Filter", 0)) for scan in scans) == 0
+
+
+Plan = dict[str, Any]
+
+
+def parts(plan: Plan) -> Iterator[Plan]:
+    """A plan's nodes."""
+    yield plan
+    for each in plan.get("Plans", []):
+        yield from parts(each)
+
+
+async def _buffers_of_a_turn(conn: Connection) -> int:
+    """Buffers that a turn's statement touches."""
+    plan = await _plan_of_a_turn(conn)
+    return int(plan["Shared Hit Blocks"]) + int(plan["Shared Read Blocks"])
+
+
+async def _plan_of_a_turn(conn: Connection) -> Plan:
+    """What a turn's statement does; it is rolled back."""
+    for name in outbox.PLANNER:
+        await conn.execute("SELECT set_config($1, 'off', false)", name)
+    transaction = conn.transaction()
+    await transaction.start()
+    sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {bus_outbox._SEQUENCE}"
+    answer = await conn.fetchval(sql, READ_LIMIT, 0, 0, bus_outbox.FIRST, bus_outbox.WORKSPACES)
+    await transaction.rollback()
+    plan: Plan = answer[0]["Plan"]
+    return plan

@@ -1,0 +1,87 @@
+"""Jobs and commands that were put off for longer than anything is: a clock had jumped."""
+
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+import pytest
+
+from runlane.bus.audit import Act
+from runlane.db.connection import Pool
+from runlane.maintenance.model import Part, Report
+from runlane.registry.policies.blackout_windows import Once
+from runlane.registry.policies.blackouts import NewWindow, add_window, hold_dispatched
+from tests.support.registry.dispatched_run import dispatched_run
+from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.scanner.scan_host import enrol
+
+pytestmark = pytest.mark.integration
+
+PUT_OFF = "UPDATE jobs SET dispatch_id = NULL, due_at = clock_timestamp() + $1::interval"
+DUE = "SELECT due_at <= clock_timestamp() FROM jobs WHERE run_id = $1"
+NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
+
+
+async def waiting(pool: Pool, workspace_id: UUID) -> UUID:
+    """A run with a job that was dispatched, on a target of its own."""
+    run = await dispatched_run(pool, workspace_id)
+    await pool.execute("UPDATE targets SET value = id::text")
+    return run.run_id
+
+
+async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due_and_its_run_looks(
+    sweeps: SweepWorld, workspace_id: UUID
+) -> None:
+    """Nothing noticed it: it was pending, its run was open and had a live job."""
+    await enrol(sweeps.pool, workspace_id)
+    run_id = await waiting(sweeps.pool, workspace_id)
+    await sweeps.pool.execute(PUT_OFF, timedelta(days=365))
+
+    report, again = await sweeps.sweep(Part.FAR_OFF), await sweeps.sweep(Part.FAR_OFF)
+
+    assert (report, again) == (Report(1, 1), Report())
+    assert await sweeps.pool.fetchval(DUE, run_id)
+    assert await sweeps.pool.fetchval(NUDGED, run_id)
+
+
+async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
+    sweeps: SweepWorld, workspace_id: UUID
+) -> None:
+    pool, now = sweeps.pool, datetime.now(UTC)
+    await enrol(pool, workspace_id)
+    backing_off = await waiting(pool, workspace_id)
+    await pool.execute(PUT_OFF, timedelta(seconds=144))
+    held = await dispatched_run(pool, workspace_id)
+    window = NewWindow(workspace_id, Once(now - timedelta(hours=1), now + timedelta(hours=9)))
+    async with pool.acquire() as conn, conn.transaction():
+        await add_window(conn, window, Act())
+        await hold_dispatched(conn, workspace_id, held.dispatches[0])
+    await pool.execute("UPDATE job_histories SET nudged_at = NULL")
+
+    report = await sweeps.sweep(Part.FAR_OFF)
+    for run_id in (backing_off, held.run_id):
+        assert not await pool.fetchval(DUE, run_id)
+        assert not await pool.fetchval(NUDGED, run_id)
+    await pool.execute(
+        "UPDATE blackout_windows SET ends_at = clock_timestamp()"
+    )  # open in that other time only
+    after = await sweeps.sweep(Part.FAR_OFF)
+
+    assert (report, after) == (Report(1, 0), Report(1, 1))
+    assert await pool.fetchval(DUE, held.run_id)
+
+
+async def test_command_that_was_put_off_for_a_year_is_told_and_a_delivery_of_tomorrow_is_not(
+    sweeps: SweepWorld, workspace_id: UUID
+) -> None:
+    """A start that waits like this was none that is lost, so no run of it began."""
+    await sweeps.pool.execute(
+        """INSERT INTO commands (workspace_id, kind, workflow_id, due_at)
+           SELECT $1, kind, kind || '/1', clock_timestamp() + wait::interval
+           FROM (VALUES ('start_run', '1 year'), ('nudge', '60 s'), ('deliver', '1 day')) c (kind, wait)""",
+        workspace_id,
+    )
+
+    report = await sweeps.sweep(Part.FAR_OFF)
+
+    due = await sweeps.pool.fetch("SELECT kind FROM commands WHERE due_at <= clock_timestamp()")
+    assert (report, [row["kind"] for row in due]) == (Report(1, 1), ["start_run"])

@@ -1,0 +1,156 @@
+"""Sweeps that re-run failed merges: once, with their charges, and of nothing that a person has cancelled."""
+
+import asyncio
+from uuid import UUID
+
+import pytest
+
+from activities.results import EndedBatch, SettleInput
+from runlane.bus.audit import Act, StepOfRun
+from runlane.core.errors import Conflict
+from runlane.maintenance.model import Part, Report
+from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, Ending
+from runlane.registry.lifecycle.states import RunVerb
+from runlane.registry.runs.cancel import cancel_run, cancel_step
+from runlane.registry.runs.rerun import remerge_job
+from runlane.registry.runs.service import close_run, close_step
+from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
+from tests.support.registry.run_harness import RunWorld
+from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.sweep_jobs import claimed, completed, events_of
+from tests.support.scanner.scan_host import Done, enrol
+
+pytestmark = pytest.mark.integration
+
+
+async def merge_fails(sweeps: SweepWorld, idle_harness: RunWorld, hosts: int = 1) -> DispatchedRun:
+    """A run whose jobs have failed because their results could not be merged."""
+    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    run = await dispatched_run(
+        idle_harness.pool, idle_harness.workspace_id, Shape("dnsprobe", jobs_each=hosts)
+    )
+    jobs = await claimed(host, run)
+    said = [(job, Done(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
+    await host.stage(await host.delivery(run.dispatches[0], said))
+    await idle_harness.pool.execute("UPDATE job_attempts SET merge_failures = $1", MAX_MERGE_FAILURES - 1)
+    async with idle_harness.broken_merge():
+        batch = SettleInput([EndedBatch(str(run.dispatches[0]), Ending.ENDED)])
+        await sweeps.settle(batch)
+    return run
+
+
+async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_charges(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    run = await merge_fails(sweeps, idle_harness)
+
+    report = await sweeps.sweep(Part.FAILED_MERGES)
+    again = await sweeps.sweep(Part.FAILED_MERGES)
+
+    assert (report, again) == (Report(1, 1), Report())
+    rows = await idle_harness.pool.fetch(
+        """SELECT run_id = $1, status, retryable, generation, failures, failures_before, retry_of IS NOT NULL
+           FROM jobs ORDER BY generation""",
+        run.run_id,
+    )
+    assert [tuple(row) for row in rows] == [
+        (True, "failed", False, 0, 1, 0, False),
+        (True, "pending", False, 1, 0, 1, True),
+    ]
+    assert await events_of(idle_harness.pool, "job.reset_stuck") == 1
+
+
+async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two_sweeps_at_once(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    run = await merge_fails(sweeps, idle_harness, hosts=3)
+    async with idle_harness.pool.acquire() as conn, conn.transaction():
+        await close_step(conn, run.run_id, "only")
+        await close_run(conn, run.run_id, RunVerb.FAIL)
+
+    reports = await asyncio.gather(*(sweeps.sweep(Part.FAILED_MERGES) for _ in range(2)))
+    (new,) = [
+        row["id"]
+        for row in await idle_harness.pool.fetch(
+            "SELECT id FROM job_histories WHERE rerun_of = $1", run.run_id
+        )
+    ]
+    async with idle_harness.workers(), idle_harness.host(completed):
+        await sweeps.relay()
+        status = await idle_harness.end_of(new)
+
+    assert sum(report.changed for report in reports) == 3
+    assert status == "completed"
+    assert await idle_harness.count_jobs(run.run_id) == {"failed": 3}
+    assert await idle_harness.count_jobs(new) == {"completed": 3}
+    assert await idle_harness.row("SELECT trigger, status FROM job_histories WHERE id = $1", new) == (
+        "sweep",
+        "completed",
+    )
+
+
+async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    run = await merge_fails(sweeps, idle_harness)
+    job_id: UUID = await idle_harness.pool.fetchval("SELECT id FROM jobs")
+
+    async def merged() -> None:
+        async with idle_harness.pool.acquire() as conn, conn.transaction():
+            await remerge_job(conn, idle_harness.workspace_id, job_id, Act())
+
+    async with idle_harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run.run_id)
+        others = [asyncio.create_task(each) for each in (sweeps.sweep(Part.FAILED_MERGES), merged())]
+        await idle_harness.until(
+            "SELECT count(*) = 2 FROM pg_stat_activity WHERE datname = current_database()"
+            " AND wait_event_type = 'Lock'"
+        )
+        await conn.execute("SELECT FROM jobs WHERE id = $1 FOR UPDATE NOWAIT", job_id)
+    ends = await asyncio.gather(*others, return_exceptions=True)
+
+    assert {type(end) for end in ends} in (
+        {Report, Conflict},
+        {Report, type(None)},
+    )  # the second finds it done
+    assert await idle_harness.value("SELECT count(*) FROM jobs") == 2
+
+
+@pytest.mark.parametrize("step_id", [None, "only"], ids=["run", "step"])
+async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
+    sweeps: SweepWorld, idle_harness: RunWorld, step_id: str | None
+) -> None:
+    run = await merge_fails(sweeps, idle_harness)
+    async with idle_harness.pool.acquire() as conn, conn.transaction():
+        if step_id is None:
+            await cancel_run(conn, idle_harness.workspace_id, run.run_id)
+        else:
+            await cancel_step(conn, StepOfRun(idle_harness.workspace_id, run.run_id, step_id))
+
+    report = await sweeps.sweep(Part.FAILED_MERGES)
+
+    assert report == Report()
+    assert await idle_harness.value("SELECT count(*) FROM jobs") == 1
+
+
+@pytest.mark.parametrize(
+    "why",
+    [
+        "UPDATE jobs SET failures_before = 3",
+        "UPDATE jobs SET target_id = NULL",
+        "UPDATE targets SET deleted_at = clock_timestamp()",
+        "UPDATE jobs SET retryable = false",
+    ],
+    ids=["budget spent", "no target", "target deleted", "not retryable"],
+)
+async def test_failed_job_without_budget_or_asset_is_left_alone_by_every_sweep(
+    sweeps: SweepWorld, idle_harness: RunWorld, why: str
+) -> None:
+    await merge_fails(sweeps, idle_harness)
+    await idle_harness.pool.execute(why)
+    before = await idle_harness.row("SELECT xmin::text, status FROM jobs")
+
+    reports = [await sweeps.sweep(Part.FAILED_MERGES) for _ in range(2)]
+
+    assert reports == [Report(), Report()]
+    assert await idle_harness.row("SELECT xmin::text, status FROM jobs") == before

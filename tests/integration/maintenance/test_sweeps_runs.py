@@ -1,0 +1,245 @@
+"""Sweeps that get work going again: silent workers, lost workflows and nudges, jobs without owner."""
+
+import asyncio
+from dataclasses import replace
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from runlane.core import names
+from runlane.db import commands
+from runlane.db.connection import Pool
+from runlane.maintenance import recovery
+from runlane.maintenance.model import Part, Report
+from runlane.maintenance.workers import note_replica
+from runlane.registry.jobs.claims import ClaimedJob
+from runlane.settings import Settings
+from tests.support.api_harness import open_api
+from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
+from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.sweep_jobs import claimed, completed, events_of
+from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.waiting import WAIT_S, until
+from workflows.dispatcher import Limits
+
+pytestmark = pytest.mark.integration
+
+AGE_RUN = "UPDATE job_histories SET created_at = created_at - $2::interval WHERE id = $1"
+
+
+async def see_streams(pool: Pool, *, for_s: float = 120) -> None:
+    """A replica of the API has confirmed its streams for so long."""
+    async with pool.acquire() as conn:
+        await note_replica(conn, "replica", for_s)
+
+
+async def silence(pool: Pool, host: ScanHost) -> None:
+    """Nobody has heard of a worker for more than a minute."""
+    await pool.execute(
+        """UPDATE workers SET stream_seen_at = stream_seen_at - interval '70 s',
+                              heartbeat_at = heartbeat_at - interval '70 s' WHERE id = $1""",
+        host.worker_id,
+    )
+
+
+async def age(pool: Pool, run_id: UUID, by: timedelta) -> None:
+    await pool.execute(AGE_RUN, run_id, by)
+
+
+async def several(idle_harness: RunWorld, count: int) -> list[UUID]:
+    """So many runs, each on a target of its own."""
+    run_ids = []
+    for _ in range(count):
+        run_ids.append(await idle_harness.begin(graph(a=[])))
+        await idle_harness.pool.execute("UPDATE targets SET value = id::text")
+    return run_ids
+
+
+async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    gate = Gate()
+    async with idle_harness.workers(), idle_harness.host(gate.tool, slots=1) as host:
+        run_id = await idle_harness.start(graph(a=[]))
+        await gate.entered()
+        await silence(idle_harness.pool, host)
+        await see_streams(idle_harness.pool)
+
+        report = await sweeps.sweep(Part.SILENT_WORKERS)
+        again = await sweeps.sweep(Part.SILENT_WORKERS)
+        await sweeps.relay()
+        async with idle_harness.host(completed):
+            status = await idle_harness.end_of(run_id)
+        gate.open()
+
+    assert (report, again) == (Report(1, 1), Report())
+    assert status == "completed"
+    assert await events_of(idle_harness.pool, "worker.timed_out") == 1
+    assert await idle_harness.row("SELECT attempt, failures, free_attempts FROM jobs") == (2, 0, 1)
+
+
+@pytest.mark.parametrize("steady_s", [None, 20.0], ids=["no replica", "replica just back"])
+async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_them(
+    sweeps: SweepWorld, idle_harness: RunWorld, steady_s: float | None
+) -> None:
+    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    await silence(idle_harness.pool, host)
+    if steady_s is not None:
+        await see_streams(idle_harness.pool, for_s=steady_s)
+
+    report = await sweeps.sweep(Part.SILENT_WORKERS)
+
+    assert report == Report()
+    assert await idle_harness.value("SELECT status FROM workers") == "online"
+
+
+async def test_replica_of_the_api_says_that_it_hears_workers(sweeps: SweepWorld, settings: Settings) -> None:
+    async with open_api(settings, sweeps.pool):
+        await until(lambda: sweeps.pool.fetchval("SELECT seen_at >= healthy_since FROM api_replicas"))
+
+
+async def test_open_run_whose_workflow_was_terminated_is_started_again(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    async with idle_harness.workers():
+        lost, healthy, young = await several(idle_harness, 3)
+        await sweeps.relay()
+        for run_id in (lost, young):
+            await idle_harness.handle(run_id).terminate("test")
+        for run_id in (lost, healthy):
+            await age(idle_harness.pool, run_id, timedelta(minutes=2))
+
+        report = await sweeps.sweep(Part.LOST_WORKFLOWS)
+        again = await sweeps.sweep(Part.LOST_WORKFLOWS)
+        relayed = await sweeps.relay()
+        async with idle_harness.host(completed):
+            status = await idle_harness.end_of(lost)
+            await idle_harness.end_of(healthy)
+
+    assert (report, again) == (Report(2, 1), Report(1, 0))
+    assert relayed == 1
+    assert status == "completed"
+    assert await idle_harness.value("SELECT status FROM job_histories WHERE id = $1", young) != "completed"
+
+
+async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    run_id = await idle_harness.begin(graph(a=[]))
+    async with idle_harness.pool.acquire() as conn, conn.transaction():
+        await commands.nudge(conn, [names.run_workflow_id(run_id)])
+    told = "UPDATE commands SET done_at = clock_timestamp() WHERE kind = 'nudge'"
+    late = "UPDATE job_histories SET nudged_at = nudged_at - interval '31 s'"
+
+    await idle_harness.pool.execute(late)
+    untold = await sweeps.sweep(Part.LATE_NUDGES)
+    await idle_harness.pool.execute(told)
+    first = await sweeps.sweep(Part.LATE_NUDGES)
+    await idle_harness.pool.execute(told)
+    at_once = await sweeps.sweep(Part.LATE_NUDGES)
+
+    assert [untold.changed, first.changed, at_once.changed] == [0, 1, 0]
+    assert await idle_harness.value("SELECT count(*) FROM commands WHERE kind = 'nudge'") == 2
+
+
+async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_released(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    run = await dispatched_run(idle_harness.pool, idle_harness.workspace_id, Shape(batches=3, jobs_each=1))
+    first, *_ = await claimed(host, DispatchedRun(run.run_id, run.dispatches[:2]))
+    await host.stage(await host.delivery(run.dispatches[0], [(first, Done())]))
+    await idle_harness.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() - interval '3 min'")
+
+    report = await sweeps.sweep(Part.ORPHANED_JOBS)
+    again = await sweeps.sweep(Part.ORPHANED_JOBS)
+
+    assert (report, again) == (Report(3, 3), Report())
+    rows = await idle_harness.pool.fetch(
+        "SELECT status, attempt, dispatch_id IS NULL FROM jobs ORDER BY 1, 2"
+    )
+    assert [tuple(row) for row in rows] == [
+        ("completed", 1, False),
+        ("pending", 0, True),
+        ("pending", 1, True),
+    ]
+    assert await idle_harness.value("SELECT nudged_at IS NOT NULL FROM job_histories")
+
+
+async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_progress(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    small = replace(idle_harness, limits=Limits(window=1, budget=1, open_shards=1))
+    taken: list[UUID] = []
+    entered = asyncio.Event()
+
+    async def tool(step_id: str, job: ClaimedJob) -> Done:
+        taken.append(job.job_id)
+        if len(taken) == 2:
+            entered.set()
+            await asyncio.Event().wait()
+        return Done()
+
+    async with small.workers(), small.host(tool):
+        run_id = await small.start(graph(a=[]), count=3)
+        await asyncio.wait_for(entered.wait(), WAIT_S)
+        shard = names.shard_workflow_id(run_id, "a", 0)
+        await sweeps.temporal.get_workflow_handle(shard).terminate("test")
+        await small.until("SELECT closed_at IS NOT NULL FROM run_shards WHERE workflow_id = $1", shard)
+        young = await sweeps.sweep(Part.ORPHANED_JOBS)
+        await small.pool.execute("UPDATE run_shards SET closed_at = closed_at - interval '3 min'")
+
+        report = await sweeps.sweep(Part.ORPHANED_JOBS)
+        await small.relay()
+        status = await small.end_of(run_id)
+
+    assert (young, report) == (Report(), Report(1, 1))
+    assert status == "completed"
+    assert await small.count_jobs(run_id) == {"completed": 3}
+    assert await small.value("SELECT attempt FROM jobs WHERE id = $1", taken[1]) == 2
+
+
+async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    await claimed(host, await dispatched_run(idle_harness.pool, idle_harness.workspace_id))
+    owned = await sweeps.sweep(Part.ORPHANED_JOBS)
+    await idle_harness.pool.execute("UPDATE workers SET status = 'offline'")
+
+    report = await sweeps.sweep(Part.ORPHANED_JOBS)
+
+    assert (owned, report) == (Report(), Report(1, 1))
+    assert await idle_harness.value("SELECT status FROM jobs") == "in_progress"
+    assert await idle_harness.value("SELECT nudged_at IS NOT NULL FROM job_histories")
+
+
+async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
+    sweeps: SweepWorld, idle_harness: RunWorld
+) -> None:
+    stalled, busy, fresh, ancient = await several(idle_harness, 4)
+    for run_id in (stalled, fresh, ancient):
+        await idle_harness.pool.execute("DELETE FROM jobs WHERE run_id = $1", run_id)
+    for run_id in (stalled, busy):
+        await age(idle_harness.pool, run_id, timedelta(minutes=3))
+    await age(idle_harness.pool, ancient, timedelta(days=8))
+
+    report = await sweeps.sweep(Part.STALLED_RUNS)
+
+    assert report == Report(1, 1)
+    assert await idle_harness.value("SELECT id FROM job_histories WHERE nudged_at IS NOT NULL") == stalled
+
+
+async def test_stalled_sweep_takes_fifty_runs_at_most(sweeps: SweepWorld, idle_harness: RunWorld) -> None:
+    await idle_harness.pool.execute(
+        """INSERT INTO job_histories (workspace_id, name, definition, created_at)
+           SELECT $1, 'r', '{}', clock_timestamp() - interval '1 h' FROM generate_series(1, 60)""",
+        idle_harness.workspace_id,
+    )
+
+    first, second = await sweeps.sweep(Part.STALLED_RUNS), await sweeps.sweep(Part.STALLED_RUNS)
+
+    assert first == Report(recovery.STALLED_AT_ONCE, recovery.STALLED_AT_ONCE)
+    assert second.examined == recovery.STALLED_AT_ONCE

@@ -1,0 +1,65 @@
+"""How the steps of one run share what its workflow may still dispatch."""
+
+import asyncio
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.runs.start import StartRun, start_run
+from tests.support.registry.run_harness import RunWorld
+from tests.support.scanner.scan_host import Done
+from workflows.dispatcher import Limits
+
+pytestmark = pytest.mark.integration
+
+DEFINITION = parse_definition(
+    {"name": "test", "jobs": {"long": {"run": "dnsprobe"}, "many": {"run": "portprobe"}}}
+)
+ASSETS = """
+WITH target AS (
+  INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id
+), known AS (
+  INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+  SELECT $1, id, 'h' || n || '.lab.test', clock_timestamp(), clock_timestamp()
+  FROM target, generate_series(1, $2) n
+)
+SELECT id FROM target
+"""
+MANY_DONE = "SELECT bool_and(status = 'completed') FROM jobs WHERE step_id = 'many'"
+
+
+@pytest.fixture
+def run_harness(run_harness: RunWorld) -> RunWorld:
+    return replace(run_harness, limits=Limits(window=4, budget=13, open_shards=1))
+
+
+async def start(run_harness: RunWorld, assets: int) -> UUID:
+    """Starts a run of one job in the step `long` and one for each asset in the step `many`."""
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        target_id = await conn.fetchval(ASSETS, run_harness.workspace_id, assets)
+        started = await start_run(conn, StartRun(run_harness.workspace_id, DEFINITION, [target_id], "test"))
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+    await run_harness.relay()
+    return started.run_id
+
+
+async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(run_harness: RunWorld) -> None:
+    over = asyncio.Event()
+
+    async def tool(step_id: str, job: ClaimedJob) -> Done:
+        if step_id == "long":
+            await over.wait()
+        return Done()
+
+    async with run_harness.host(tool):
+        run_id = await start(run_harness, assets=20)
+        await run_harness.until(MANY_DONE)
+        long_job = await run_harness.row("SELECT status, attempt FROM jobs WHERE step_id = 'long'")
+        over.set()
+        status = await run_harness.end_of(run_id)
+
+    assert long_job == ("in_progress", 1)
+    assert status == "completed"

@@ -1,0 +1,189 @@
+"""Acts of a person on runs that are under way: real Temporal, PostgreSQL, core and result workers."""
+
+import asyncio
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+from temporalio.api.enums.v1 import EventType
+
+from runlane.bus.audit import Act, StepOfRun
+from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.dispatch import PAUSED, PAUSED_LOOK_S
+from runlane.registry.lifecycle.states import Outcome, Priority
+from runlane.registry.policies import pauses
+from runlane.registry.policies.pauses import NewPause
+from runlane.registry.runs import priority
+from runlane.registry.runs.bulk import Which, begin_cancel
+from runlane.registry.runs.cancel import cancel_job, cancel_step
+from runlane.registry.runs.rerun import rerun_job, rerun_run
+from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.scanner.scan_host import Done, enrol
+from workflows.dispatcher import Limits
+
+pytestmark = pytest.mark.integration
+
+ACT = Act(name="ops", reason="because")
+DISPATCHED = "SELECT count(*) = $2 FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL"
+
+
+def completed(step_id: str, job: ClaimedJob) -> Done:
+    return Done()
+
+
+async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without_a_worker(
+    run_harness: RunWorld,
+) -> None:
+    """What was withdrawn leaves nothing to go on from: the steps behind it do not begin."""
+    run_id = await run_harness.start(graph(a=[], b=["a"], side=[]))
+    await run_harness.until(DISPATCHED, run_id, 2)
+
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        which = Which(run_id=run_id, step_id="a")
+        assert (await begin_cancel(conn, run_harness.workspace_id, which, ACT))["changed"] == 1
+        job_id = await conn.fetchval("SELECT id FROM jobs WHERE step_id = 'side'")
+        assert await cancel_job(conn, run_harness.workspace_id, job_id, ACT)
+    await run_harness.relay()
+
+    assert await run_harness.end_of(run_id) == "failed"
+    assert await run_harness.count_jobs(run_id) == {"cancelled": 2}
+    steps = await run_harness.pool.fetch("SELECT step_id, status FROM run_steps ORDER BY step_id")
+    assert [tuple(row) for row in steps] == [("a", "cancelled"), ("b", "skipped"), ("side", "cancelled")]
+    assert await run_harness.value("SELECT count(*) FROM outbox WHERE type = 'workflow.step.cancelled'") == 2
+    assert await run_harness.value("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == 0
+
+
+async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_on(
+    run_harness: RunWorld,
+) -> None:
+    gate = Gate()
+    async with run_harness.host(gate.tool):
+        run_id = await run_harness.start(graph(a=[], b=["a"], side=[]), count=2)
+        await gate.entered()
+        async with run_harness.pool.acquire() as conn, conn.transaction():
+            done = await cancel_step(conn, StepOfRun(run_harness.workspace_id, run_id, "a"), ACT)
+        await run_harness.relay()
+        await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
+        gate.open()
+        status = await run_harness.end_of(run_id)
+
+    assert (done.jobs, status) == (2, "failed")
+    assert await run_harness.count_jobs(run_id) == {"cancelled": 2, "completed": 2}
+
+
+async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(run_harness: RunWorld) -> None:
+    full = replace(run_harness, limits=Limits(window=1))
+    enrolled = await enrol(
+        run_harness.pool, run_harness.workspace_id, slots=1
+    )  # nothing serves its queue yet
+    run_id = await full.start(graph(a=[]), count=3)
+    await run_harness.until(DISPATCHED, run_id, 1)
+    before = await run_harness.value("SELECT id FROM dispatches")
+
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        done = await priority.prioritise_run(conn, run_harness.workspace_id, run_id, Priority.CRITICAL, ACT)
+    await run_harness.relay()
+
+    assert (done.jobs, done.moved) == (3, 3)
+    await run_harness.until("SELECT EXISTS (SELECT FROM dispatches WHERE id <> $1 AND priority = 0)", before)
+    await run_harness.until("SELECT closed_at IS NOT NULL FROM dispatches WHERE id = $1", before)
+    await run_harness.pool.execute("UPDATE workers SET deleted_at = now() WHERE id = $1", enrolled.worker_id)
+    async with run_harness.host(completed):
+        assert await run_harness.end_of(run_id) == "completed"
+    assert await run_harness.value("SELECT bool_and(attempt = 1) FROM jobs")
+
+
+async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harness: RunWorld) -> None:
+    gate = Gate()
+
+    async def tool(step_id: str, job: ClaimedJob) -> Done:
+        if step_id == "b" or job.spec["host"] != "h1.lab.test":
+            return await gate.tool(step_id, job)
+        is_first = await run_harness.value("SELECT generation = 0 FROM jobs WHERE id = $1", job.job_id)
+        return Done(Outcome.FATAL, error="no") if is_first else Done()
+
+    async with run_harness.host(tool):
+        run_id = await run_harness.start(graph(a=[], b=["a"]), count=2)
+        await gate.entered()
+        await run_harness.until("SELECT EXISTS (SELECT FROM jobs WHERE status = 'failed')")
+        failed = await run_harness.pool.fetchval("SELECT id FROM jobs WHERE status = 'failed'")
+        async with run_harness.pool.acquire() as conn, conn.transaction():
+            again = await rerun_job(conn, run_harness.workspace_id, failed, ACT)
+        await run_harness.relay()
+        await run_harness.until("SELECT status = 'completed' FROM jobs WHERE id = $1", again.job_id)
+        gate.open()
+        status = await run_harness.end_of(run_id)
+
+    assert (again.run_id, status) == (run_id, "completed")
+    row = await run_harness.row("SELECT jobs_total, jobs_failed FROM run_steps WHERE step_id = 'a'")
+    assert row == (2, 0)
+
+
+async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_harness: RunWorld) -> None:
+    async with run_harness.host(completed):
+        run_id = await run_harness.start(graph(a=[], b=["a"], c=["b"]), count=2)
+        assert await run_harness.end_of(run_id) == "completed"
+        late = "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'late.test')"
+        await run_harness.pool.execute(late, run_harness.workspace_id)
+        async with run_harness.pool.acquire() as conn, conn.transaction():
+            again = await rerun_run(conn, run_harness.workspace_id, run_id, ACT, from_step="b")
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+        await run_harness.relay()
+
+        assert await run_harness.end_of(again.run_id) == "completed"
+    assert await run_harness.count_jobs(again.run_id) == {"completed": 4}
+    assert await run_harness.value("SELECT rerun_of FROM job_histories WHERE id = $1", again.run_id) == run_id
+
+
+async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_until_it_is_resumed(
+    run_harness: RunWorld,
+) -> None:
+    """Look-ins once a minute would fill the history of a run that is paused for weeks."""
+    run_id = await run_harness.start(graph(a=[]), count=2)
+    await run_harness.until(DISPATCHED, run_id, 2)
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        paused = await pauses.pause(conn, NewPause(run_harness.workspace_id, run_id), ACT)
+    await run_harness.relay()
+
+    async with run_harness.host(completed):
+        await run_harness.until("SELECT blocked_reason = $2 FROM job_histories WHERE id = $1", run_id, PAUSED)
+        await run_harness.until("SELECT bool_and(closed_at IS NOT NULL) FROM dispatches")
+        await run_harness.until_timer(run_id)
+        async with run_harness.pool.acquire() as conn, conn.transaction():
+            await pauses.lift(conn, run_harness.workspace_id, UUID(str(paused.row["id"])), ACT)
+        await run_harness.relay()
+        status = await run_harness.end_of(run_id)
+
+    assert status == "completed"
+    assert await run_harness.value("SELECT bool_and(attempt = 1 AND free_attempts = 0) FROM jobs")
+    history = await run_harness.handle(run_id).fetch_history()
+    timers = [
+        event.timer_started_event_attributes.start_to_fire_timeout.ToTimedelta().total_seconds()
+        for event in history.events
+        if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED
+    ]
+    assert PAUSED_LOOK_S in timers
+    assert PAUSED_LOOK_S >= 3600
+
+
+@pytest.mark.parametrize("what", ["toolset", "workspace", "platform"])
+async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunWorld, what: str) -> None:
+    run_id = await run_harness.start(graph(a=[]))
+    await run_harness.until(DISPATCHED, run_id, 1)
+    host = await enrol(run_harness.pool, run_harness.workspace_id)
+    workspace_id = None if what == "platform" else run_harness.workspace_id
+    wanted = NewPause(workspace_id, toolset="probe" if what == "toolset" else None)
+    dispatch_id = UUID(str(await run_harness.value("SELECT dispatch_id FROM jobs")))
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        paused = await pauses.pause(conn, wanted, ACT)
+
+    answer = await host.claim(dispatch_id, "key", 1)
+
+    assert answer.jobs == ()
+    assert await run_harness.value("SELECT dispatch_id IS NULL AND attempt = 0 FROM jobs")
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        await pauses.lift(conn, workspace_id, UUID(str(paused.row["id"])), ACT)
+    concerned = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = 'run/' || $1::uuid"
+    assert await run_harness.value(concerned, run_id) == 1
+    await run_harness.cancel(run_id)
+    assert await asyncio.wait_for(run_harness.end_of(run_id), 60) == "cancelled"

@@ -1,0 +1,164 @@
+"""A result whose merge failed for good is merged anew: nothing is scanned again, open run or not."""
+
+from uuid import UUID
+
+import pytest
+
+from runlane.bus.audit import Act
+from runlane.core.errors import Conflict, NotFound
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.runs.rerun import Rerun, remerge_job
+from tests.support.factories import insert_workspace
+from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.scanner.scan_host import Done
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+ACT = Act(name="ops", reason="the constraint is gone")
+FAILED = "SELECT id FROM jobs WHERE status = 'failed' AND reason = 'merge' ORDER BY id LIMIT 1"
+
+
+async def remerge(run_harness: RunWorld, job_id: UUID, workspace_id: UUID | None = None) -> Rerun:
+    """Asks for the merge, and tells Temporal."""
+    async with run_harness.pool.acquire() as conn, conn.transaction():
+        made = await remerge_job(conn, workspace_id or run_harness.workspace_id, job_id, ACT)
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp() WHERE done_at IS NULL")
+    await run_harness.relay()
+    return made
+
+
+def found(_step: str, job: ClaimedJob) -> Done:
+    return Done(records=[{"name": f"bad.{job.spec['host']}"}])
+
+
+@pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "bucket"])
+async def test_kept_result_is_merged_in_a_new_run_without_a_worker(
+    run_harness: RunWorld, *, in_bucket: bool
+) -> None:
+    async with run_harness.broken_merge(), run_harness.host(found, in_bucket=in_bucket):
+        failed_run = await run_harness.start(graph("dnsprobe", a=[]))
+        await run_harness.end_of(failed_run)
+    job_id = await run_harness.pool.fetchval(FAILED)
+
+    made = await remerge(run_harness, job_id)
+    status = await run_harness.end_of(made.run_id)
+
+    assert status == "completed"
+    assert made.run_id != failed_run
+    assert "bad.h1.lab.test" in await run_harness.assets()
+    new = await run_harness.row(
+        "SELECT status, attempt, retry_of, failures FROM jobs WHERE run_id = $1", made.run_id
+    )
+    assert new == ("completed", 1, job_id, 0)
+    assert await run_harness.row("SELECT status, retryable FROM jobs WHERE id = $1", job_id) == (
+        "failed",
+        False,
+    )
+    assert await run_harness.staged() == (0, 0)
+    told = "SELECT count(*)::int AS acts FROM outbox WHERE data ->> 'action' = 'job.remerge'"
+    assert await run_harness.row(told) == (1,)
+    with pytest.raises(Conflict) as refused:
+        await remerge(run_harness, job_id)
+    assert refused.value.code == "job.result_gone"
+
+
+async def test_kept_result_is_merged_in_its_run_while_the_step_is_open(run_harness: RunWorld) -> None:
+    gate = Gate()
+
+    async def tool(step_id: str, job: ClaimedJob) -> Done:
+        return found(step_id, job) if job.spec["host"] == "h1.lab.test" else await gate.tool(step_id, job)
+
+    async with run_harness.host(tool):
+        async with run_harness.broken_merge():
+            run_id = await run_harness.start(graph("dnsprobe", a=[]), count=2)
+            await run_harness.until("SELECT count(*) = 1 FROM jobs WHERE status = 'failed'")
+        made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+        await run_harness.until("SELECT status = 'completed' FROM jobs WHERE id = $1", made.job_id)
+        gate.open()
+        status = await run_harness.end_of(run_id)
+
+    assert made.run_id == run_id
+    assert status == "completed"
+    assert "bad.h1.lab.test" in await run_harness.assets()
+
+
+async def test_merge_that_fails_again_keeps_the_result_for_another_try(run_harness: RunWorld) -> None:
+    async with run_harness.host(found):
+        async with run_harness.broken_merge():
+            await run_harness.end_of(await run_harness.start(graph("dnsprobe", a=[])))
+            again = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+            await run_harness.end_of(again.run_id)
+        with pytest.raises(Conflict) as refused:
+            await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+        last = await remerge(run_harness, again.job_id) if again.job_id else again
+        status = await run_harness.end_of(last.run_id)
+
+    assert refused.value.code == "job.remerged"
+    assert status == "completed"
+    assert await run_harness.count_jobs(last.run_id) == {"completed": 1}
+
+
+async def test_kept_result_is_merged_whatever_the_rates_say_and_wherever_its_target_is_now(
+    run_harness: RunWorld,
+) -> None:
+    full = {"name": "t", "jobs": {"a": {"run": "portprobe", "config": {"ports": "1-65535"}}}}
+    port = {"port": 22, "protocol": "tcp", "address": "127.7.0.4", "banner": None, "tls": False}
+    async with run_harness.host(lambda _step, _job: Done(records=[port])):
+        await run_harness.change(
+            "ALTER TABLE port_observations ADD CONSTRAINT no_more CHECK (false) NOT VALID"
+        )
+        await run_harness.end_of(await run_harness.start(parse_definition(full)))
+        await run_harness.change("ALTER TABLE port_observations DROP CONSTRAINT no_more")
+    await run_harness.pool.execute(
+        """WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'site') RETURNING id)
+           UPDATE targets SET network_id = n.id FROM n""",
+        run_harness.workspace_id,
+    )
+    await run_harness.pool.execute("INSERT INTO rates (per_second) VALUES (10)")
+
+    made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+
+    assert await run_harness.end_of(made.run_id) == "completed"
+    assert await run_harness.value("SELECT count(*) FROM port_observations") == 1
+
+
+async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_more(
+    run_harness: RunWorld,
+) -> None:
+    """The workspace has as many open runs as it may, and a secret of the step is gone: nothing is scanned."""
+    await run_harness.pool.execute(
+        """INSERT INTO secrets (workspace_id, name, key_id, nonce, ciphertext)
+           VALUES ($1, 'provider', 'k', '\\x00', '\\x00')""",
+        run_harness.workspace_id,
+    )
+    config = {"providers": {"shodan": {"secret_ref": "provider"}}}
+    asks = {"name": "t", "jobs": {"a": {"run": "subfinder", "config": config}}}
+    async with run_harness.broken_merge(), run_harness.host(found, toolset="subfinder"):
+        await run_harness.end_of(await run_harness.start(parse_definition(asks)))
+    await run_harness.pool.execute("DELETE FROM secrets")
+    await run_harness.pool.execute("UPDATE workspaces SET max_open_runs = 1")
+    await run_harness.pool.execute(
+        """INSERT INTO job_histories (workspace_id, name, definition, blocked_reason)
+           VALUES ($1, 'x', '{}', 'x')""",
+        run_harness.workspace_id,
+    )
+
+    made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+
+    assert await run_harness.end_of(made.run_id) == "completed"
+    assert "bad.h1.lab.test" in await run_harness.assets()
+
+
+async def test_remerge_is_refused_where_it_makes_no_sense(run_harness: RunWorld) -> None:
+    async with run_harness.host(lambda _step, _job: Done()):
+        await run_harness.end_of(await run_harness.start(graph(a=[])))
+    job_id = await run_harness.pool.fetchval("SELECT id FROM jobs")
+    other = await insert_workspace(run_harness.pool, "other")
+
+    with pytest.raises(Conflict) as refused:
+        await remerge(run_harness, job_id)
+    with pytest.raises(NotFound):
+        await remerge(run_harness, job_id, other)
+
+    assert refused.value.code == "job.not_mergeable"

@@ -1,0 +1,65 @@
+"""Servers that go away while the real scan worker is at work: nothing is lost, nothing is done twice."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from runlane.embedded.supervisor import Stack
+from tests.support.scanner.worker_harness import World, is_false, is_true
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+async def test_api_restart_is_not_noticed_by_what_runs(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+
+        await full_deployment.stop_api()
+        await full_deployment.start_api()
+
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
+
+
+async def test_results_wait_for_an_api_that_is_away(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+
+        await full_deployment.stop_api()
+        spool = full_deployment.folder / "one" / "spool"
+        await until(lambda: is_true(_packages(spool)))
+        await full_deployment.start_api()
+
+        assert await full_deployment.closed(run_id) == "completed"
+        await until(lambda: is_false(_packages(spool)))
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
+
+
+async def test_temporal_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+
+        await stack.recovered("temporal", stack.kill("temporal"))
+
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
+
+
+async def test_database_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+
+        await stack.recovered("postgres", stack.kill("postgres"))
+
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"completed": 3}
+
+
+async def _packages(folder: Path) -> list[Path]:
+    return await asyncio.to_thread(lambda: list(folder.glob("*.result")))

@@ -1,0 +1,109 @@
+"""The scan worker process: how it becomes a worker, when it refuses to be one, when it ends."""
+
+import asyncio
+import stat
+from dataclasses import replace
+from uuid import uuid4
+
+import pytest
+import structlog.testing
+
+from runlane.core.errors import Conflict
+from runlane.scanner.credentials import Credential, load_credential, save_credential
+from runlane.scanner.enrollment import JoinFailed
+from runlane.scanner.worker import run_scan_worker
+from tests.support.scanner.worker_harness import World
+from tests.support.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.integration
+
+
+async def test_credential_is_kept_for_its_owner_alone_and_used_at_the_next_start(deployment: World) -> None:
+    async with deployment.scan_worker():
+        pass
+    (file,) = (deployment.folder / "one").glob("worker.json")
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+    deployment.enrolment_key = ""
+    async with deployment.scan_worker():
+        assert await deployment.pool.fetchval("SELECT count(*) FROM workers") == 1
+
+
+async def test_worker_without_any_secret_refuses_to_start(deployment: World) -> None:
+    settings = replace(deployment.scan_settings(), enrolment_key="")
+
+    with pytest.raises(JoinFailed, match="neither a credential nor an enrolment key"):
+        await run_scan_worker(settings, asyncio.Event())
+
+
+async def test_worker_that_is_refused_says_why(deployment: World) -> None:
+    settings = replace(deployment.scan_settings(), enrolment_key="rl_wrong")
+
+    with pytest.raises(JoinFailed, match="key is not valid"):
+        await run_scan_worker(settings, asyncio.Event())
+
+
+async def test_unknown_credential_is_replaced_by_a_new_enrolment(deployment: World) -> None:
+    settings = deployment.scan_settings()
+    save_credential(settings.state_dir, Credential(str(uuid4()), f"rlw_{uuid4().hex}_{'x' * 43}"))
+
+    async with deployment.scan_worker():
+        worker_id = await deployment.pool.fetchval("SELECT id FROM workers")
+
+    kept = load_credential(settings.state_dir)
+    assert kept is not None
+    assert kept.worker_id == str(worker_id)
+
+
+async def test_second_worker_on_the_same_folder_is_refused(deployment: World) -> None:
+    async with deployment.scan_worker():
+        with pytest.raises(Conflict) as refused:
+            await run_scan_worker(deployment.scan_settings(), asyncio.Event())
+    assert refused.value.code == "worker.state_in_use"
+
+
+async def test_worker_that_was_replaced_ends(deployment: World) -> None:
+    running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
+    await until(lambda: deployment.is_online("one"))
+
+    await deployment.pool.execute("UPDATE workers SET incarnation = $1", uuid4())
+
+    async with asyncio.timeout(WAIT_S):
+        with pytest.raises(JoinFailed, match=r"worker\.stale_incarnation"):
+            await running
+
+
+async def test_revoked_worker_ends(deployment: World) -> None:
+    running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
+    await until(lambda: deployment.is_online("one"))
+
+    await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
+
+    async with asyncio.timeout(WAIT_S):
+        with pytest.raises(JoinFailed, match=r"worker\.revoked"):
+            await running
+
+
+async def test_worker_waits_for_an_api_that_is_not_there_yet(deployment: World) -> None:
+    await deployment.stop_api()
+    async with asyncio.TaskGroup() as group:
+        stop = asyncio.Event()
+        with structlog.testing.capture_logs() as logs:
+            group.create_task(run_scan_worker(deployment.scan_settings(), stop))
+            await until(lambda: "join_not_answered" in {each["event"] for each in logs})
+        await deployment.start_api()
+        await until(lambda: deployment.is_online("one"))
+        stop.set()
+
+
+async def test_stop_before_the_join_ends_the_worker(deployment: World) -> None:
+    await deployment.stop_api()
+    stop = asyncio.Event()
+    with structlog.testing.capture_logs() as logs:
+        running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), stop))
+        await until(lambda: "join_not_answered" in {each["event"] for each in logs})
+    stop.set()
+
+    async with asyncio.timeout(WAIT_S):
+        await running
+    await deployment.start_api()

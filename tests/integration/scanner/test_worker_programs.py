@@ -1,0 +1,179 @@
+"""A scan worker with foreign programs: it says what it carries, and what they find reaches the inventory.
+
+The programs are small scripts under the names of those that cannot be installed here; they write what those
+write. The real ones that are on this machine run in `test_lab_programs.py`.
+"""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.definitions.model import parse_definition
+from runlane.registry.runs.start import StartRun, start_run
+from runlane.scanner.children import Launcher
+from runlane.scanner.enrollment import JoinFailed
+from runlane.scanner.tool_detection import find_tools
+from runlane.scanner.worker import run_scan_worker
+from tests.support.factories import insert_target
+from tests.support.scanner.probe_servers import serve_dns
+from tests.support.scanner.worker_harness import World
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+PROGRAM = """#!{python}
+import json, sys
+if "-version" in sys.argv:
+    sys.stderr.write({banner!r})
+    sys.exit(0)
+for line in sys.stdin:
+    print(json.dumps({{"ip": line.strip(), "port": 8080, "protocol": "tcp"}}))
+print('{{"ip": "127.0.0.')
+"""
+INFO = "[\x1b[34mINF\x1b[0m]"
+BANNERS = {
+    "subfinder": f"{INFO} Current Version: v9.8.7\n",
+    "dnsx": f"{INFO} Current Version: 9.8.7\n",
+    "naabu": f"{INFO} Current Version: 9.8.7\n",
+    "httpx": f"{INFO} Current Version: v9.8.7\n",
+    "nuclei": f"{INFO} Nuclei Engine Version: v9.8.7\n{INFO} Nuclei Config Directory: /home/scan\n",
+    "katana": f"{INFO} Current version: v9.8.7\n",
+}
+"""The output of `-version`, in the format of each real program."""
+SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
+
+
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder in front of PATH with the ProjectDiscovery programs."""
+    folder = tmp_path / "bin"
+    folder.mkdir()
+    for name, banner in BANNERS.items():
+        (folder / name).write_text(PROGRAM.format(python=sys.executable, banner=banner))
+        (folder / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
+    return folder
+
+
+@asynccontextmanager
+async def worker_with(full_deployment: World, **toolsets: int) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    settings = replace(full_deployment.scan_settings(), toolsets=toolsets)
+    worker = asyncio.create_task(run_scan_worker(settings, stop))
+    try:
+        await until(lambda: worker.done() or full_deployment.is_online("one"))
+        yield
+    finally:
+        stop.set()
+        await worker
+
+
+async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
+    """Starts a run of naabu over so many targets."""
+    definition = parse_definition(
+        {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": "8080"}}}}
+    )
+    async with full_deployment.pool.acquire() as conn, conn.transaction():
+        targets = [
+            await insert_target(conn, full_deployment.workspace_id, "ip", address) for address in addresses
+        ]
+        started = await start_run(conn, StartRun(full_deployment.workspace_id, definition, targets, "test"))
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+    return started.run_id
+
+
+@pytest.mark.slow
+async def test_what_a_foreign_program_finds_reaches_the_inventory(
+    full_deployment: World, programs: Path
+) -> None:
+    async with worker_with(full_deployment, probe=1, naabu=1):
+        run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
+
+        assert await full_deployment.closed(run_id) == "completed"
+
+    ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
+    assert [tuple(row) for row in ports] == [("127.0.0.5", 8080), ("127.0.0.6", 8080)]
+    attempts = await full_deployment.pool.fetch(
+        "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
+    )
+    unreadable = "1 parts of the output could not be read: a line of output is no JSON"
+    assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
+
+
+async def test_worker_tells_which_tools_it_carries_in_which_version(
+    full_deployment: World, programs: Path
+) -> None:
+    (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
+    (programs / "nmap").chmod(0o755)
+
+    async with worker_with(full_deployment, probe=1, nmap=3, **SLOTS):
+        row = await full_deployment.pool.fetchrow("SELECT toolsets, slots, tools FROM workers")
+
+    assert row is not None
+    assert sorted(row["toolsets"]) == sorted(["probe", *SLOTS])
+    assert row["slots"] == {"probe": 1, **SLOTS}
+    assert row["tools"] == dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), "9.8.7")
+
+
+async def test_worker_with_none_of_its_programs_ends_with_the_reason(
+    full_deployment: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
+
+    with pytest.raises(JoinFailed, match="none of its tool sets"):
+        await run_scan_worker(settings, asyncio.Event())
+
+
+@pytest.mark.parametrize(("program", "tool"), [("nuclei", "nuclei"), ("dnsx", "subfinder")])
+async def test_missing_program_disables_only_its_tool(
+    programs: Path, monkeypatch: pytest.MonkeyPatch, program: str, tool: str
+) -> None:
+    (programs / program).unlink()
+    monkeypatch.setenv("PATH", str(programs))
+
+    async with Launcher() as launcher:
+        toolbox = await find_tools(SLOTS, launcher)
+
+    assert set(toolbox.slots) == set(toolbox.versions) == SLOTS.keys() - {tool}
+
+
+@pytest.mark.parametrize("tool", ["portprobe", "naabu"])
+async def test_run_continues_past_discovered_host_that_is_not_allowed(
+    full_deployment: World, programs: Path, tool: str
+) -> None:
+    await full_deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/24}'")
+    target_id = await full_deployment.pool.fetchval(
+        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
+        full_deployment.workspace_id,
+    )
+    zone = {"lab.test": {"A": ["127.0.0.5"]}, "intranet.lab.test": {"A": ["127.200.0.1"]}}
+    async with serve_dns(zone) as dns, worker_with(full_deployment, probe=1, naabu=1):
+        config = {"resolver": dns.address}
+        steps = {
+            "names": {"run": "dnsprobe", "config": config},
+            "ports": {"run": tool, "needs": ["names"], "config": {**config, "ports": "8080"}},
+            "last": {"run": "noop", "needs": ["ports"]},
+        }
+        definition = parse_definition({"name": "t", "jobs": steps})
+        async with full_deployment.pool.acquire() as conn, conn.transaction():
+            started = await start_run(
+                conn, StartRun(full_deployment.workspace_id, definition, [target_id], "test")
+            )
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+
+        assert await full_deployment.closed(started.run_id) == "completed"
+
+    assert await full_deployment.statuses(started.run_id) == {"completed": 3, "skipped": 1}
+    (skipped,) = await full_deployment.pool.fetch(
+        "SELECT j.reason, e.message FROM jobs j JOIN job_error_logs e ON e.job_id = j.id"
+    )
+    assert skipped["reason"] == "out_of_scope"
+    assert "127.200.0.1" in skipped["message"]

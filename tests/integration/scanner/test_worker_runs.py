@@ -1,0 +1,187 @@
+"""The real scan worker at work: real API, PostgreSQL, Temporal, children."""
+
+from uuid import UUID
+
+import pytest
+from temporalio.client import Client
+
+from runlane.core import names
+from runlane.embedded.supervisor import Stack
+from runlane.registry.runs.cancel import cancel_job, cancel_run
+from runlane.scanner.config import ScanLimits
+from runlane.scanner.confinement import marked_processes
+from tests.support.scanner.worker_harness import World, is_false, is_true
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+
+async def worker_id(full_deployment: World, name: str = "one") -> str:
+    return str(await full_deployment.pool.fetchval("SELECT id FROM workers WHERE name = $1", name))
+
+
+async def tools_of(full_deployment: World, name: str = "one") -> list[int]:
+    """Tool processes of a worker, wherever they are."""
+    prefix = f"{await worker_id(full_deployment, name)}/"
+    return [pid for pid, mark in marked_processes() if mark.startswith(prefix)]
+
+
+async def has_all(full_deployment: World, worker: str, count: int) -> bool:
+    """Whether so many jobs are in progress at a worker."""
+    held: int = await full_deployment.pool.fetchval(
+        "SELECT count(*) FROM jobs WHERE worker_id = $1 AND status = 'in_progress'", UUID(worker)
+    )
+    return held == count
+
+
+async def test_run_completes_through_the_worker(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(30)
+
+        assert await full_deployment.closed(run_id) == "completed"
+
+    assert await full_deployment.statuses(run_id) == {"completed": 30}
+    assert await full_deployment.attempts(run_id) == {"completed": 30}
+    assert await full_deployment.pool.fetchval("SELECT array_agg(DISTINCT argv[1]) FROM job_attempts") == [
+        "runlane.probes.noop"
+    ]
+
+
+@pytest.mark.slow
+async def test_batch_beats_while_its_child_lives(full_deployment: World, stack: Stack) -> None:
+    client = await Client.connect(stack.urls.temporal_address)
+
+    async def has_beaten(run_id: UUID) -> bool:
+        description = await client.get_workflow_handle(names.run_workflow_id(run_id)).describe()
+        pending = description.raw_description.pending_activities
+        return any(b"incarnation" in p.data for a in pending for p in a.heartbeat_details.payloads)
+
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(1, {"sleep_ms": 6_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 1))
+        await until(lambda: has_beaten(run_id))
+
+        assert await full_deployment.closed(run_id) == "completed"
+
+
+async def test_cancelled_run_kills_its_tools_at_once(full_deployment: World) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 600_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+        await until(lambda: is_true(tools_of(full_deployment)))
+
+        async with full_deployment.pool.acquire() as conn, conn.transaction():
+            await cancel_run(conn, full_deployment.workspace_id, run_id)
+
+        await until(lambda: is_false(tools_of(full_deployment)))
+        assert await full_deployment.statuses(run_id) == {"cancelled": 3}
+
+
+@pytest.mark.slow
+async def test_cancelled_job_is_dropped_and_its_siblings_complete_in_their_first_attempt(
+    full_deployment: World,
+) -> None:
+    async with full_deployment.scan_worker(slots=1):
+        run_id = await full_deployment.start_run(8, {"sleep_ms": 2_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 2))
+        job_id = await full_deployment.pool.fetchval(
+            "SELECT id FROM jobs WHERE run_id = $1 AND status = 'in_progress' LIMIT 1", run_id
+        )
+
+        async with full_deployment.pool.acquire() as conn, conn.transaction():
+            await cancel_job(conn, full_deployment.workspace_id, job_id)
+
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.statuses(run_id) == {"cancelled": 1, "completed": 7}
+    assert await full_deployment.attempts(run_id) == {"cancelled": 1, "completed": 7}
+
+
+@pytest.mark.slow
+async def test_drained_worker_gives_back_what_it_cannot_finish(full_deployment: World) -> None:
+    async with full_deployment.scan_worker() as stop:
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+        stop.set()
+        await until(lambda: full_deployment.has_status(run_id, "pending", 3))
+
+    async with full_deployment.scan_worker("two"):
+        assert await full_deployment.closed(run_id) == "completed"
+    assert await full_deployment.attempts(run_id) == {"released": 3, "completed": 3}
+    assert await full_deployment.pool.fetchval("SELECT status FROM workers WHERE name = 'one'") == "offline"
+
+
+async def test_worker_told_to_stop_gives_its_jobs_to_another_at_once_and_uncharged(
+    full_deployment: World,
+) -> None:
+    full_deployment.limits = ScanLimits()
+    async with full_deployment.scan_worker() as stop:
+        run_id = await full_deployment.start_run(3, {"sleep_ms": 600_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+        one = await worker_id(full_deployment)
+
+        async with full_deployment.scan_worker("two"):
+            stop.set()
+            two = await worker_id(full_deployment, "two")
+            await until(lambda: has_all(full_deployment, two, 3))
+
+            rows = await full_deployment.pool.fetch(
+                "SELECT worker_id, outcome, charged FROM job_attempts ORDER BY attempt, job_id"
+            )
+            assert {(str(row["worker_id"]), row["outcome"], row["charged"]) for row in rows} == {
+                (one, "released", False),
+                (two, None, False),
+            }
+            async with full_deployment.pool.acquire() as conn, conn.transaction():
+                await cancel_run(conn, full_deployment.workspace_id, run_id)
+
+
+@pytest.mark.slow
+async def test_killed_worker_takes_its_tools_with_it_and_another_does_the_jobs(
+    full_deployment: World,
+) -> None:
+    process = await full_deployment.spawn_scan_worker()
+    run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
+    await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+    await until(lambda: is_true(tools_of(full_deployment)))
+
+    process.kill()
+    await process.wait()
+
+    await until(lambda: is_false(tools_of(full_deployment)))
+    async with full_deployment.scan_worker("two"):
+        assert await full_deployment.closed(run_id) == "completed"
+    outcomes = await full_deployment.attempts(run_id)
+    assert outcomes.pop("completed") == 3
+    assert sum(outcomes.values()) == 3
+    assert set(outcomes) <= {"lost", "released"}
+
+
+@pytest.mark.slow
+async def test_killed_worker_that_comes_back_goes_on(full_deployment: World) -> None:
+    process = await full_deployment.spawn_scan_worker()
+    run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+    await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
+    process.kill()
+    await process.wait()
+
+    process = await full_deployment.spawn_scan_worker()
+    status = await full_deployment.closed(run_id)
+    process.terminate()
+
+    assert status == "completed"
+    assert await process.wait() == 0
+    assert await full_deployment.pool.fetchval("SELECT count(*) FROM workers") == 1
+
+
+@pytest.mark.breaks_invariants  # the attempt moves on without a claim
+async def test_jobs_that_have_gone_on_without_the_worker_are_dropped_at_its_next_heartbeat(
+    full_deployment: World,
+) -> None:
+    async with full_deployment.scan_worker():
+        run_id = await full_deployment.start_run(2, {"sleep_ms": 600_000})
+        await until(lambda: full_deployment.has_status(run_id, "in_progress", 2))
+        await until(lambda: is_true(tools_of(full_deployment)))
+
+        await full_deployment.pool.execute("UPDATE jobs SET attempt = attempt + 1 WHERE run_id = $1", run_id)
+
+        await until(lambda: is_false(tools_of(full_deployment)))

@@ -1,0 +1,308 @@
+"""What people do to work items: cancel, retry, look; and what time does: archive."""
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+import pytest_asyncio
+
+from runlane.bus.audit import Act
+from runlane.bus.metrics import render_metrics
+from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.db.connection import Pool, open_pool, workspace_transaction
+from runlane.db.pagination import PageRequest
+from runlane.events import Actor
+from runlane.settings import Settings
+from runlane.work import queries as work_queries
+from runlane.work.admin import cancel, retry, retry_many
+from runlane.work.enqueue import enqueue
+from runlane.work.metrics import work_metrics
+from runlane.work.model import Refusal, Settled, Which
+from runlane.work.queries import ItemFilter
+from runlane.work.states import WorkStatus
+from tests.support.work.work_queue_harness import OTHER, Queue, another_workspace, ids_of, item
+
+pytestmark = pytest.mark.integration
+
+PERSON = Act(Actor("key/1", "api_key"), "Ann", "not wanted: password=hunter2hunter2")
+
+
+@pytest.fixture
+def queue(pool: Pool, workspace_id: UUID) -> Queue:
+    return Queue(pool, workspace_id)
+
+
+@pytest_asyncio.fixture
+async def api_pool(settings: Settings) -> AsyncIterator[Pool]:
+    """Connections of the API, bound by row-level security."""
+    opened = await open_pool(settings.database_api_url, size=2, at_once=0)
+    yield opened
+    await opened.close()
+
+
+async def failed_item(queue: Queue, **changes: object) -> UUID:
+    (added,) = await queue.add(item(**changes))
+    await queue.fail(await queue.claim_one(), usage={"tokens": 3})
+    return added
+
+
+async def test_cancel_ends_what_waits_and_what_runs_and_leaves_the_rest(queue: Queue) -> None:
+    running, done, pending, runnable = await queue.add(
+        item(priority=9), item(priority=8), item(after=(0,)), item()
+    )
+    held, finished = (each.held for each in await queue.claim(2))
+    await queue.complete(finished)
+
+    assert await queue.cancel(running, done, pending, runnable) == sorted([running, pending, runnable])
+
+    assert await queue.status(running, done, pending, runnable) == [
+        "cancelled",
+        "done",
+        "cancelled",
+        "cancelled",
+    ]
+    assert await queue.outcomes(running) == ["cancelled"]
+    assert [await queue.events(each) for each in (running, pending)] == [["cancelled"], ["cancelled"]]
+    assert (await queue.complete(held))[0].refusal is Refusal.CANCELLED
+    assert await queue.cancel(running, done, pending, runnable) == []
+
+
+async def test_cancel_by_filter_takes_a_portion_and_only_of_its_workspace(
+    queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.admin.CHUNK", 3)
+    other = await another_workspace(pool)
+    (theirs,) = await other.add(item(source="doc/1"))
+    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(source="doc/2"))
+
+    async def next_portion() -> int:
+        async with pool.acquire() as conn, conn.transaction():
+            return len(await cancel(conn, queue.workspace_id, Which(source="doc/1"), PERSON))
+
+    assert [await next_portion() for _ in range(3)] == [3, 2, 0]
+    assert await other.status(theirs) == ["runnable"]
+    assert ids_of(await queue.claim(10)) != []
+
+
+async def test_act_of_a_person_is_on_the_trail_without_secrets(queue: Queue, pool: Pool) -> None:
+    one, first, second = await queue.add(item(), item(source="s"), item(source="s"))
+    async with pool.acquire() as conn, conn.transaction():
+        await cancel(conn, queue.workspace_id, Which(ids=(one,)), PERSON)
+        await cancel(conn, queue.workspace_id, Which(source="s"), PERSON)
+
+    acts = await pool.fetch(
+        "SELECT subject, data, attributes FROM outbox WHERE type = 'operator.acted' ORDER BY id"
+    )
+
+    assert [act["subject"] for act in acts] == [f"work_item/{one}", f"workspace/{queue.workspace_id}"]
+    assert [act["data"]["value"] for act in acts] == ["render_doc", "2 items"]
+    assert {act["attributes"]["actorid"] for act in acts} == {"key/1"}
+    told = await pool.fetch("SELECT data::text, attributes FROM outbox WHERE type = 'work_item.cancelled'")
+    assert [row["attributes"].get("cause") for row in told] == [None, "bulk", "bulk"]
+    assert "hunter2" not in " ".join(row["data"] for row in told)
+    assert await queue.status(first, second) == ["cancelled", "cancelled"]
+
+
+async def test_act_on_everything_must_be_asked_for_by_something(queue: Queue, pool: Pool) -> None:
+    async with pool.acquire() as conn:
+        for act in (cancel, retry_many):
+            with pytest.raises(Invalid) as refused:
+                await act(conn, queue.workspace_id, Which(), Act())
+            assert refused.value.code == "filter.empty"
+
+
+async def test_failed_item_that_is_retried_begins_anew_with_its_whole_budget(
+    queue: Queue, pool: Pool
+) -> None:
+    (added, waiting) = await queue.add(item(), item(after=(0,)))
+    old = await queue.claim_one()
+    await queue.fail(old, transient=True, max_attempts=1)
+
+    await queue.retry(added)
+
+    row = await queue.row(added)
+    assert (row["status"], row["failures"], row["epoch"], row["attempt"]) == ("runnable", 0, 1, 1)
+    assert (row["reason"], row["lease_token"], row["ended_at"]) == (None, None, None)
+    assert await pool.fetchval("SELECT last_error FROM work_item_details WHERE item_id = $1", added) is None
+    assert (await queue.complete(old))[0].refusal is Refusal.RESET
+    held = await queue.claim_one()
+    assert (await queue.fail(held, transient=True))[0].settled is Settled.RETRIED
+    await queue.make_due()
+    await queue.complete(await queue.claim_one())
+    assert await queue.status(added, waiting) == ["done", "runnable"]
+    assert await queue.events(added) == ["failed", "retried", "retried", "done"]
+    assert await pool.fetchval("SELECT count(*) FROM work_dead_letters WHERE item_id = $1", added) == 1
+
+
+@pytest.mark.parametrize("status", ["pending", "runnable", "running", "done", "cancelled"])
+async def test_only_a_failed_item_is_retried(queue: Queue, status: str) -> None:
+    first, second = await queue.add(item(), item(after=(0,)))
+    if status in {"running", "done"}:
+        held = await queue.claim_one()
+        await (queue.complete(held) if status == "done" else queue.renew(held))
+    if status == "cancelled":
+        await queue.cancel(first)
+
+    with pytest.raises(Conflict) as refused:
+        await queue.retry(second if status == "pending" else first)
+
+    assert (refused.value.code, refused.value.status) == ("work.not_failed", 409)
+
+
+async def test_item_of_another_workspace_is_neither_retried_nor_cancelled_nor_seen(
+    queue: Queue, pool: Pool, api_pool: Pool
+) -> None:
+    other = await another_workspace(pool)
+    theirs = await failed_item(other)
+
+    with pytest.raises(NotFound) as refused:
+        await queue.retry(theirs)
+    assert refused.value.code == "work_item.not_found"
+    assert await queue.cancel(theirs) == []
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+        with pytest.raises(NotFound):
+            await work_queries.get_item(conn, queue.workspace_id, theirs)
+        with pytest.raises(NotFound):  # the rows are hidden even from who says the other workspace
+            await work_queries.get_item(conn, other.workspace_id, theirs)
+
+
+async def test_many_failed_items_are_retried_a_portion_at_a_time(
+    queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.admin.CHUNK", 2)
+    await queue.add(*(item(n) for n in range(3)), item(kind=OTHER))
+    await queue.fail(*(each.held for each in await queue.claim(4)))
+
+    async def next_portion() -> int:
+        async with pool.acquire() as conn, conn.transaction():
+            return len(await retry_many(conn, queue.workspace_id, Which(kind="render_doc"), PERSON))
+
+    assert [await next_portion() for _ in range(3)] == [2, 1, 0]
+    assert len(await queue.claim(10)) == 3
+
+
+async def test_archived_item_keeps_its_place_and_comes_back_whole(
+    queue: Queue, pool: Pool, api_pool: Pool
+) -> None:
+    failed = await failed_item(queue, payload='{"a": [1, null]}', key="k")
+    (waiting,) = await queue.add(item(after=(failed,)))
+    before = await shown(api_pool, queue, failed)
+
+    assert await queue.archive(days=1) == 0
+    assert await queue.archive() == 1
+    assert await queue.archive() == 0
+
+    archived = await shown(api_pool, queue, failed)
+    assert {name for name in before if before[name] != archived[name]} == {"archived_at"}
+    assert await queue.status(failed, waiting) == ["failed", "pending"]
+    assert await pool.fetchval("SELECT count(*) FROM work_attempts") == 0
+    assert not (await queue.enqueue(item(payload='{"a": [1, null]}', key="k")))[0].is_new
+
+    await queue.retry(failed)
+    assert await pool.fetchval("SELECT count(*) FROM work_item_archive") == 0
+    (claimed,) = await queue.claim(1)
+    assert (claimed.payload, claimed.attempt) == ({"a": [1, None]}, 2)
+    await queue.complete(claimed.held, usage={"tokens": 1})
+    assert (await shown(api_pool, queue, failed))["usage"] == {"tokens": 4}
+    assert await queue.outcomes(failed) == ["failed", "done"]
+    assert await queue.status(waiting) == ["runnable"]
+
+
+async def shown(api_pool: Pool, queue: Queue, item_id: UUID) -> dict[str, Any]:
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+        return await work_queries.get_item(conn, queue.workspace_id, item_id)
+
+
+async def test_archive_takes_what_ended_in_portions_and_nothing_that_is_under_way(
+    queue: Queue, pool: Pool
+) -> None:
+    await queue.add(*(item(n) for n in range(5)), item("waits"))
+    await queue.complete(*(each.held for each in await queue.claim(3)))
+    await queue.cancel(*ids_of(await queue.claim(1)))
+    await queue.claim(1)
+
+    assert [await queue.archive(limit=3) for _ in range(3)] == [3, 1, 0]
+    assert await pool.fetchval("SELECT count(*) FROM work_item_details") == 2
+
+
+async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(queue: Queue, api_pool: Pool) -> None:
+    failed = await failed_item(queue, payload='{"doc": 1}', source="doc/1")
+    held_by = (await queue.row(failed))["lease_token"]
+    (waiting,) = await queue.add(item(after=(failed,)))
+
+    found = await shown(api_pool, queue, failed)
+
+    assert (found["status"], found["last_error"], found["payload"]) == ("failed", "it broke", {"doc": 1})
+    assert [attempt["outcome"] for attempt in found["attempts"]] == ["failed"]
+    assert [letter["reason"] for letter in found["dead_letters"]] == ["permanent"]
+    (dependency,) = (await shown(api_pool, queue, waiting))["dependencies"]
+    assert (dependency["id"], dependency["status"]) == (failed, "failed")
+    assert str(held_by) not in str(found)
+
+
+async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_pool: Pool) -> None:
+    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER, lane="extraction"))
+    await queue.fail(*(each.held for each in await queue.claim(3)))
+    await queue.archive(limit=1)
+    wanted = ItemFilter(Which(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1"))
+
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+        first = await work_queries.list_items(conn, queue.workspace_id, wanted, PageRequest(limit=2))
+        second = await work_queries.list_items(
+            conn, queue.workspace_id, wanted, PageRequest(limit=2, after=first.next)
+        )
+        everything = await work_queries.list_items(conn, queue.workspace_id, ItemFilter(), PageRequest())
+        chosen = await work_queries.list_items(
+            conn, queue.workspace_id, ItemFilter(Which(ids=(uuid4(),))), PageRequest()
+        )
+
+    found = first.items + second.items
+    assert (len(first.items), len(second.items), second.next) == (2, 1, None)
+    assert [row["last_error"] for row in found] == ["it broke"] * 3
+    assert (len(everything.items), chosen.items) == (6, [])
+    assert "lease_token" not in found[0]
+
+
+async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Pool) -> None:
+    other = await another_workspace(pool)
+    await other.add(item())
+    await queue.add(
+        *(item(n) for n in range(30)), item(delay=timedelta(hours=1)), item(kind=OTHER, lane="extraction"),
+        item(after=(0,)),
+    )  # fmt: skip
+    await queue.claim(10)
+
+    async with pool.acquire() as conn:
+        ours = await work_queries.count_items(conn, queue.workspace_id)
+        everywhere = render_metrics(await work_metrics(conn)).decode().splitlines()
+
+    assert [(row["lane"], row["items"], row["due"]) for row in ours if row["status"] == "runnable"] == [
+        ("extraction", 1, 1), ("general", 22, 21),
+    ]  # fmt: skip
+    assert set(everywhere) >= {
+        'runlane_work_due{lane="general"} 21.0',
+        'runlane_work_due{lane="extraction"} 1.0',
+        'runlane_work_delayed{lane="general"} 1.0',
+        'runlane_work_running{lane="general"} 10.0',
+        'runlane_work_aged{lane="general"} 0.0',
+    }
+
+
+async def test_api_enqueues_retries_and_cancels_in_its_own_workspace_only(
+    queue: Queue, pool: Pool, api_pool: Pool
+) -> None:
+    other = await another_workspace(pool)
+    failed = await failed_item(queue)
+    await queue.archive()
+
+    async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+        (made,) = await enqueue(conn, queue.workspace_id, [item(key="k")])
+        await retry(conn, queue.workspace_id, failed, PERSON)
+        await cancel(conn, queue.workspace_id, Which(ids=(made.id,)), PERSON)
+    with pytest.raises(Exception, match="row-level security"):
+        async with workspace_transaction(api_pool, queue.workspace_id) as conn:
+            await enqueue(conn, other.workspace_id, [item()])
+
+    assert await queue.status(made.id, failed) == ["cancelled", "runnable"]

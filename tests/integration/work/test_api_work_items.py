@@ -1,0 +1,449 @@
+"""The work queue as people see it: asked for, looked at, retried and cancelled over the API.
+
+What does the work is a package that is installed beside the API, found as any other.
+"""
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+import pytest_asyncio
+
+from runlane.core.errors import Invalid
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from runlane.work import queries as work_queries
+from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api
+from tests.support.work.kind_packages import Install, install_example, installing
+from tests.support.work.work_queue_harness import OTHER, Queue, item
+
+pytestmark = pytest.mark.integration
+
+PATH = "/v1/work-items"
+FILE = {"kind": "digest_file", "payload": {"folder": "mail", "name": "a.txt"}}
+FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
+
+
+@pytest_asyncio.fixture
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+    """The API of an installation with the example's kinds."""
+    install_example(install)
+    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(away, pool) as opened:
+        yield opened
+
+
+install = pytest.fixture(installing)
+
+
+@pytest.fixture
+def queue(pool: Pool, caller: Caller) -> Queue:
+    return Queue(pool, caller.workspace_id)
+
+
+async def asked(caller: Caller, *items: dict[str, Any], **more: object) -> list[dict[str, Any]]:
+    """Enqueues items; what became of each."""
+    answer = await caller.http.post(PATH, json={"items": list(items), **more})
+    assert answer.status_code == 201, answer.text
+    made: list[dict[str, Any]] = answer.json()["items"]
+    return made
+
+
+async def read(caller: Caller, path: str = "", **query: str | int) -> Any:
+    """Reads under the path of work items."""
+    answer = await caller.http.get(f"{PATH}{path}", params=query)
+    assert answer.status_code == 200, answer.text
+    return answer.json()
+
+
+async def listed(caller: Caller, **query: str | int) -> list[str]:
+    return [each["id"] for each in (await read(caller, "", **query))["items"]]
+
+
+async def acts(pool: Pool) -> list[tuple[str, str | None]]:
+    """Acts on the trail: what was done, and to what."""
+    rows = await pool.fetch("SELECT data FROM outbox WHERE type = 'operator.acted' ORDER BY id")
+    return [(row["data"]["action"], row["data"]["value"]) for row in rows]
+
+
+async def failed_item(queue: Queue, **changes: object) -> str:
+    (added,) = await queue.add(item(**changes))
+    await queue.fail(await queue.claim_one(), usage={"tokens": 3})
+    return str(added)
+
+
+async def test_items_with_edges_are_enqueued_at_once_and_told_as_one_act(caller: Caller, pool: Pool) -> None:
+    file, folder, last = await asked(
+        caller,
+        FILE,
+        {**FOLDER, "after": [0], "source": "mail", "priority": 9},
+        {**FOLDER, "after": [1], "delay_s": 60},
+        reason="for the archive",
+    )
+
+    assert [each["status"] for each in (file, folder, last)] == ["runnable", "pending", "pending"]
+    shown = await read(caller, f"/{folder['id']}")
+    assert (shown["kind"], shown["lane"], shown["priority"]) == ("seal_folder", "general", 9)
+    assert (shown["payload"], shown["source"]) == ({"folder": "mail"}, "mail")
+    assert [each["id"] for each in shown["dependencies"]] == [file["id"]]
+    assert [each["id"] for each in shown["dependents"]] == [last["id"]]
+    assert (await read(caller, f"/{file['id']}"))["priority"] == 4
+    assert await acts(pool) == [("work.enqueue", "3 items")]
+
+
+async def test_item_depends_on_one_that_is_named_as_the_document_names_it(caller: Caller) -> None:
+    (first,) = await asked(caller, FILE)
+    (second,) = await asked(caller, {**FOLDER, "after": [f"work_item:{first['id']}"]})
+
+    shown = await read(caller, f"/work_item:{second['id']}")
+    assert [each["id"] for each in shown["blocked_by"]] == [first["id"]]
+
+
+async def test_what_cannot_be_done_here_is_refused_with_the_faults_of_all_items(
+    caller: Caller, pool: Pool
+) -> None:
+    body = {
+        "items": [
+            {"kind": "seal_folder", "payload": {"folder": 2, "colour": "red"}},
+            FILE,
+            {"kind": "digest_file", "payload": {}},
+            {"kind": "render_doc", "payload": {}},
+        ]
+    }
+
+    problem = assert_problem(await caller.http.post(PATH, json=body), 422, "work.payload")
+
+    assert set(problem["fields"]) == {  # type: ignore[call-overload]  # an object of texts
+        "items.0.payload.folder",
+        "items.0.payload.colour",
+        "items.2.payload.folder",
+        "items.2.payload.name",
+        "items.3.kind",
+    }
+    assert await pool.fetchval("SELECT count(*) FROM work_items") == 0
+
+
+@pytest.mark.parametrize(
+    ("asks", "code"),
+    [
+        ([{"kind": "paint_fence"}], "kind.unknown"),
+        ([{"kind": "render_doc"}], "kind.no_handler"),
+        ([{**FOLDER, "after": [0]}], "work.dependency"),
+        ([{**FOLDER, "after": [1]}, {**FOLDER, "after": [0]}], "work.cycle"),
+        ([{**FOLDER, "after": [str(uuid4())]}], "work.dependency_unknown"),
+        ([{**FOLDER, "key": "k"}, {**FILE, "key": "k"}], "idempotency.body_mismatch"),
+        ([{**FOLDER, "priority": 1_001}], "request.invalid"),
+        ([{**FOLDER, "after": [True]}], "request.invalid"),
+        ([{**FOLDER, "key": "a\0b"}], "request.invalid"),
+        ([FOLDER] * 1_001, "request.invalid"),
+        ([], "request.invalid"),
+    ],
+)
+async def test_bad_request_for_work_is_refused_by_its_code(
+    caller: Caller, pool: Pool, asks: list[dict[str, object]], code: str
+) -> None:
+    assert_problem(await caller.http.post(PATH, json={"items": asks}), 422, code)
+    assert await pool.fetchval("SELECT count(*) FROM work_items") == 0
+
+
+async def test_a_thousand_items_are_one_request(caller: Caller, pool: Pool) -> None:
+    made = await asked(caller, *([FOLDER] * 1_000))
+
+    assert len({each["id"] for each in made}) == 1_000
+    assert await pool.fetchval("SELECT count(*) FROM work_items") == 1_000
+
+
+async def test_same_key_is_the_same_item_and_no_second_act(caller: Caller, pool: Pool) -> None:
+    (first,) = await asked(caller, {**FILE, "key": "mail/a"})
+    (again,) = await asked(caller, {**FILE, "key": "mail/a"})
+
+    assert (first["is_new"], again["is_new"], again["id"]) == (True, False, first["id"])
+    assert await acts(pool) == [("work.enqueue", "digest_file")]
+
+
+async def test_request_sent_again_under_its_key_enqueues_once(caller: Caller, pool: Pool) -> None:
+    headers = {"Idempotency-Key": "once"}
+    first, again = [await caller.http.post(PATH, json={"items": [FILE]}, headers=headers) for _ in range(2)]
+
+    assert (first.status_code, first.json()) == (201, again.json())
+    assert await pool.fetchval("SELECT count(*) FROM work_items") == 1
+    other = await caller.http.post(PATH, json={"items": [FOLDER]}, headers=headers)
+    assert_problem(other, 422, "idempotency.body_mismatch")
+
+
+async def test_list_is_filtered_and_goes_page_by_page(caller: Caller, queue: Queue) -> None:
+    failed = await failed_item(queue, source="doc/1")
+    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER, lane="extraction"))
+    keyed, other = map(str, added)
+    hour = timedelta(hours=1)
+    now = datetime.now(UTC)
+
+    assert await listed(caller) == [other, keyed, failed]
+    assert await listed(caller, sort="created_at") == [failed, keyed, other]
+    assert await listed(caller, status="failed") == [failed]
+    assert await listed(caller, kind=OTHER) == [other]
+    assert await listed(caller, lane="extraction") == [other]
+    assert await listed(caller, source="doc/1") == [keyed, failed]
+    assert await listed(caller, key="k") == [keyed]
+    assert await listed(caller, since=(now - hour).isoformat(), until=(now + hour).isoformat()) == [
+        other,
+        keyed,
+        failed,
+    ]
+    assert await listed(caller, since=(now + hour).isoformat()) == []
+    assert await listed(caller, until=(now - hour).isoformat()) == []
+    page = await read(caller, limit=2)
+    assert [each["id"] for each in page["items"]] == [other, keyed]
+    assert await listed(caller, limit=2, after=page["next"]) == [failed]
+
+
+@pytest.mark.parametrize(
+    ("query", "code"),
+    [
+        ({"sort": "lease_token"}, "sort.unknown"),
+        ({"after": "bm9uZQ"}, "cursor.invalid"),
+        ({"status": "lost"}, "request.invalid"),
+        ({"lane": "fast"}, "request.invalid"),
+        ({"since": "2026-01-01T00:00"}, "request.invalid"),
+        ({"colour": "red"}, "request.invalid"),
+    ],
+)
+async def test_list_refuses_what_it_does_not_know(caller: Caller, query: dict[str, str], code: str) -> None:
+    assert_problem(await caller.http.get(PATH, params=query), 422, code)
+
+
+async def test_failed_item_is_shown_with_its_history_and_archived_alike(caller: Caller, queue: Queue) -> None:
+    failed = await failed_item(queue)
+    token = (await queue.row(UUID(failed)))["lease_token"]
+
+    shown = await read(caller, f"/{failed}")
+    await queue.archive()
+    archived = await read(caller, f"/{failed}")
+
+    assert (shown["status"], shown["last_error"], shown["usage"]) == ("failed", "it broke", {"tokens": 3})
+    (attempt,) = shown["attempts"]
+    assert (attempt["worker"], attempt["outcome"], attempt["error"]) == ("w1", "failed", "it broke")
+    assert [each["reason"] for each in shown["dead_letters"]] == ["permanent"]
+    assert (shown["archived_at"], archived["archived_at"] is None) == (None, False)
+    moments = {"claimed_at", "lease_until", "ended_at"}
+    same = [{n: v for n, v in each["attempts"][0].items() if n not in moments} for each in (shown, archived)]
+    assert same[0] == same[1]
+    assert str(token) not in str(shown)
+
+
+async def test_item_that_is_archived_while_it_is_looked_at_is_shown_whole(
+    caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failed = await failed_item(queue)
+    look = work_queries._wide
+
+    async def archived_first(*values: Any) -> dict[str, object]:
+        assert await queue.archive() == 1
+        return await look(*values)
+
+    monkeypatch.setattr(work_queries, "_wide", archived_first)
+    shown = await read(caller, f"/{failed}")
+
+    assert (shown["archived_at"], shown["last_error"], len(shown["attempts"])) == (None, "it broke", 1)
+
+
+async def test_history_without_end_is_shown_by_its_end(
+    caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.queries.MAX_SHOWN", 2)
+    (added,) = await queue.add(item())
+    for _ in range(2):
+        await queue.release(await queue.claim_one())
+    await queue.fail(await queue.claim_one())
+
+    shown = await read(caller, f"/{added}")
+    await queue.archive()
+    archived = await read(caller, f"/{added}")
+
+    assert [each["attempt"] for each in shown["attempts"]] == [2, 3]
+    assert [each["attempt"] for each in archived["attempts"]] == [2, 3]
+
+
+async def test_what_holds_an_item_up_is_found_through_all_that_waits(caller: Caller, queue: Queue) -> None:
+    failed = await failed_item(queue)
+    first, runnable = await queue.add(item(after=(UUID(failed),)), item())
+    (last,) = await queue.add(item(after=(first, runnable)))
+
+    shown = await read(caller, f"/{last}")
+
+    held_up = {each["id"]: each["status"] for each in shown["blocked_by"]}
+    assert held_up == {failed: "failed", str(runnable): "runnable"}
+    await queue.cancel(last)
+    assert (await read(caller, f"/{last}"))["blocked_by"] == []
+
+
+async def test_barrier_is_not_hidden_behind_what_merely_waits(caller: Caller, queue: Queue) -> None:
+    _, barrier, last = await queue.add(item(), item(), item(after=(0, 1)))
+    await queue.cancel(barrier)
+
+    assert (await read(caller, f"/{last}"))["blocked_by"][0]["id"] == str(barrier)
+
+
+async def test_chains_that_meet_again_and_again_are_walked_once(caller: Caller, queue: Queue) -> None:
+    layers, width = 24, 3  # 3²⁴ ways from the last to the first
+    waits = [
+        item(n, after=tuple(range(first - width, first)) if (first := n - n % width) else ())
+        for n in range(layers * width)
+    ]
+    added = await queue.add(*waits)
+
+    shown = await read(caller, f"/{added[-1]}")
+
+    assert {each["id"] for each in shown["blocked_by"]} == set(map(str, added[:width]))
+
+
+async def test_counts_are_exact_and_say_what_is_due(caller: Caller, queue: Queue) -> None:
+    await failed_item(queue)
+    await queue.add(item(), item(), item(delay=timedelta(hours=1)), item(after=(0,)))
+
+    found = (await read(caller, "/counts"))["items"]
+
+    assert {(each["status"], each["items"], each["due"]) for each in found} == {
+        ("failed", 1, 0),
+        ("pending", 1, 0),
+        ("runnable", 3, 2),
+    }
+    assert {(each["lane"], each["kind"]) for each in found} == {("general", "render_doc")}
+
+
+async def test_kinds_say_whether_they_are_done_here_and_what_they_carry(caller: Caller) -> None:
+    found = {each["name"]: each for each in (await read(caller, "/kinds"))["items"]}
+
+    assert (found["seal_folder"]["has_handler"], found["render_doc"]["has_handler"]) == (True, False)
+    assert set(found["digest_file"]["payload"]["properties"]) == {"folder", "name"}
+    assert (found["digest_file"]["timeout_s"], found["digest_file"]["max_attempts"]) == (600, 3)
+
+
+async def test_failed_item_is_retried_by_hand_and_no_other(caller: Caller, queue: Queue, pool: Pool) -> None:
+    failed = await failed_item(queue)
+
+    done = await caller.http.post(f"{PATH}/work_item:{failed}/retry", json={"reason": "disk is mended"})
+    again = await caller.http.post(f"{PATH}/{failed}/retry")
+
+    assert done.json() == {"id": failed, "status": "runnable", "changed": True}
+    assert_problem(again, 409, "work.not_failed")
+    shown = await read(caller, f"/{failed}")
+    assert (shown["status"], shown["last_error"], shown["failures"]) == ("runnable", None, 0)
+    assert (shown["lease_expires_at"], shown["epoch"]) == (None, 1)
+    assert await acts(pool) == [("work.retry", "render_doc")]
+    assert_problem(await caller.http.post(f"{PATH}/{uuid4()}/retry"), 404, "work_item.not_found")
+    assert_problem(await caller.http.post(f"{PATH}/work_item:x/retry"), 422, "request.invalid")
+
+
+async def test_running_item_is_not_retried(caller: Caller, queue: Queue) -> None:
+    await queue.add(item())
+    held = await queue.claim_one()
+
+    assert_problem(await caller.http.post(f"{PATH}/{held.id}/retry"), 409, "work.not_failed")
+    assert await queue.status(held.id) == ["running"]
+
+
+async def test_failed_items_are_retried_by_filter_and_counted(
+    caller: Caller, queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.admin.CHUNK", 2)
+    failed = [await failed_item(queue, source="doc/1") for _ in range(3)]
+    other = await failed_item(queue, source="doc/2")
+
+    asks = {"source": "doc/1", "reason": "mended"}
+    done = [(await caller.http.post(f"{PATH}/retry", json=asks)).json()["items"] for _ in range(3)]
+
+    assert done == [2, 1, 0]
+    assert await queue.status(*map(UUID, failed), UUID(other)) == ["runnable"] * 3 + ["failed"]
+    assert await acts(pool) == [("work.retry", "2 items"), ("work.retry", "render_doc")]
+
+
+@pytest.mark.parametrize("act", ["retry", "cancel"])
+async def test_act_on_all_there_is_must_say_which(caller: Caller, queue: Queue, act: str) -> None:
+    (waits,) = await queue.add(item())
+
+    answer = await caller.http.post(f"{PATH}/{act}", json={"reason": "all of it"})
+
+    assert_problem(answer, 422, "filter.empty")
+    assert (await caller.http.post(f"{PATH}/{act}", json={"ids": []})).json() == {"items": 0}
+    assert await queue.status(waits) == ["runnable"]
+
+
+async def test_item_is_cancelled_once_and_one_that_ended_is_not(
+    caller: Caller, queue: Queue, pool: Pool
+) -> None:
+    failed = await failed_item(queue)
+    (waits,) = await queue.add(item())
+
+    done = [(await caller.http.post(f"{PATH}/{waits}/cancel")).json() for _ in range(2)]
+
+    assert [each["changed"] for each in done] == [True, False]
+    assert_problem(await caller.http.post(f"{PATH}/{failed}/cancel"), 409, "work.ended")
+    assert_problem(await caller.http.post(f"{PATH}/{uuid4()}/cancel"), 404, "work_item.not_found")
+    assert await acts(pool) == [("work.cancel", "render_doc")]
+
+
+async def test_items_are_cancelled_by_filter_and_what_ended_stays(caller: Caller, queue: Queue) -> None:
+    failed = await failed_item(queue)
+    running, waits = await queue.add(item(priority=9), item())
+    await queue.claim_one()
+
+    named = {"ids": [f"work_item:{running}", str(waits), failed], "status": "runnable"}
+    of_status = await caller.http.post(f"{PATH}/cancel", json=named)
+    of_kind = await caller.http.post(f"{PATH}/cancel", json={"kind": "render_doc"})
+
+    ended = await caller.http.post(f"{PATH}/cancel", json={"status": "failed"})
+
+    assert [of_status.json()["items"], of_kind.json()["items"]] == [1, 1]
+    assert_problem(ended, 422, "request.invalid")
+    assert await queue.status(running, waits, UUID(failed)) == ["cancelled", "cancelled", "failed"]
+
+
+async def test_dead_letters_outlive_the_retry_that_closes_them(caller: Caller, queue: Queue) -> None:
+    failed = await failed_item(queue)
+    other = await failed_item(queue)
+    await caller.http.post(f"{PATH}/{failed}/retry")
+    await queue.fail(await queue.claim_one(), error="it broke again")
+
+    letters = (await read(caller, "/dead-letters"))["items"]
+    still_open = (await read(caller, "/dead-letters", open=True))["items"]
+    closed = (await read(caller, "/dead-letters", open=False, kind="render_doc", reason="permanent"))["items"]
+
+    assert [(each["item_id"], each["epoch"]) for each in letters] == [(failed, 1), (other, 0), (failed, 0)]
+    assert [(each["item_id"], each["epoch"]) for each in still_open] == [(failed, 1), (other, 0)]
+    assert [(each["item_id"], each["is_open"]) for each in closed] == [(failed, False)]
+    page = await read(caller, "/dead-letters", limit=1)
+    rest = await read(caller, "/dead-letters", limit=2, after=page["next"])
+    assert page["items"] + rest["items"] == letters
+
+
+async def test_key_without_the_scope_reads_or_writes_no_work(
+    api: ApiWorld, caller: Caller, queue: Queue
+) -> None:
+    failed = await failed_item(queue)
+    async with (
+        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
+        api.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as stranger,
+    ):
+        assert await listed(reader) == [failed]
+        assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.scope")
+        assert_problem(await writer.http.get(PATH), 403, "key.scope")
+        assert_problem(await stranger.http.get(PATH), 403, "key.scope")
+        assert_problem(await stranger.http.post(PATH, json={"items": [FILE]}), 403, "key.scope")
+        assert (await writer.http.post(f"{PATH}/{failed}/retry")).status_code == 200
+
+
+async def test_api_does_not_start_with_a_package_that_cannot_be_used(
+    settings: Settings, pool: Pool, install: Install
+) -> None:
+    install("broken-kinds", {"broken": "broken_kinds:register"}, broken_kinds="def register(registry): 1 / 0")
+
+    with pytest.raises(Invalid) as refused:
+        async with open_api(settings, pool):
+            pass
+
+    assert refused.value.code == "kind.package"
+    assert "ZeroDivisionError" in refused.value.detail

@@ -1,0 +1,77 @@
+"""A burst meets plans that were made for an idle queue: a worker reads no more for that."""
+
+from collections.abc import Sequence
+from uuid import UUID
+
+import pytest
+
+from runlane.db.connection import Connection, Pool, open_pool
+from runlane.work.claims import PLANNER, claim, next_due
+from runlane.work.completion import complete, fail
+from runlane.work.leases import find_lost, release, renew
+from runlane.work.model import Failed, Finished, NewItem, Offer, Renewal
+from runlane.work.states import LEASE
+from tests.support.databases import Database
+from tests.support.work.work_queue_harness import LEASES, Queue, item
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.breaks_invariants,
+]  # rows without events, pytest.mark.slow]
+
+BURST = 4_000
+
+_ARCHIVED = """
+INSERT INTO work_items (workspace_id, kind, lane, status, priority, ended_at, archived_at)
+SELECT $1, 'old', 'general', 'done', 5, now(), now() FROM generate_series(1, $2::int)
+"""
+
+_READ = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'work\\_%'"
+
+
+def pairs(count: int) -> Sequence[NewItem]:
+    return [item(after=(place - 1,) if place % 2 else ()) for place in range(count)]
+
+
+async def entries_read(conn: Connection) -> int:
+    """Rows and entries of indexes that are read by everything that a worker says, once."""
+    async with conn.transaction():
+        before = await conn.fetchval(_READ)
+        for lane in ("general", "extraction"):
+            await next_due(conn, "w", lane, list(LEASES))
+        held = [each.held for each in await claim(conn, Offer("w", {"extraction": 1, "general": 3}, LEASES))]
+        await renew(conn, [Renewal(each, LEASE, {"note": "half"}) for each in held])
+        await find_lost(conn, held)
+        follows = item(key=str(held[0].id), after=(held[1].id,))
+        await complete(conn, [Finished(held[0], {"tokens": 1}, (follows,))])
+        await fail(conn, [Failed(each, "no", is_transient=False, max_attempts=1) for each in held[:2]])
+        await release(conn, held[2:])
+        return int(await conn.fetchval(_READ) - before)
+
+
+@pytest.mark.parametrize(
+    ("done", "archived"),
+    [(None, 0), (0, 0), (20, 0), (2_000, 0), (600, 80_000)],
+    ids=["never analysed", "empty", "few", "many", "mostly archived"],
+)
+async def test_burst_after_a_quiet_time_is_not_read_whole_for_each_item(
+    pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
+) -> None:
+    queue = Queue(pool, workspace_id)
+    await queue.add(*pairs(done or 0))
+    while claimed := await queue.claim(1_000):
+        await queue.complete(*(each.held for each in claimed))
+    await pool.execute(_ARCHIVED, workspace_id, archived)
+    if done is not None:
+        async with await open_pool(database.owner, size=1) as owner:
+            await owner.execute(
+                "VACUUM ANALYZE work_items, work_item_edges, work_item_details, work_attempts"
+            )
+
+    async with await open_pool(database.system, size=1, planner=PLANNER) as own, own.acquire() as conn:
+        await queue.add(*pairs(6))
+        await entries_read(conn)
+        await queue.add(*pairs(BURST))
+        read = await entries_read(conn)
+
+    assert read < BURST / 8

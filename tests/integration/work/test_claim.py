@@ -1,0 +1,230 @@
+"""Claim: the right item to one worker, and back again when that worker is heard of no more."""
+
+import asyncio
+from collections import Counter
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from runlane.db.connection import Pool, encode_json
+from runlane.work.claims import claim
+from runlane.work.model import Offer, Settled
+from runlane.work.states import GRACE, LEASE, QUARANTINED
+from tests.support.work.work_queue_harness import KIND, LEASES, OTHER, Queue, another_workspace, ids_of, item
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def queue(pool: Pool, workspace_id: UUID) -> Queue:
+    return Queue(pool, workspace_id)
+
+
+async def test_claim_gives_the_item_with_all_that_its_work_needs(queue: Queue) -> None:
+    (added,) = await queue.enqueue(item(7, key="k", source="doc/1", provenance={"by": "test"}))
+
+    (claimed,) = await queue.claim(5, worker="host/1")
+
+    assert (claimed.held.id, claimed.held.workspace_id) == (added.id, queue.workspace_id)
+    assert (claimed.kind, claimed.lane, claimed.priority) == (KIND, "general", 5)
+    assert (claimed.payload, claimed.provenance) == ({"n": 7}, {"by": "test"})
+    assert (claimed.key, claimed.source, claimed.progress) == ("k", "doc/1", None)
+    assert (claimed.attempt, claimed.failures, claimed.epoch) == (1, 0, 0)
+    row = await queue.row(added.id)
+    assert (row["status"], row["worker"], row["lease_token"]) == ("running", "host/1", claimed.held.token)
+    assert await queue.claim(5) == []
+
+
+async def test_higher_priority_goes_first_and_then_what_has_waited_longest(queue: Queue) -> None:
+    old, young, urgent, idle = await queue.add(item(1), item(2), item(3, priority=10), item(4, priority=-1))
+
+    assert ids_of(await queue.claim(10)) == [urgent, old, young, idle]
+
+
+async def test_workspace_with_a_backlog_keeps_no_other_waiting(queue: Queue, pool: Pool) -> None:
+    other = await another_workspace(pool)
+    ours = await queue.add(*(item(n) for n in range(50)))
+    theirs = await other.add(*(item(n) for n in range(3)))
+
+    first = ids_of(await queue.claim(4))
+    second = ids_of(await queue.claim(4))
+
+    assert sorted(first) == sorted([*ours[:2], *theirs[:2]])
+    assert sorted(second) == sorted([*ours[2:5], theirs[2]])
+
+
+async def test_workspace_with_fewer_running_items_goes_first(queue: Queue, pool: Pool) -> None:
+    other = await another_workspace(pool)
+    await queue.add(item(), item())
+    await queue.claim(2)
+    ours = await queue.add(*(item(n) for n in range(3)))
+    theirs = await other.add(*(item(n) for n in range(3)))
+
+    assert ids_of(await queue.claim(3)) == [theirs[0], theirs[1], ours[0]]
+
+
+async def test_no_workspace_delays_a_higher_priority_of_another(queue: Queue, pool: Pool) -> None:
+    other = await another_workspace(pool)
+    await other.add(item(priority=1))
+    urgent = await queue.add(*(item(n, priority=2) for n in range(5)))
+
+    assert ids_of(await queue.claim(5)) == urgent
+
+
+async def test_room_of_a_lane_is_for_that_lane_and_what_is_left_of_it_is_taken_by_all(queue: Queue) -> None:
+    general = await queue.add(*(item(n, priority=10) for n in range(3)))
+    extraction = await queue.add(*(item(n, kind=OTHER, lane="extraction") for n in range(5)))
+
+    claimed = ids_of(await queue.claim(2, extraction=2))
+    rest = ids_of(await queue.claim(4))
+
+    assert claimed == [*extraction[:2], *general[:2]]
+    assert rest == [general[2], *extraction[2:]]
+
+
+async def test_lane_without_room_waits_and_so_does_a_worker_without_any(queue: Queue) -> None:
+    await queue.add(item())
+
+    assert await queue.claim(0, extraction=5) == []
+    assert await queue.claim(-1) == []
+    assert await queue.claim(0) == []
+
+
+async def test_worker_is_given_no_kind_that_it_cannot_do(queue: Queue) -> None:
+    _, other = await queue.add(item(priority=9), item(kind=OTHER))
+    offer = Offer("w", {"general": 5}, {OTHER: timedelta(seconds=900)})
+
+    async with queue.pool.acquire() as conn, conn.transaction():
+        (claimed,) = await claim(conn, offer)
+        now = await conn.fetchval("SELECT clock_timestamp()")
+
+    assert claimed.held.id == other
+    assert timedelta(seconds=890) < claimed.lease_expires_at - now <= timedelta(seconds=900)
+
+
+async def test_workers_that_claim_at_once_have_no_item_twice_and_none_is_left(queue: Queue) -> None:
+    ids = await queue.add(*(item(n, priority=n % 3) for n in range(200)))
+
+    async def drain(worker: str) -> list[UUID]:
+        found: list[UUID] = []
+        while claimed := await queue.claim(7, worker):
+            found += ids_of(claimed)
+        return found
+
+    found = await asyncio.gather(*(drain(f"w{n}") for n in range(6)))
+
+    assert sorted(each for part in found for each in part) == sorted(ids)
+    assert max(Counter(each for part in found for each in part).values()) == 1
+
+
+async def test_item_that_somebody_has_locked_is_passed_over(queue: Queue) -> None:
+    first, second = await queue.add(item(1), item(2))
+
+    async with queue.pool.acquire() as conn, conn.transaction():
+        await conn.execute("SELECT FROM work_items WHERE id = $1 FOR UPDATE", first)
+        assert ids_of(await queue.claim(1)) == [second]
+
+    assert ids_of(await queue.claim(1)) == [first]
+
+
+async def test_item_of_a_worker_that_is_gone_comes_back_after_the_grace_and_not_before(queue: Queue) -> None:
+    (added,) = await queue.add(item())
+    await queue.claim_one("dead")
+    await queue.let_leases_run_out(GRACE - timedelta(seconds=5))
+    assert await queue.claim(1, "w2") == []
+
+    await queue.let_leases_run_out(timedelta(seconds=10) - LEASE)
+    (claimed,) = await queue.claim(1, "w2")
+
+    assert (claimed.held.id, claimed.attempt, claimed.failures) == (added, 2, 0)
+    assert await queue.outcomes(added) == ["expired", None]
+    assert await queue.events(added) == ["released"]
+
+
+async def test_item_that_ends_three_lives_of_workers_in_a_row_is_quarantined(
+    queue: Queue, pool: Pool
+) -> None:
+    poison, waiting = await queue.add(item(priority=9), item(after=(0,)))
+    for life in range(3):
+        assert ids_of(await queue.claim(1, f"life {life}")) == [poison]
+        await queue.let_leases_run_out()
+
+    assert await queue.claim(1) == []
+
+    row = await queue.row(poison)
+    assert (row["status"], row["reason"], row["failures"]) == ("failed", QUARANTINED, 0)
+    assert await queue.outcomes(poison) == ["expired"] * 3
+    assert await queue.events(poison) == ["released", "released", "failed"]
+    assert await queue.status(waiting) == ["pending"]
+    letter = await pool.fetchrow("SELECT reason, attempt, error FROM work_dead_letters")
+    assert letter is not None
+    assert tuple(letter)[:2] == (QUARANTINED, 3)
+    assert letter["error"] == await pool.fetchval(
+        "SELECT last_error FROM work_item_details WHERE item_id = $1", poison
+    )
+
+
+async def test_what_ran_beside_an_item_that_ends_workers_is_not_quarantined_with_it(queue: Queue) -> None:
+    added = await queue.add(item(), item("poison"), item())
+
+    for life in range(6):
+        claimed = await queue.claim(2, f"life {life}") + await queue.claim(2, f"life {life}")
+        if added[1] in ids_of(claimed):
+            await queue.let_leases_run_out()
+        else:
+            await queue.complete(*(each.held for each in claimed))
+
+    assert await queue.status(*added) == ["done", "failed", "done"]
+
+
+async def test_item_that_one_life_of_a_worker_loses_again_and_again_is_no_poison(queue: Queue) -> None:
+    (added,) = await queue.add(item())
+    for worker in ("a", "a", "b", "b"):
+        await queue.claim_one(worker)
+        await queue.let_leases_run_out()
+    assert (await queue.claim(1, "b"))[0].attempt == 5
+
+    await queue.let_leases_run_out()
+    assert (await queue.claim(1, "c"))[0].attempt == 6
+    await queue.let_leases_run_out()
+
+    assert await queue.claim(1, "d") == []
+    assert await queue.status(added) == ["failed"]
+
+
+async def test_word_of_a_worker_ends_the_row_of_losses(queue: Queue) -> None:
+    (added,) = await queue.add(item())
+    for worker in ("a", "b"):
+        await queue.claim_one(worker)
+        await queue.let_leases_run_out()
+    await queue.release(await queue.claim_one("c"))
+    for worker in ("d", "e"):
+        await queue.claim_one(worker)
+        await queue.let_leases_run_out()
+
+    held = await queue.claim_one("f")
+
+    assert held.id == added
+    assert (await queue.complete(held))[0].settled is Settled.DONE
+
+
+async def test_recovery_of_many_leases_takes_a_portion_at_a_time(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.claims.MOST_RECOVERED", 4)
+    await queue.add(*(item(n) for n in range(10)))
+    await queue.claim(10, "dead")
+    await queue.let_leases_run_out()
+
+    assert [len(await queue.claim(10, "w2")) for _ in range(4)] == [4, 4, 2, 0]
+
+
+async def test_payload_comes_back_as_it_was(queue: Queue) -> None:
+    payload = {"a": [1, None, "ä\u2028"], "b": {"c": 1.5, "": True}}
+    await queue.add(item(payload=encode_json(payload)))
+
+    (claimed,) = await queue.claim(1)
+
+    assert claimed.payload == payload
+    assert LEASES[claimed.kind] == LEASE

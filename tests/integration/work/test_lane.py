@@ -1,0 +1,101 @@
+"""The workflow of a lane goes on without a gap, however many pumps it has begun."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from uuid import uuid4
+
+import pytest
+import pytest_asyncio
+from temporalio.client import Client, WorkflowHandle
+from temporalio.worker import Worker
+
+from activities.work import WorkActivities
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.settings import Settings
+from runlane.work import Registry
+from runlane.work.runner.executor import Host, Plan, Slots
+from runlane.worker import connect_temporal
+from tests.support.waiting import WAIT_S, until
+from workflows.work_lane import WorkLane, WorkLaneInput
+
+pytestmark = pytest.mark.integration
+
+LONG_S = 3_600.0
+
+
+class Counting(Host):
+    """A host with nothing to do, which counts how often a pump looks for room."""
+
+    looks = 0
+
+    def room(self, lane: str) -> int:
+        self.looks += 1
+        return super().room(lane)
+
+
+@dataclass(frozen=True, slots=True)
+class Lane:
+    """A lane of its own on real servers, whose executions begin two pumps each."""
+
+    pool: Pool
+    temporal: Client
+    name: str = field(default_factory=lambda: f"test-{uuid4().hex}")
+
+    @asynccontextmanager
+    async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, Counting, WorkActivities]]:
+        """A worker whose pumps last so long."""
+        host = Counting(self.pool, Plan("w1", Registry(), Slots(1, 0), {}))
+        activities = WorkActivities(host, turn_s=LONG_S, idle_s=idle_s)
+        queue = names.work_queue(uuid4().hex)
+        async with Worker(self.temporal, task_queue=queue, activities=[activities.pump]):
+            yield queue, host, activities
+
+    async def ask(self, queue: str) -> WorkflowHandle[WorkLane, int]:
+        return await self.temporal.start_workflow(
+            WorkLane.run,
+            WorkLaneInput(self.name, most=2),
+            id=names.work_lane_workflow_id(self.name),
+            task_queue=names.CORE_QUEUE,
+            start_signal=names.PUMP_SIGNAL,
+            start_signal_args=[queue],
+        )
+
+
+@pytest_asyncio.fixture
+async def lane(pool: Pool, settings: Settings) -> AsyncIterator[Lane]:
+    client = await connect_temporal(settings)
+    async with Worker(client, task_queue=names.CORE_QUEUE, workflows=[WorkLane]):
+        yield Lane(pool, client)
+
+
+async def test_worker_is_pumped_while_the_last_pump_of_a_full_execution_goes_on(lane: Lane) -> None:
+    async with lane.worker(idle_s=0) as (short, idle, _):
+        async with lane.worker(idle_s=LONG_S) as (long, _, busy):
+            await lane.ask(long)
+            await until(partial(busy.is_pumping, lane.name))
+            for _ in range(12):
+                idle.looks = 0
+                handle = await lane.ask(short)
+                await until(lambda: idle.looks)
+                await until(partial(busy.is_pumping, lane.name))  # nobody has asked for it again
+        assert await asyncio.wait_for(handle.result(), WAIT_S) <= 8, "the history stays small"
+
+
+async def test_pump_takes_the_place_of_the_one_before_it(lane: Lane) -> None:
+    async with lane.worker(idle_s=LONG_S) as (long, host, activities), lane.worker(idle_s=0) as (short, _, _):
+        handle = await lane.ask(long)
+        await until(partial(activities.is_pumping, lane.name))
+        first = (await handle.describe()).run_id
+        for _ in range(2):
+            await lane.ask(short)
+
+        async def has_gone_on() -> bool:
+            return (await handle.describe()).run_id != first
+
+        await until(has_gone_on)
+        await until(lambda: len(host.bell._heard) == 1)
+        assert activities.is_pumping(lane.name)

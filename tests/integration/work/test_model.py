@@ -1,0 +1,339 @@
+"""Any sequence of words about work items, on PostgreSQL and on a plain model: no difference.
+
+`WORK_MODEL_STEPS=10000` makes it long; `./dev chaos --model` does that.
+"""
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Coroutine, Iterator
+from itertools import product
+from typing import Any, Final, TypeVar
+from uuid import UUID
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+from runlane.core.errors import Conflict, Invalid
+from runlane.db.connection import Pool, encode_json, open_pool
+from runlane.maintenance.invariants import INVARIANTS, When
+from runlane.work.claims import PLANNER
+from runlane.work.model import NewItem
+from runlane.work.states import GRACE
+from tests.support.databases import Database
+from tests.support.work.work_model import Issued, Model
+from tests.support.work.work_overlaps import Word, explanations, overlap, words_about, words_under
+from tests.support.work.work_queue_harness import KIND, OTHER, Queue
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+T = TypeVar("T")
+
+STEPS: Final = int(os.environ.get("WORK_MODEL_STEPS", "300"))
+EACH: Final = 50
+"""Steps from one empty queue at most; a few less on average."""
+
+WORKERS: Final = st.sampled_from(["a", "b", "c", "d"])
+DRAFTS: Final = st.lists(
+    st.tuples(
+        st.sampled_from([(KIND, "general"), (OTHER, "extraction")]),
+        st.integers(0, 2),  # priority
+        st.sampled_from([None, None, None, "k1", "k2"]),
+        st.lists(st.integers(0, 9), max_size=3),  # dependencies: earlier ones of the call, then any other
+    ),
+    min_size=1,
+    max_size=5,
+)
+PICK: Final = st.integers(0, 10_000)
+
+_ROWS: Final = """
+SELECT id, status, open_deps, attempt, failures, losses, epoch, lease_token, archived_at IS NOT NULL
+FROM work_items
+"""
+_EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox"
+
+
+SHORT: Final = GRACE / 2
+LONG: Final = GRACE * 2
+"""How long past the end of their leases all workers are silent."""
+
+
+class WorkQueue(RuleBasedStateMachine):
+    """The queue of two workspaces and its model."""
+
+    runner: asyncio.Runner
+    pool: Pool
+    homes: tuple[Queue, Queue]
+    counts: Counter[str]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = Model()
+        self.keys: dict[tuple[UUID, str], UUID] = {}
+        self.run(self.pool.execute(_EMPTY))
+
+    def run(self, word: Coroutine[Any, Any, T]) -> T:
+        return self.runner.run(word)
+
+    def queue_of(self, item_id: UUID) -> Queue:
+        (home,) = [h for h in self.homes if h.workspace_id == self.model.items[item_id].workspace_id]
+        return home
+
+    def picked(self, pick: int) -> Issued:
+        return self.model.issued[-1 - pick % min(len(self.model.issued), 12)]
+
+    @rule(home=st.sampled_from([0, 0, 1]), drafts=DRAFTS)
+    def enqueue(self, home: int, drafts: list[tuple[Any, ...]]) -> None:
+        queue = self.homes[home]
+        known = [i.id for i in self.model.items.values() if i.workspace_id == queue.workspace_id][-10:]
+        items = [self.draft(place, draft, known) for place, draft in enumerate(drafts)]
+        refusal, made = None, []
+        try:
+            made = self.run(queue.enqueue(*items))
+        except Invalid as error:
+            refusal = error.code
+        keys = [each.key for each in items if each.key]
+        is_known = any((queue.workspace_id, key) in self.keys for key in keys)
+        if refusal is not None:  # bodies differ by chance of their dependencies
+            assert refusal == "idempotency.body_mismatch"
+            assert is_known or len(set(keys)) < len(keys)
+            return
+        for item, enqueued in zip(items, made, strict=True):
+            if not enqueued.is_new:
+                assert item.key is not None
+                assert self.keys[queue.workspace_id, item.key] == enqueued.id
+                continue
+            assert (queue.workspace_id, item.key) not in self.keys
+            after = [made[dep].id if isinstance(dep, int) else dep for dep in item.after]
+            self.model.add(enqueued.id, queue.workspace_id, item, after)
+            assert enqueued.status == self.model.items[enqueued.id].status
+            if item.key:
+                self.keys[queue.workspace_id, item.key] = enqueued.id
+
+    def draft(self, place: int, draft: tuple[Any, ...], known: list[UUID]) -> NewItem:
+        (kind, lane), priority, key, picks = draft
+        choices: list[UUID | int] = [*range(place), *known]
+        after = tuple(dict.fromkeys(choices[pick] for pick in picks if pick < len(choices)))
+        return NewItem(kind, lane, priority, encode_json({}), key=key, after=after)
+
+    @rule(home=st.sampled_from([0, 1]), count=st.integers(2, 6))
+    def enqueue_alike(self, home: int, count: int) -> None:
+        """Items that only their workspace and their age tell apart."""
+        queue = self.homes[home]
+        item = NewItem(KIND, "general", 1, "{}")
+        for each in self.run(queue.enqueue(*[item] * count)):
+            self.model.add(each.id, queue.workspace_id, item, ())
+
+    @rule(worker=WORKERS, room=st.integers(2, 6))
+    def claim_more(self, worker: str, room: int) -> None:
+        self.claim(worker, room, 0)
+
+    @rule(worker=WORKERS)
+    def die(self, worker: str) -> None:
+        """A worker ends with what it has, and the queue notices."""
+        self.claim(worker, 2, 0)
+        self.fall_silent(is_long=True)
+        self.claim(worker, 0, 0)
+
+    @precondition(lambda self: self.model.issued)
+    @rule(pick=PICK)
+    def fail_and_retry(self, pick: int) -> None:
+        """Whoever had the item may not know of it, and goes on."""
+        issued = self.picked(pick)
+        self.fail(pick, is_transient=False, max_attempts=1)
+        if self.model.items[issued.held.id].status == "failed":
+            self.run(self.queue_of(issued.held.id).retry(issued.held.id))
+            assert self.model.retry(issued.held.id)
+
+    @rule(worker=WORKERS, room=st.integers(0, 4), reserved=st.integers(0, 2))
+    def claim(self, worker: str, room: int, reserved: int) -> None:
+        self.model.recover(self.model.items)
+        claimed = self.run(self.homes[0].claim(room, worker, extraction=reserved))
+        rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
+        run_after = {row["id"]: row["run_after"] for row in rows}
+        of_lane = self.model.expected(worker, reserved, "extraction", run_after)
+        for each in claimed[: len(of_lane)]:
+            self.model.claim(each.held, worker)
+        of_all = self.model.expected(worker, room, None, run_after)
+        for each in claimed[len(of_lane) :]:
+            self.model.claim(each.held, worker)
+        assert [each.held.id for each in claimed] == of_lane + of_all
+        for each in claimed:
+            item = self.model.items[each.held.id]
+            assert (each.attempt, each.failures, each.epoch) == (item.attempt, item.failures, item.epoch)
+
+    @rule(is_long=st.booleans())
+    def fall_silent(self, is_long: bool) -> None:
+        by = LONG if is_long else SHORT
+        self.run(self.homes[0].let_leases_run_out(by))
+        self.model.fall_silent(is_long=is_long)
+
+    @precondition(lambda self: self.model.issued)
+    @rule(pick=PICK)
+    def renew(self, pick: int) -> None:
+        issued = self.picked(pick)
+        still = self.run(self.homes[0].renew(issued.held))
+        assert still == ({issued.held.id} if self.model.renew(issued) else set())
+
+    @precondition(lambda self: self.model.issued)
+    @rule(picks=st.lists(PICK, min_size=1, max_size=3))
+    def complete(self, picks: list[int]) -> None:
+        chosen = list({self.picked(pick).held: self.picked(pick) for pick in picks}.values())
+        in_force_first = sorted(chosen, key=lambda each: not self.model.may_complete(each))
+        said = {each.held: self.model.complete(each) for each in in_force_first}
+        verdicts = self.run(self.homes[0].complete(*(each.held for each in chosen)))
+        assert [(each.settled, each.refusal) for each in verdicts] == [said[each.held] for each in chosen]
+
+    @precondition(lambda self: self.model.issued)
+    @rule(pick=PICK, is_transient=st.booleans(), max_attempts=st.integers(1, 3))
+    def fail(self, pick: int, is_transient: bool, max_attempts: int) -> None:
+        issued = self.picked(pick)
+        expected = self.model.fail(issued, is_transient=is_transient, max_attempts=max_attempts)
+        (verdict,) = self.run(
+            self.homes[0].fail(issued.held, transient=is_transient, max_attempts=max_attempts)
+        )
+        assert (verdict.settled, verdict.refusal) == expected
+
+    @precondition(lambda self: self.model.issued)
+    @rule(pick=PICK)
+    def release(self, pick: int) -> None:
+        issued = self.picked(pick)
+        released = self.run(self.homes[0].release(issued.held))
+        assert released == ({issued.held.id} if self.model.release(issued) else set())
+
+    @precondition(lambda self: self.model.items)
+    @rule(pick=PICK)
+    def cancel(self, pick: int) -> None:
+        item_id = self.any_item(pick)
+        cancelled = self.run(self.queue_of(item_id).cancel(item_id))
+        assert cancelled == ([item_id] if self.model.cancel(item_id) else [])
+
+    @precondition(lambda self: self.model.items)
+    @rule(pick=PICK)
+    def retry(self, pick: int) -> None:
+        item_id = self.any_item(pick)
+        try:
+            self.run(self.queue_of(item_id).retry(item_id))
+            is_retried = True
+        except Conflict:
+            is_retried = False
+        assert is_retried == self.model.retry(item_id)
+
+    @precondition(lambda self: self.model.live("failed"))
+    @rule()
+    def retry_one_that_failed(self) -> None:
+        item = self.model.live("failed")[-1]
+        self.run(self.queue_of(item.id).retry(item.id))
+        assert self.model.retry(item.id)
+
+    @rule()
+    def archive(self) -> None:
+        assert self.run(self.homes[0].archive()) == self.model.archive(self.model.items)
+
+    def any_item(self, pick: int) -> UUID:
+        ids = list(self.model.items)
+        return ids[-1 - pick % min(len(ids), 12)]
+
+    @precondition(lambda self: self.model.items)
+    @rule(pick=PICK, worker=WORKERS, first=PICK, second=PICK, is_undone=st.booleans())
+    def race_for_one(self, pick: int, worker: str, first: int, second: int, is_undone: bool) -> None:
+        words = list(self.words(self.any_item(pick), worker).values())
+        self.race(words[first % len(words)], words[second % len(words)], is_undone=is_undone)
+
+    @precondition(lambda self: self.model.issued)
+    @rule(picks=st.tuples(PICK, PICK), verbs=st.tuples(PICK, PICK), worker=WORKERS)
+    def race_for_two(self, picks: tuple[int, int], verbs: tuple[int, int], worker: str) -> None:
+        """Of items that were claimed, which may have the same dependents."""
+        words = [list(self.words(self.picked(pick).held.id, worker).values()) for pick in picks]
+        self.race(*(each[verb % len(each)] for each, verb in zip(words, verbs, strict=True)))
+
+    def words(self, item_id: UUID, worker: str) -> dict[str, Word[Any]]:
+        claims = [each for each in self.model.issued if each.held.id == item_id]
+        return words_about(self.model.items[item_id], worker) | (words_under(claims[-1]) if claims else {})
+
+    def race(self, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> None:
+        """Answers and rows are those of one word after the other, in either order."""
+        said = self.run(overlap(self.pool, first, second, is_undone=is_undone))
+        rows = self.rows()
+        fitting = [model for model in explanations(self.model, said) if model.seen == rows]
+        assert fitting
+        self.model = fitting[0]
+        self.counts["overlaps"] += 1
+
+    def rows(self) -> dict[UUID, tuple[object, ...]]:
+        return {row["id"]: tuple(row.values())[1:] for row in self.run(self.pool.fetch(_ROWS))}
+
+    def broken(self, when: When) -> list[str]:
+        ours = [each for each in INVARIANTS if each.name.startswith("I10.") and each.when is when]
+        assert ours
+        return [each.name for each in ours if self.run(self.pool.fetch(each.sql))]
+
+    @invariant()
+    def rows_are_as_the_model_says(self) -> None:
+        assert self.rows() == self.model.seen
+        assert self.broken(When.ALWAYS) == []
+        self.counts["steps"] += bool(self.model.items)
+
+    def teardown(self) -> None:
+        """Whatever has happened, one worker brings the queue to rest."""
+        queue = self.homes[0]
+        self.run(queue.let_leases_run_out())
+        while claimed := self.run(queue.claim(100, "last")):
+            self.run(queue.complete(*(each.held for each in claimed)))
+        assert self.broken(When.ALWAYS) + self.broken(When.REST) == []
+
+
+@pytest.fixture
+def machine(database: Database) -> Iterator[type[WorkQueue]]:
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER))
+        made = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
+        homes = tuple(Queue(pool, row["id"]) for row in made)
+        yield type(
+            "OnServer", (WorkQueue,), {"runner": runner, "pool": pool, "homes": homes, "counts": Counter()}
+        )
+        runner.run(pool.close())
+
+
+def test_queue_does_what_a_plain_model_says(machine: type[WorkQueue]) -> None:
+    enough = settings(
+        max_examples=2 * STEPS // EACH, stateful_step_count=EACH, suppress_health_check=list(HealthCheck)
+    )
+
+    while machine.counts["steps"] < STEPS:
+        run_state_machine_as_test(machine, settings=enough)
+
+    print(dict(machine.counts))  # noqa: T201  # for the long run
+
+
+@pytest.mark.parametrize("state", ["running", "expired", "taken back", "failed", "archived"])
+def test_any_two_words_about_an_item_at_once_are_one_after_the_other(
+    machine: type[WorkQueue], state: str
+) -> None:
+    def arrange() -> tuple[WorkQueue, dict[str, Word[Any]]]:
+        queue = machine()
+        queue.enqueue(0, [((KIND, "general"), 0, None, []), ((KIND, "general"), 0, None, [0])])
+        queue.claim("a", 1, 0)
+        if state in {"expired", "taken back"}:
+            queue.fall_silent(is_long=True)
+        if state == "taken back":
+            queue.claim("a", 0, 0)
+        if state in {"failed", "archived"}:
+            queue.fail(0, is_transient=False, max_attempts=1)
+        if state == "archived":
+            queue.archive()
+        return queue, queue.words(queue.picked(0).held.id, "b")
+
+    for first, second in product(arrange()[1], repeat=2):
+        print(first, "|", second)  # noqa: T201  # the last line of a failure names the pair
+        queue, words = arrange()
+        queue.race(words[first], words[second])
+        queue.rows_are_as_the_model_says()

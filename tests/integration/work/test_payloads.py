@@ -1,0 +1,80 @@
+"""What may be asked for comes back from the database as it was said."""
+
+from uuid import UUID
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from runlane.core.errors import Invalid
+from runlane.db.connection import Pool, encode_json
+from runlane.work import Context, Kind, Payload, Registry, handler
+from tests.support.work.work_queue_harness import Queue, item
+
+pytestmark = pytest.mark.integration
+
+VALUES = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.integers(-(2**65), 2**65)
+    | st.sampled_from([10**400, -(10**400), 2**63, 2**64, 1e308, 5e-324, -0.0, 1e22])
+    | st.floats()
+    | st.text(),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
+    max_leaves=12,
+)
+
+
+class Anything(Payload):
+    value: object
+
+
+KIND = Kind(name="anything", payload=Anything)
+
+
+@handler(KIND)
+async def accept(context: Context[Anything]) -> None:
+    await context.progress("accepted")
+
+
+@pytest.fixture
+def queue(pool: Pool, workspace_id: UUID) -> Queue:
+    return Queue(pool, workspace_id)
+
+
+@settings(
+    max_examples=50,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
+@given(VALUES)
+async def test_what_the_registry_accepts_is_claimed_as_it_was_said(queue: Queue, value: object) -> None:
+    registry = Registry()
+    registry.declare(KIND)
+    registry.add(accept)
+    try:
+        checked = registry.check("anything", {"value": value})
+    except Invalid:
+        return
+    (added,) = await queue.add(item(payload=checked.payload))
+
+    (claimed,) = await queue.claim()
+
+    assert claimed.held.id == added
+    read = registry.read("anything", encode_json(claimed.payload))
+    assert isinstance(read, Anything)
+    assert is_same(read.value, value)
+
+
+def is_same(one: object, other: object) -> bool:
+    """Whether two values say the same in JSON, which knows no difference between 1e+17 and its digits."""
+    match one, other:
+        case (dict(), dict()):
+            return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
+        case (list(), list()):
+            return len(one) == len(other) and all(map(is_same, one, other))
+        case (int(), float()):
+            return float(one) == other
+        case _:
+            return one == other

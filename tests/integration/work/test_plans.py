@@ -1,0 +1,239 @@
+"""The statements of the work queue use the indexes that they name, however much has ended."""
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from uuid import UUID, uuid4
+
+import pytest
+import pytest_asyncio
+
+from runlane.db.connection import Pool, open_pool, workspace_transaction
+from runlane.db.pagination import PageRequest
+from runlane.settings import Settings
+from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, retention
+from runlane.work import queries as work_queries
+from runlane.work.model import Which
+from runlane.work.states import WorkStatus
+from tests.support.databases import Database
+from tests.support.work.work_queue_harness import KIND
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.breaks_invariants,
+]  # rows without events, pytest.mark.slow]
+
+DONE = 20_000
+BACKLOG = 5_000
+WORKSPACES = 50
+
+
+async def plan(pool: Pool, sql: str, *args: object) -> str:
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
+        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)
+    return "\n".join(row[0] for row in rows)
+
+
+async def blocks_read(pool: Pool, sql: str, *args: object) -> int:
+    """Pages that a statement looks at; what it does is undone."""
+    async with pool.acquire() as conn:
+        transaction = conn.transaction()
+        await transaction.start()
+        await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
+        (row,) = await conn.fetch(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON, TIMING OFF) {sql}", *args)
+        await transaction.rollback()
+    top = row[0][0]["Plan"]
+    return int(top["Shared Hit Blocks"] + top["Shared Read Blocks"])
+
+
+@pytest_asyncio.fixture
+async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
+    """A workspace with much that has ended and a long backlog, and many others with three items each."""
+    await pool.execute(
+        "INSERT INTO workspaces (name) SELECT 'w' || n FROM generate_series(1, $1) n", WORKSPACES
+    )
+    await pool.execute(
+        """INSERT INTO work_items (workspace_id, kind, lane, status, priority, source, ended_at)
+           SELECT $1, $2, 'general', 'done', 5, 'doc/' || n, now() FROM generate_series(1, $3::int) n""",
+        workspace_id, KIND, DONE,
+    )  # fmt: skip
+    await pool.execute(
+        """INSERT INTO work_items (workspace_id, kind, lane, status, priority)
+           SELECT $1, $2, 'general', 'runnable', 5 FROM generate_series(1, $3::int)""",
+        workspace_id, KIND, BACKLOG,
+    )  # fmt: skip
+    await pool.execute(
+        """INSERT INTO work_items (workspace_id, kind, lane, status, priority)
+           SELECT w.id, $1, 'general', 'runnable', 5 FROM workspaces w, generate_series(1, 3)
+           WHERE w.id <> $2""",
+        KIND, workspace_id,
+    )  # fmt: skip
+    await pool.execute(
+        """INSERT INTO work_item_details (workspace_id, item_id, payload)
+           SELECT workspace_id, id, '{}' FROM work_items"""
+    )
+    await pool.execute("VACUUM ANALYZE work_items, work_item_details, work_attempts, work_item_edges")
+    yield workspace_id
+
+
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"])
+
+
+async def test_claim_reads_the_first_of_each_queue_and_no_backlog(pool: Pool, crowded: UUID) -> None:
+    found = await plan(pool, claims._TAKE, *CLAIM)
+
+    assert "work_items_runnable" in found
+    assert "work_items_leases" in found
+    assert "Seq Scan on work_items" not in found
+    # sixteen items of fifty queues; the backlog alone has ten times as many entries as there are pages read
+    assert await blocks_read(pool, claims._TAKE, *CLAIM) < 3_000
+
+
+async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, crowded: UUID) -> None:
+    before = await blocks_read(pool, claims._TAKE, *CLAIM)
+    await pool.execute(
+        """WITH more AS (
+             INSERT INTO work_items (workspace_id, kind, lane, status, priority)
+             SELECT $1, $2, 'general', 'runnable', 5 FROM generate_series(1, $3::int)
+             RETURNING workspace_id, id)
+           INSERT INTO work_item_details (workspace_id, item_id, payload)
+           SELECT workspace_id, id, '{}' FROM more""",
+        crowded, KIND, 4 * BACKLOG,
+    )  # fmt: skip
+    await pool.execute("VACUUM ANALYZE work_items")
+
+    assert await blocks_read(pool, claims._TAKE, *CLAIM) < 1.3 * before
+
+
+async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
+    recovery = await plan(pool, claims._TAKE, *CLAIM)
+    archival = await plan(pool, retention._FIND_ARCHIVING, 0, uuid4(), 10) + await plan(
+        pool, retention._ARCHIVE, 0, [uuid4()]
+    )
+
+    assert "work_items_leases" in recovery
+    assert "work_items_lost" in recovery
+    assert "work_items_archival" in archival
+    assert "Seq Scan on work_items" not in recovery + archival
+
+
+async def test_ageing_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
+    found = await plan(pool, retention._FIND, 60, 10, UUID(int=0), 1_000)
+
+    assert "work_items_list" in found
+    assert "Seq Scan on work_items" not in found
+
+
+async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Database, crowded: UUID) -> None:
+    async with await open_pool(database.system, size=1, planner=claims.PLANNER) as own:
+        found = await plan(own, claims._NEXT, ["general"], [KIND], timedelta(0), "w")
+
+    assert "work_items_runnable" in found
+    assert "work_items_leases" in found
+    assert "Seq Scan on work_items" not in found
+    assert "work_items_pkey" not in found
+
+
+async def test_words_of_workers_go_by_id(pool: Pool, crowded: UUID) -> None:
+    found = "".join(
+        [
+            await plan(pool, completion._LOCK, [], []),
+            await plan(pool, completion._COMPLETE, [], [], [], []),
+            await plan(pool, completion._READY, [], [], []),
+            await plan(pool, leases._RENEW, [], [], [], [], []),
+            await plan(pool, leases._RELEASE, [], [], []),
+            await plan(pool, enqueue._LOCK_DEPENDENCIES, crowded, [uuid4()]),
+        ]
+    )
+
+    assert "work_items_pkey" in found
+    assert "Seq Scan on work_items" not in found
+
+
+async def test_keys_and_dependents_are_looked_up(pool: Pool, crowded: UUID) -> None:
+    await pool.execute(
+        """INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
+           SELECT workspace_id, id, (SELECT id FROM work_items WHERE status = 'done' LIMIT 1), now()
+           FROM work_items WHERE status = 'runnable' AND workspace_id = $1""",
+        crowded,
+    )
+    await pool.execute("UPDATE work_items SET key = id::text, body_hash = sha256('') WHERE status = 'done'")
+    await pool.execute("VACUUM ANALYZE work_items, work_item_edges")
+
+    assert "work_items_key" in await plan(pool, enqueue._BY_KEY, crowded, ["k"])
+    assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY, [crowded], [uuid4()])
+
+
+async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, settings: Settings) -> None:
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    try:
+        by_status = await _rows_read(reader, crowded, Which(status=WorkStatus.DONE))
+        by_source = await _rows_read(reader, crowded, Which(source="doc/17"))
+        everything = await _rows_read(reader, crowded, Which())
+        recent = await _rows_read(reader, crowded, Which(), since=datetime.now(UTC) - timedelta(hours=1))
+    finally:
+        await reader.close()
+
+    assert max(by_status, by_source, everything, recent) < 600
+    counts = await plan(pool, metrics._COUNTS)
+    assert "work_items_runnable" in counts
+
+
+async def test_list_of_a_time_reads_nothing_that_came_before_or_after(
+    pool: Pool, crowded: UUID, settings: Settings
+) -> None:
+    """Ids say when an item came: what lies outside is not read row by row to see that it does not fit."""
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    now = datetime.now(UTC)
+    wanted = (
+        work_queries.ItemFilter(since=now + timedelta(days=1)), work_queries.ItemFilter(until=now - timedelta(days=1)),
+    )  # fmt: skip
+    try:
+        read = [await _read_by(reader, crowded, each) for each in wanted]
+    finally:
+        await reader.close()
+
+    assert read == [(0, 0), (0, 0)]
+
+
+async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, settings: Settings) -> None:
+    await pool.execute(
+        """INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
+           SELECT workspace_id, id, 0, 1, kind, 'permanent', 'no' FROM work_items WHERE status = 'done'"""
+    )
+    await pool.execute("VACUUM ANALYZE work_dead_letters")
+    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    try:
+        async with workspace_transaction(reader, crowded) as conn:
+            before = await conn.fetchval(_READS)
+            page = await dead_letters.list_letters(
+                conn, crowded, dead_letters.WorkLetters(), PageRequest(limit=50)
+            )
+            after = await conn.fetchval(_READS)
+    finally:
+        await reader.close()
+
+    assert len(page.items) == 50
+    assert after - before < 600
+
+
+async def _rows_read(reader: Pool, workspace_id: UUID, which: Which, since: datetime | None = None) -> int:
+    """Rows and entries that a page of a list reads, as the server's own counters say."""
+    read, shown = await _read_by(reader, workspace_id, work_queries.ItemFilter(which, since=since))
+    assert shown
+    return read
+
+
+async def _read_by(reader: Pool, workspace_id: UUID, wanted: work_queries.ItemFilter) -> tuple[int, int]:
+    """The same, and how many items there were on the page."""
+    async with workspace_transaction(reader, workspace_id) as conn:
+        before = await conn.fetchval(_READS)
+        page = await work_queries.list_items(conn, workspace_id, wanted, PageRequest(limit=50))
+        after = await conn.fetchval(_READS)
+    return int(after - before), len(page.items)
+
+
+_READS = """
+SELECT sum(coalesce(seq_tup_read, 0) + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables
+WHERE relname LIKE 'work%'
+"""

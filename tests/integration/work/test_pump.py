@@ -1,0 +1,156 @@
+"""Work workers on real servers: what is enqueued is done, idle lanes sleep, a lost worker loses nothing."""
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+
+import pytest
+import pytest_asyncio
+from temporalio.client import Client, WorkflowExecutionStatus
+
+from runlane.core import names
+from runlane.queue_worker import run_work
+from runlane.settings import Settings
+from runlane.worker import connect_temporal, run_core
+from tests.support.waiting import WAIT_S, lives, until
+from tests.support.work.work_runner_harness import WorkWorld
+
+pytestmark = pytest.mark.integration
+
+
+@pytest_asyncio.fixture
+async def core(settings: Settings) -> AsyncIterator[Client]:
+    """What runs workflows."""
+    stop = asyncio.Event()
+    running = asyncio.create_task(run_core(settings, stop))
+    yield await connect_temporal(settings)
+    stop.set()
+    await running
+
+
+@asynccontextmanager
+async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
+    """A work worker in this process."""
+    stop = asyncio.Event()
+    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
+    running = asyncio.create_task(run_work(settings.model_copy(update=values), stop))
+    try:
+        yield
+    finally:
+        stop.set()
+        await running
+
+
+@asynccontextmanager
+async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess.Process]:
+    """A work worker as an operator starts it."""
+    environment = {
+        "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
+        "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
+        "RUNLANE_WORK_SLOTS": "2",
+        "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
+        "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
+    }
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
+    )
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def last_of(client: Client, lane: str) -> tuple[str, int]:
+    """The newest execution of a lane's workflow once that has ended, and how long its history is."""
+    handle = client.get_workflow_handle(names.work_lane_workflow_id(lane))
+
+    async def has_ended() -> bool:
+        return (await handle.describe()).status is not WorkflowExecutionStatus.RUNNING
+
+    await until(has_ended)
+    found = await handle.describe()
+    assert found.status is WorkflowExecutionStatus.COMPLETED
+    return str(found.run_id), found.history_length
+
+
+async def test_what_is_enqueued_is_done_in_both_lanes_also_when_its_time_has_come_only_later(
+    works: WorkWorld, settings: Settings, core: Client
+) -> None:
+    early = [await works.ask("note"), await works.ask("note", kind="read")]
+    async with working(settings):
+        later = [await works.ask("note"), await works.ask("note", delay=timedelta(seconds=1))]
+        follows = await works.ask("follow", after=(later[1],))
+        for item in [*early, *later, follows]:
+            await works.becomes(item, "done")
+
+        async def all_done() -> bool:
+            return not await works.pool.fetchval("SELECT count(*) FROM work_items WHERE status <> 'done'")
+
+        await until(all_done)
+    assert len(works.notes("end")) == 7
+
+
+@pytest.mark.slow
+async def test_idle_lane_sleeps_and_what_is_enqueued_wakes_it_alone(
+    works: WorkWorld, settings: Settings, core: Client
+) -> None:
+    async with working(settings, work_slots=3):
+        begun = [await works.ask("hang"), await works.ask("hang"), await works.ask("hang", kind="read")]
+        await works.noted("begin", 3)
+        await works.queue.cancel(*begun)
+        await works.becomes(await works.ask("note", kind="read"), "done")
+        reading, others = await last_of(core, "extraction"), await last_of(core, "general")
+        for _ in range(20):
+            await works.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
+        await works.ask("note", delay=timedelta(days=1))
+        await works.ask("note", kind="render_doc", payload='{"doc_id": "a"}')
+        await works.becomes(await works.ask("note"), "done")
+        assert await last_of(core, "extraction") == reading, "it has nothing to do, and has done nothing"
+        assert (await last_of(core, "general"))[0] != others[0]
+    claims = await works.pool.fetchval("SELECT count(*) FROM work_attempts")
+    assert claims == 5, "nothing but what was due, and can be done here, was claimed"
+
+
+@pytest.mark.slow
+async def test_items_of_a_killed_worker_are_done_by_another_and_its_processes_are_gone(
+    works: WorkWorld, settings: Settings, core: Client
+) -> None:
+    item = await works.ask("block")
+    async with worker_process(settings) as process:
+        (begun,) = await works.noted("begin")
+        process.kill()
+        await process.wait()
+    await until(lambda: not lives(int(begun.split()[1])))
+    works.gate.touch()
+    await works.queue.let_leases_run_out()
+    async with working(settings):
+        row = await works.becomes(item, "done")
+    assert row["failures"] == 0
+    assert await works.queue.outcomes(item) == ["expired", "done"]
+
+
+@pytest.mark.slow
+async def test_worker_that_is_stopped_gives_back_what_it_has_and_ends_orderly(
+    works: WorkWorld, settings: Settings, core: Client
+) -> None:
+    item = await works.ask("hang")
+    async with worker_process(settings) as process:
+        await works.noted("begin")
+        process.send_signal(signal.SIGTERM)
+        assert await process.wait() == 0
+    assert await works.queue.status(item) == ["runnable"]
+    assert await works.queue.outcomes(item) == ["released"]
+
+
+async def test_worker_without_handlers_asks_nothing_of_servers_and_ends_when_told(settings: Settings) -> None:
+    nowhere = {"temporal_address": "127.0.0.1:1", "database_system_url": "postgresql://127.0.0.1:1/none"}
+    stop = asyncio.Event()
+    running = asyncio.create_task(run_work(settings.model_copy(update=nowhere), stop))
+    stop.set()
+    await asyncio.wait_for(running, WAIT_S)

@@ -1,0 +1,54 @@
+"""Lanes that are killed between their commit and their acknowledgement, each in a process of its own.
+
+As a program: `python -m tests.support.bus.crashing_lanes DATABASE REDIS`. It ends well when all were killed.
+"""
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+
+from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.sink import Sink
+from lanes.sinks.audit import AuditSink
+from lanes.sinks.integrations import IntegrationsSink
+from lanes.sinks.notifications import NotificationSink
+from runlane.bus.stream import LaneReader
+from runlane.settings import Settings
+from tests.support.waiting import WAIT_S
+
+SINKS: tuple[Sink, ...] = (AuditSink(), NotificationSink(), IntegrationsSink())
+
+
+async def handle_and_die(settings: Settings) -> None:
+    """Returns when the lane of each of `SINKS` has committed a turn with entries and was killed."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", __name__, settings.database_system_url, settings.redis_url),
+        start_new_session=True,
+    )
+    try:
+        async with asyncio.timeout(WAIT_S):
+            assert await process.wait() == 0
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+
+
+def _main(database_url: str, redis_url: str) -> None:
+    LaneReader.acknowledge = _die  # type: ignore[method-assign]  # no signal from outside hits this moment
+    for sink in SINKS:
+        if not os.fork():
+            asyncio.run(run_lane(sink, LaneConfig(database_url, redis_url), asyncio.Event()))
+        assert os.waitstatus_to_exitcode(os.wait()[1]) == -signal.SIGKILL
+
+
+async def _die(self: LaneReader, entry_ids: Sequence[str]) -> None:
+    if entry_ids:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,94 @@
+"""A lane in a process of its own, which a test may kill or freeze in the middle of an event.
+
+As a program: `python -m tests.support.bus.lane_process DATABASE REDIS KIND DEED SEQUENCE`. The sink writes
+the audit trail; at the event of that sequence it says so on its output, and waits for a line on its input, or
+ends its process: then another one follows. Turns that stand still are taken away soon.
+"""
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+from enum import StrEnum
+
+import structlog
+
+from lanes import outages
+from lanes.consumer import reader, unordered
+from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.runner import supervise
+from lanes.sinks.audit import AuditSink
+from runlane.db.connection import Connection
+from runlane.events import BusEvent
+from runlane.settings import Settings
+
+IN_THE_MIDDLE = b"in the middle\n"
+PAUSED = timedelta(milliseconds=500)
+
+
+class Deed(StrEnum):
+    """What the sink does at its event."""
+
+    END = "end"
+    WAIT = "wait"
+
+
+class Planted(AuditSink):
+    """An audit sink that ends its process or waits in the middle of an event."""
+
+    def __init__(self, deed: Deed, sequence: int, *, is_ordered: bool) -> None:
+        self.is_ordered = is_ordered
+        self._deed = deed
+        self._sequence = sequence
+
+    async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+        await super().handle(conn, events)
+        if any(event.sequence == self._sequence for event in events):
+            os.write(1, IN_THE_MIDDLE)
+            if self._deed is Deed.END:
+                os._exit(1)
+            self._sequence = 0
+            sys.stdin.readline()
+
+
+@asynccontextmanager
+async def lane_process(
+    settings: Settings, deed: Deed, sequence: int, *, is_ordered: bool = True
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Runs one for the length of the block, then kills it."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *("-m", "tests.support.bus.lane_process", settings.database_system_url, settings.redis_url),
+        *("ordered" if is_ordered else "unordered", deed, str(sequence)),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        start_new_session=True,
+    )
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+
+
+def _main(database_url: str, redis_url: str, kind: str, deed: str, sequence: str) -> None:
+    reader.PAUSED = PAUSED  # type: ignore[misc]  # sooner than in life
+    outages.FIRST_PAUSE = timedelta(milliseconds=5)  # type: ignore[misc]  # likewise
+    reader.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]  # likewise
+    reader.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]  # likewise
+    unordered.IDLE = timedelta(milliseconds=100)  # type: ignore[misc]  # likewise
+    unordered.LOOK = timedelta(0)  # type: ignore[misc]  # likewise
+    sink = Planted(Deed(deed), int(sequence), is_ordered=kind == "ordered")
+    config = LaneConfig(database_url, redis_url)
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
+    while Deed(deed) is Deed.END and os.fork():
+        os.wait()
+    asyncio.run(supervise("lane", lambda stop: run_lane(sink, config, stop), asyncio.Event()))
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

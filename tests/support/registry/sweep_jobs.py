@@ -1,0 +1,23 @@
+"""Claim and complete jobs in tests of sweeps."""
+
+from runlane.db.connection import Pool
+from runlane.registry.jobs.claims import ClaimedJob
+from tests.support.registry.dispatched_run import DispatchedRun
+from tests.support.scanner.scan_host import Done, ScanHost
+
+
+def completed(step_id: str, job: ClaimedJob) -> Done:
+    return Done()
+
+
+async def claimed(host: ScanHost, run: DispatchedRun) -> list[ClaimedJob]:
+    """The jobs of all batches of a run, in the hands of one worker."""
+    jobs: list[ClaimedJob] = []
+    for dispatch_id in run.dispatches:
+        jobs += (await host.claim(dispatch_id, str(dispatch_id), 100)).jobs
+    return jobs
+
+
+async def events_of(pool: Pool, event: str) -> int:
+    found: int = await pool.fetchval("SELECT count(*) FROM outbox WHERE type = $1", event)
+    return found

@@ -1,0 +1,220 @@
+"""The work queue as a plain model in memory: what each word does, without a database, a lock or an index."""
+
+from collections import Counter
+from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
+from datetime import datetime
+from uuid import UUID
+
+from runlane.work.model import Held, NewItem, Refusal, Settled
+from runlane.work.states import MAX_LOSSES
+
+
+@dataclass(slots=True)
+class ModelItem:
+    """An item. `losers`: lives of workers that lost it in a row.
+
+    `is_stale`: its lease is over, and the grace is not; `has_run_out`: both are.
+    """
+
+    id: UUID
+    workspace_id: UUID
+    item: NewItem
+    open_deps: set[UUID]
+    status: str = "runnable"
+    attempt: int = 0
+    failures: int = 0
+    epoch: int = 0
+    token: UUID | None = None
+    worker: str = ""
+    losers: list[str] = field(default_factory=list)
+    is_stale: bool = False
+    has_run_out: bool = False
+    is_archived: bool = False
+
+    def __post_init__(self) -> None:
+        self.status = "pending" if self.open_deps else "runnable"
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the next loss may be its last."""
+        return len(self.losers) + 1 >= MAX_LOSSES
+
+    @property
+    def seen(self) -> tuple[object, ...]:
+        """What of it is compared with its row."""
+        return (
+            self.status, len(self.open_deps), self.attempt, self.failures, len(self.losers), self.epoch,
+            self.token, self.is_archived,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A claim that was given out, at any time."""
+
+    held: Held
+    attempt: int
+    epoch: int
+
+
+@dataclass(slots=True)
+class Model:
+    """All items, and how they change."""
+
+    items: dict[UUID, ModelItem] = field(default_factory=dict)
+    issued: list[Issued] = field(default_factory=list)
+
+    @property
+    def seen(self) -> dict[UUID, tuple[object, ...]]:
+        """What is compared with the rows."""
+        return {item.id: item.seen for item in self.items.values()}
+
+    def live(self, status: str) -> list[ModelItem]:
+        """Items of a state."""
+        return [item for item in self.items.values() if item.status == status]
+
+    def add(self, item_id: UUID, workspace_id: UUID, item: NewItem, after: Iterable[UUID]) -> None:
+        """An item was enqueued; `after`: by id."""
+        open_deps = {dep for dep in after if self.items[dep].status != "done"}
+        self.items[item_id] = ModelItem(item_id, workspace_id, item, open_deps)
+
+    def recover(self, among: Container[UUID]) -> None:
+        """Leases of these items that ran out are taken back."""
+        for item in self.live("running"):
+            if item.has_run_out and item.id in among:
+                item.losers.append(item.worker)
+                is_poison = len(set(item.losers)) >= MAX_LOSSES
+                item.status = "failed" if is_poison else "runnable"
+
+    def expected(
+        self, worker: str, room: int, lane: str | None, run_after: dict[UUID, datetime]
+    ) -> list[UUID]:
+        """Which items a claim gives, in order. `run_after`: of those whose time has come."""
+        running = Counter(item.workspace_id for item in self.live("running"))
+        due = [
+            item for item in self.live("runnable") if item.id in run_after and lane in (None, item.item.lane)
+        ]
+        due.sort(key=lambda item: (-item.item.priority, run_after[item.id], item.id))
+        has_suspect = any(item.is_suspect and item.worker == worker for item in self.live("running"))
+        allowed = [] if has_suspect else [item for item in due if item.is_suspect][:1]
+        due = [item for item in due if not item.is_suspect or item in allowed]
+        turns: Counter[tuple[int, UUID]] = Counter()
+        ranked = []
+        for item in due:
+            turns[item.item.priority, item.workspace_id] += 1
+            place = running[item.workspace_id] + turns[item.item.priority, item.workspace_id]
+            ranked.append((-item.item.priority, place, run_after[item.id], item.id))
+        return [ranked_item[-1] for ranked_item in sorted(ranked)[: max(room, 0)]]
+
+    def fall_silent(self, *, is_long: bool) -> None:
+        """All workers are silent until the grace is nearly over, or over; twice the first is the second."""
+        for item in self.live("running"):
+            item.has_run_out = item.has_run_out or is_long or item.is_stale
+            item.is_stale = True
+
+    def renew(self, issued: Issued) -> bool:
+        """A worker gives a sign of life."""
+        is_held = self.holds(issued)
+        if is_held:
+            item = self.items[issued.held.id]
+            item.is_stale = item.has_run_out = False
+        return is_held
+
+    def claim(self, held: Held, worker: str) -> None:
+        """An item was given to a worker."""
+        item = self.items[held.id]
+        item.status, item.worker, item.token = "running", worker, held.token
+        item.is_stale = item.has_run_out = False
+        item.attempt += 1
+        self.issued.append(Issued(held, item.attempt, item.epoch))
+
+    def holds(self, issued: Issued) -> bool:
+        """Whether a claim is in force."""
+        item = self.items[issued.held.id]
+        return item.status == "running" and item.token == issued.held.token
+
+    def may_complete(self, issued: Issued) -> bool:
+        """Whether a word that it is done would count."""
+        item = self.items[issued.held.id]
+        return item.token == issued.held.token and item.status in {"running", "runnable"}
+
+    def complete(self, issued: Issued) -> tuple[Settled, Refusal | None]:
+        """A worker says that it is done."""
+        item = self.items[issued.held.id]
+        if not self.may_complete(issued):
+            refusal = self._refusal(issued)
+            return (Settled.DONE, None) if refusal is None else (Settled.REFUSED, refusal)
+        settled = Settled.DONE if item.status == "running" else Settled.LATE_DONE
+        item.status, item.losers = "done", []
+        for other in self.items.values():
+            if item.id in other.open_deps:
+                other.open_deps.discard(item.id)
+                if other.status == "pending" and not other.open_deps:
+                    other.status = "runnable"
+        return settled, None
+
+    def fail(
+        self, issued: Issued, *, is_transient: bool, max_attempts: int
+    ) -> tuple[Settled, Refusal | None]:
+        """A worker says that it failed."""
+        item = self.items[issued.held.id]
+        if not self.holds(issued):
+            return Settled.REFUSED, self._refusal(issued) or Refusal.DONE
+        item.failures += is_transient
+        item.losers = []
+        if is_transient and item.failures < max_attempts:
+            item.status, item.token = "runnable", None
+            return Settled.RETRIED, None
+        item.status = "failed"
+        return Settled.FAILED, None
+
+    def release(self, issued: Issued) -> bool:
+        """A worker gives it back."""
+        is_held = self.holds(issued)
+        if is_held:
+            item = self.items[issued.held.id]
+            item.status, item.losers = "runnable", []
+        return is_held
+
+    def cancel(self, item_id: UUID) -> bool:
+        """Somebody does not want it."""
+        item = self.items[item_id]
+        is_live = item.status in {"pending", "runnable", "running"}
+        if is_live:
+            item.status = "cancelled"
+        return is_live
+
+    def retry(self, item_id: UUID) -> bool:
+        """Somebody wants it once more."""
+        item = self.items[item_id]
+        if item.status != "failed":
+            return False
+        item.status, item.token, item.failures, item.losers = "runnable", None, 0, []
+        item.epoch += 1
+        item.is_archived = False
+        return True
+
+    def archive(self, among: Container[UUID]) -> int:
+        """What of these has ended is put away."""
+        ended = [
+            i
+            for i in self.items.values()
+            if i.status in {"done", "failed", "cancelled"} and not i.is_archived and i.id in among
+        ]
+        for item in ended:
+            item.is_archived = True
+        return len(ended)
+
+    def _refusal(self, issued: Issued) -> Refusal | None:
+        item = self.items[issued.held.id]
+        match item.status:
+            case "done":
+                return None if item.token == issued.held.token else Refusal.DONE
+            case "cancelled":
+                return Refusal.CANCELLED
+            case "failed":
+                return Refusal.FAILED
+        if issued.epoch < item.epoch:
+            return Refusal.RESET
+        return Refusal.NEWER if issued.attempt < item.attempt else Refusal.ENDED

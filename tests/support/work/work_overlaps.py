@@ -1,0 +1,143 @@
+"""Two words about work items in transactions that overlap, and whether the model explains what came of it.
+
+The first keeps its locks until the second has ended or waits for them: the same words overlap in the same
+way each time, so that a difference can be shrunk.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import permutations
+from typing import Any, Final, Generic, TypeVar
+from uuid import UUID
+
+from runlane.bus.audit import Act
+from runlane.db.connection import Connection, Pool
+from runlane.work.admin import cancel, retry_many
+from runlane.work.claims import MOST, claim
+from runlane.work.completion import complete, fail
+from runlane.work.enqueue import enqueue
+from runlane.work.leases import release, renew
+from runlane.work.model import Claimed, Enqueued, Failed, Finished, Offer, Renewal, Which
+from runlane.work.retention import archive
+from runlane.work.states import LEASE
+from tests.support.waiting import until
+from tests.support.work.work_model import Issued, Model, ModelItem
+from tests.support.work.work_queue_harness import LEASES, ids_of, item
+
+AnswerT = TypeVar("AnswerT")
+
+_FREE: Final = "SELECT id FROM work_items FOR NO KEY UPDATE SKIP LOCKED"
+_IS_BLOCKED: Final = "SELECT pg_blocking_pids($1) <> '{}'"
+
+
+@dataclass(frozen=True, slots=True)
+class Word(Generic[AnswerT]):
+    """`say` tells the database. `agrees` tells the model, and whether that would answer the same.
+
+    It is given the items that nobody had locked: claims and the archive pass over the others.
+    """
+
+    say: Callable[[Connection], Awaitable[AnswerT]]
+    agrees: Callable[[Model, AnswerT, set[UUID]], bool]
+
+
+Said = Callable[[Model], bool]
+"""A word that the database has answered."""
+
+
+def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
+    """What anybody may say that concerns an item."""
+    home, which, dependent = about.workspace_id, Which(ids=(about.id,)), item(after=(about.id,))
+
+    def is_added(model: Model, made: list[Enqueued], _: set[UUID]) -> bool:
+        model.add(made[0].id, home, dependent, [about.id])
+        return made[0].status == model.items[made[0].id].status
+
+    def is_recovered(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
+        model.recover(free)
+        return not claimed
+
+    def is_claimed(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
+        model.recover(free)
+        runnable = model.live("runnable")
+        at_hand = {each.id for each in runnable if each.id in free and not each.is_suspect}
+        for each in claimed:
+            model.claim(each.held, worker)
+        return at_hand <= set(ids_of(claimed)) <= {each.id for each in runnable}
+
+    return {
+        "enqueue": Word(lambda conn: enqueue(conn, home, [dependent]), is_added),
+        "claim": Word(lambda conn: claim(conn, Offer(worker, {"general": MOST}, LEASES)), is_claimed),
+        "recover": Word(lambda conn: claim(conn, Offer(worker, {"general": 0}, LEASES)), is_recovered),
+        "cancel": Word(
+            lambda conn: cancel(conn, home, which, Act()),
+            lambda model, ids, _: bool(ids) == model.cancel(about.id),
+        ),
+        "retry": Word(
+            lambda conn: retry_many(conn, home, which, Act()),
+            lambda model, ids, _: bool(ids) == model.retry(about.id),
+        ),
+        "archive": Word(
+            lambda conn: archive(conn, [about.id], 0),
+            lambda model, ids, free: len(ids) == model.archive(free & {about.id}),
+        ),
+    }
+
+
+def words_under(issued: Issued) -> dict[str, Word[Any]]:
+    """What a worker may say that has, or had, a claim."""
+    held = issued.held
+
+    def failing(*, is_transient: bool) -> Word[Any]:
+        return Word(
+            lambda conn: fail(conn, [Failed(held, "it broke", is_transient, 3)]),
+            lambda model, said, _: (
+                (said[0].settled, said[0].refusal)
+                == model.fail(issued, is_transient=is_transient, max_attempts=3)
+            ),
+        )
+
+    return {
+        "complete": Word(
+            lambda conn: complete(conn, [Finished(held)]),
+            lambda model, said, _: (said[0].settled, said[0].refusal) == model.complete(issued),
+        ),
+        "fail for now": failing(is_transient=True),
+        "fail for good": failing(is_transient=False),
+        "renew": Word(
+            lambda conn: renew(conn, [Renewal(held, LEASE)]),
+            lambda model, ids, _: bool(ids) == model.renew(issued),
+        ),
+        "release": Word(
+            lambda conn: release(conn, [held]), lambda model, ids, _: bool(ids) == model.release(issued)
+        ),
+    }
+
+
+async def overlap(pool: Pool, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> list[Said]:
+    """Says both; answers those that were committed. `is_undone`: the first is rolled back, as by a crash."""
+    async with pool.acquire() as one, pool.acquire() as other:
+        early = await _begin(one, first)
+        late = asyncio.create_task(_begin(other, second))
+        await until(lambda: late.done() or one.fetchval(_IS_BLOCKED, other.get_server_pid()), look_s=0.001)
+        await one.execute("ROLLBACK" if is_undone else "COMMIT")
+        said = [await late] if is_undone else [early, await late]
+        await other.execute("COMMIT")
+        return said
+
+
+async def _begin(conn: Connection, word: Word[Any]) -> Said:
+    free = {row["id"] for row in await conn.fetch(_FREE)}
+    await conn.execute("BEGIN")
+    answer = await word.say(conn)
+    return lambda model: word.agrees(model, answer, free)
+
+
+def explanations(model: Model, said: Sequence[Said]) -> Iterator[Model]:
+    """The model after each order of these words in which it answers as the database did."""
+    for order in permutations(said):
+        after = deepcopy(model)
+        if all(agrees(after) for agrees in order):
+            yield after

@@ -1,0 +1,150 @@
+"""The work queue on the test's database: each word in a transaction of its own."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from runlane.bus.audit import Act
+from runlane.db.connection import Pool, encode_json
+from runlane.work.admin import cancel, retry
+from runlane.work.claims import claim
+from runlane.work.completion import complete, fail
+from runlane.work.enqueue import enqueue
+from runlane.work.leases import release, renew
+from runlane.work.model import (
+    Claimed,
+    Enqueued,
+    Failed,
+    Finished,
+    Held,
+    NewItem,
+    Offer,
+    Renewal,
+    Settlement,
+    Which,
+)
+from runlane.work.retention import archive, find_ended
+from runlane.work.states import GRACE, LEASE
+from tests.support.factories import insert_workspace
+
+KIND: Final = "render_doc"
+OTHER: Final = "extract_assertions"
+LEASES: Final = {KIND: LEASE, OTHER: LEASE}
+
+
+def item(n: object = None, **changes: Any) -> NewItem:
+    """An item of the general lane, priority 5, unless told otherwise."""
+    values: dict[str, Any] = {
+        "kind": KIND,
+        "lane": "general",
+        "priority": 5,
+        "payload": encode_json({"n": n}),
+    }
+    return NewItem(**(values | changes))
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    """The queue as one workspace, and all workers, use it."""
+
+    pool: Pool
+    workspace_id: UUID
+
+    async def enqueue(self, *items: NewItem) -> list[Enqueued]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await enqueue(conn, self.workspace_id, items)
+
+    async def add(self, *items: NewItem) -> list[UUID]:
+        return [each.id for each in await self.enqueue(*items)]
+
+    async def claim(self, room: int = 1, worker: str = "w1", **lanes: int) -> list[Claimed]:
+        offer = Offer(worker, {**lanes, "general": room}, LEASES)
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await claim(conn, offer)
+
+    async def claim_one(self, worker: str = "w1") -> Held:
+        (claimed,) = await self.claim(1, worker)
+        return claimed.held
+
+    async def complete(self, *held: Held, **changes: Any) -> list[Settlement]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await complete(conn, [Finished(each, **changes) for each in held])
+
+    async def fail(self, *held: Held, transient: bool = False, **changes: Any) -> list[Settlement]:
+        said: dict[str, Any] = {"error": "it broke", "is_transient": transient, "max_attempts": 3} | changes
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await fail(conn, [Failed(each, **said) for each in held])
+
+    async def renew(self, *held: Held, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await renew(conn, [Renewal(each, lease, **changes) for each in held])
+
+    async def release(self, *held: Held) -> set[UUID]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await release(conn, held)
+
+    async def cancel(self, *ids: UUID) -> list[UUID]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return await cancel(conn, self.workspace_id, Which(ids=ids), Act())
+
+    async def retry(self, item_id: UUID) -> None:
+        async with self.pool.acquire() as conn, conn.transaction():
+            await retry(conn, self.workspace_id, item_id, Act())
+
+    async def archive(self, days: int = 0, limit: int = 1_000) -> int:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return len(await archive(conn, await find_ended(conn, UUID(int=0), limit, days), days))
+
+    async def let_leases_run_out(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
+        """As if all leases, and what was claimed under them, had begun long enough ago."""
+        back = LEASE + by
+        await self.pool.execute(
+            """UPDATE work_items SET lease_expires_at = lease_expires_at - $1::interval
+               WHERE status = 'running'""",
+            back,
+        )
+        await self.pool.execute(
+            """UPDATE work_attempts SET claimed_at = claimed_at - $1::interval,
+                 lease_until = lease_until - $1::interval""",
+            back,
+        )
+
+    async def make_due(self) -> None:
+        """As if the time of all that waits had come."""
+        await self.pool.execute("UPDATE work_items SET run_after = now() WHERE status = 'runnable'")
+
+    async def status(self, *ids: UUID) -> list[str]:
+        rows = await self.pool.fetch(
+            "SELECT id, status FROM work_items WHERE id = ANY($1::uuid[])", list(ids)
+        )
+        found = {row["id"]: row["status"] for row in rows}
+        return [found[each] for each in ids]
+
+    async def row(self, item_id: UUID) -> dict[str, Any]:
+        return dict(await self.pool.fetchrow("SELECT * FROM work_items WHERE id = $1", item_id) or {})
+
+    async def outcomes(self, item_id: UUID) -> list[str | None]:
+        rows = await self.pool.fetch(
+            "SELECT outcome FROM work_attempts WHERE item_id = $1 ORDER BY attempt", item_id
+        )
+        return [row["outcome"] for row in rows]
+
+    async def events(self, item_id: UUID) -> list[str]:
+        rows = await self.pool.fetch(
+            "SELECT type FROM outbox WHERE subject = $1 AND type LIKE 'work_item.%' ORDER BY id",
+            f"work_item/{item_id}",
+        )
+        return [row["type"].removeprefix("work_item.") for row in rows]
+
+
+async def another_workspace(pool: Pool) -> Queue:
+    """The queue as somebody else uses it."""
+    workspace_id: UUID = await insert_workspace(pool, "other")
+    return Queue(pool, workspace_id)
+
+
+def ids_of(claimed: Sequence[Claimed]) -> list[UUID]:
+    """The items that were claimed, in order."""
+    return [each.held.id for each in claimed]

@@ -1,0 +1,100 @@
+"""Workers with real children on the test's database, and handlers that do as they are told."""
+
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from runlane.db.connection import Pool, encode_json
+from runlane.work.kinds import Limits
+from runlane.work.model import NewItem
+from runlane.work.packages import load_registry
+from runlane.work.registry import Registry
+from runlane.work.runner.executor import Host, Plan, Slots
+from tests.support.waiting import until
+from tests.support.work.kind_packages import install_module
+from tests.support.work.work_queue_harness import Queue
+
+MODULE = Path(__file__).with_name("sample_handlers.py")
+
+
+@contextmanager
+def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[Registry]:
+    """The kinds of the tests as an installed package, here and in processes that are started."""
+    site = install_module(folder, module)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(str(site))
+        patch.setenv("PYTHONPATH", str(site))
+        yield load_registry()
+    sys.modules.pop(module.stem, None)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkWorld:
+    """The queue of a workspace, what handlers have noted, and hosts."""
+
+    pool: Pool
+    workspace_id: UUID
+    registry: Registry
+    folder: Path
+    lease: timedelta = timedelta(seconds=30)
+
+    @property
+    def queue(self) -> Queue:
+        return Queue(self.pool, self.workspace_id)
+
+    @property
+    def log(self) -> Path:
+        return self.folder / "log"
+
+    @property
+    def gate(self) -> Path:
+        """A file that does not exist; handlers that block wait for it."""
+        return self.folder / "gate"
+
+    async def ask(self, do: str, kind: str = "deed", **changes: Any) -> UUID:
+        known = self.registry.kind(kind)
+        payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
+        values: dict[str, Any] = {
+            "kind": kind,
+            "lane": known.lane,
+            "priority": known.priority,
+            "payload": encode_json(payload),
+        }
+        (made,) = await self.queue.add(NewItem(**(values | changes)))
+        return made
+
+    @asynccontextmanager
+    async def host(
+        self, total: int = 1, extraction: int = 0, worker: str = "w1", **changes: Any
+    ) -> AsyncIterator[Host]:
+        leases = dict.fromkeys(self.registry.leases, self.lease)
+        plan = Plan(worker, self.registry, Slots(total, extraction), leases, Limits(), **changes)
+        async with Host.open(self.pool, plan) as host:
+            yield host
+
+    def notes(self, what: str) -> list[str]:
+        """What handlers noted under a word, in order: a value and the process."""
+        lines = self.log.read_text().splitlines() if self.log.exists() else []
+        return [line.removeprefix(f"{what} ") for line in lines if line.startswith(f"{what} ")]
+
+    async def noted(self, what: str, count: int = 1) -> list[str]:
+        await until(lambda: len(self.notes(what)) >= count)
+        return self.notes(what)
+
+    async def becomes(self, item_id: UUID, status: str) -> dict[str, Any]:
+        async def has() -> bool:
+            return bool((await self.queue.row(item_id))["status"] == status)
+
+        await until(has)
+        return await self.queue.row(item_id)
+
+    async def details(self, item_id: UUID) -> dict[str, Any]:
+        row = await self.pool.fetchrow("SELECT * FROM work_item_details WHERE item_id = $1", item_id)
+        return dict(row or {})

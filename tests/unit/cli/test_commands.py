@@ -1,0 +1,218 @@
+"""The command line without any server: its tree, its weight, its exit codes, its profile."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.core import TyperGroup
+from typer.main import get_command
+
+from runlane.cli import app
+from runlane.cli.client import Json, Profile, get_field, load_profile, read_profile, write_profile
+from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
+from runlane.cli.help import EXAMPLES, SECTIONS
+from runlane.cli.options import parse_options
+from runlane.core.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
+from tests.support.cli import run_cli
+from tests.support.paths import ROOT
+
+CLI = get_command(app)
+HEAVY = (
+    "httpx2",
+    "asyncpg",
+    "temporalio",
+    "fastapi",
+    "sqlalchemy",
+    "pydantic",
+    "rich.live",
+    "redis",
+)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "up", "down", "doctor", "demo", "migrate", "api", "gateway", "lanes", "docs",
+        "worker core", "worker results", "worker queue", "worker scan",
+        "worker list", "worker revoke", "worker rotate",
+        "worker show", "worker drain", "worker undrain", "worker delete",
+        "network create", "network list", "network show", "network update", "network delete", "target move",
+        "run start", "run watch", "run show", "run list", "run cancel", "run resume",
+        "run pause", "run priority", "run rerun", "step cancel", "step priority",
+        "job cancel", "job priority", "job rerun", "operation list", "operation show", "operation abort",
+        "pause list", "pause create", "pause delete",
+        "notification list", "notification count", "notification read", "notification unread",
+        "notification mute", "notification mutes", "notification unmute", "notification tail",
+        "notification rule list", "notification rule set", "notification rule delete", "event tail",
+        "stats", "summary", "lane rebuild", "exclusion list", "exclusion create", "exclusion delete",
+        "blackout list", "blackout once", "blackout weekly", "blackout delete",
+        "job list", "job show", "job explain", "job backlog",
+        "target create", "target import", "target tag", "target list", "target show",
+        "asset list", "service list", "url list", "screenshot list", "screenshot download", "finding list",
+        "key create", "key list", "key rotate", "key revoke", "workspace create",
+        "definition save", "definition list", "definition show", "definition versions", "definition delete",
+        "group create", "group list", "group show", "group targets", "group update", "group delete",
+        "group add", "group remove",
+        "project create", "project list", "project show", "project update", "project assets",
+        "project delete",
+        "config-profile save", "config-profile list", "config-profile delete",
+        "rate list", "rate set", "rate delete",
+        "integration create", "integration list", "integration show", "integration update",
+        "integration delete",
+        "integration enable", "integration disable", "integration rotate", "integration test",
+        "integration deliveries", "integration delivery", "integration replay", "integration redeliver",
+        "secret set", "secret list", "secret delete", "secret rotate",
+        "schedule create", "schedule list", "schedule show", "schedule pause", "schedule resume",
+        "schedule delete", "schedule history", "schedule update", "schedule run",
+        "sweep list", "sweep run",
+        "work list", "work show", "work enqueue", "work retry", "work cancel", "work counts", "work kinds",
+        "work dead-letters", "work wait",
+    ],
+)  # fmt: skip
+def test_command_is_there_and_explains_itself(command: str, tmp_path: Path) -> None:
+    done = run_cli(*command.split(), "--help", cwd=tmp_path)
+
+    assert done.code == 0, done.err
+    assert f" {command} [OPTIONS]" in done.out
+
+
+def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
+    program = "import sys, runlane.cli; print('\\n'.join(sys.modules))"
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        check=True,
+        cwd=ROOT,
+    )
+
+    assert not set(HEAVY) & set(done.stdout.split())
+
+
+def test_unknown_command_is_a_usage_error(tmp_path: Path) -> None:
+    done = run_cli("rnu", "list", cwd=tmp_path)
+
+    assert done.code == ExitCode.USAGE
+    assert "rnu" in done.err
+
+
+def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
+    done = run_cli("run", "list", cwd=tmp_path)
+
+    assert done.code == ExitCode.UNAUTHENTICATED
+    assert done.out == ""
+    assert "error: No API is configured" in done.err
+    assert "try: runlane up" in done.err
+
+
+def test_unreachable_api_is_code_6(tmp_path: Path) -> None:
+    (tmp_path / ".runlane").mkdir()
+    write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
+
+    done = run_cli("target", "create", "example.com", cwd=tmp_path)
+
+    assert done.code == ExitCode.UNREACHABLE
+    assert "Cannot reach the API at http://127.0.0.1:1" in done.err
+
+
+def test_key_is_made_only_with_a_database(tmp_path: Path) -> None:
+    done = run_cli("workspace", "create", "x", cwd=tmp_path)
+
+    assert done.code == ExitCode.UNREACHABLE
+    assert "No database is configured" in done.err
+
+
+def test_exit_codes_tell_the_kinds_of_failure_apart() -> None:
+    assert [exit_code_of_status(status) for status in (400, 401, 403, 404, 409, 422, 500, 503)] == [
+        5, 4, 5, 3, 5, 5, 6, 6,
+    ]  # fmt: skip
+    kinds = (Invalid, Forbidden, Conflict, NotFound, Unauthenticated, Unavailable, Defect)
+    assert [from_runlane_error(kind("x")).exit_code for kind in kinds] == [5, 5, 5, 3, 4, 6, 1]
+
+
+def test_profile_is_for_its_owner_only_and_survives_the_round_trip(tmp_path: Path) -> None:
+    path = tmp_path / "cli.json"
+    profile = Profile("http://127.0.0.1:8300", "rl_x_y", workspace_id="w")
+
+    write_profile(path, profile)
+    write_profile(path, profile)
+
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert read_profile(path) == profile
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("text", ["", "{", "[]", "null", '{"api_url": "x"}', '{"strange": 1}'])
+def test_broken_profile_is_none(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "cli.json"
+    path.write_text(text)
+
+    assert read_profile(path) is None
+    assert read_profile(tmp_path / "none.json") is None
+
+
+def test_environment_comes_before_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_profile(tmp_path / "cli.json", Profile("http://file", "k"))
+    monkeypatch.setenv("RUNLANE_PROFILE", str(tmp_path / "cli.json"))
+    assert load_profile().api_url == "http://file"
+
+    monkeypatch.setenv("RUNLANE_API_URL", "http://environment/")
+    monkeypatch.setenv("RUNLANE_API_KEY", "k")
+    assert load_profile().api_url == "http://environment"
+
+
+def test_options_are_json_where_they_can_be() -> None:
+    assert parse_options(["*.resolver=127.7.0.1:53", "ports.ports=80,443", "a.n=5", 'a.l=["x"]', "a.e="]) == {
+        "*": {"resolver": "127.7.0.1:53"},
+        "ports": {"ports": "80,443"},
+        "a": {"n": 5, "l": ["x"], "e": ""},
+    }
+
+
+@pytest.mark.parametrize("text", ["", "a", "a=b", ".b=c", "a.=c"])
+def test_option_of_another_form_is_a_usage_error(text: str) -> None:
+    with pytest.raises(CommandError) as error:
+        parse_options([text])
+
+    assert error.value.exit_code is ExitCode.USAGE
+
+
+def test_generated_documents_are_up_to_date() -> None:
+    root = ROOT
+    done = subprocess.run(
+        [sys.executable, "-m", "runlane.cli", "docs", "--check"], capture_output=True, text=True, cwd=root
+    )
+
+    assert done.returncode == 0, done.stderr
+
+
+def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> None:
+    page = run_cli("--help", cwd=tmp_path).out
+
+    assert isinstance(CLI, TyperGroup)
+    assert sorted(name for names in SECTIONS.values() for name in names) == sorted(CLI.commands)
+    assert all(f"{title}:\n  {names[0]} " in page for title, names in SECTIONS.items())
+
+
+@pytest.mark.parametrize("name", [name for names in SECTIONS.values() for name in names])
+def test_help_shows_examples(name: str, tmp_path: Path) -> None:
+    assert f"Examples:\n    runlane {name}" in run_cli(name, "--help", cwd=tmp_path).out
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_example_parses(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("targets.csv").touch()
+    command, arguments = CLI, shlex.split(example)
+    while isinstance(command, TyperGroup):
+        command = command.commands[arguments.pop(0)]
+
+    assert command.make_context(command.name, arguments).args == []
+
+
+@pytest.mark.parametrize("response", [{}, {"items": "text"}, {"items": [1]}])
+def test_malformed_response_names_the_field(response: Json) -> None:
+    with pytest.raises(CommandError, match="invalid 'items'"):
+        get_field(response, "items", list[Json])

@@ -1,0 +1,110 @@
+"""Settings that have a second variable, under the name of the document."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from pydantic import ValidationError
+
+from runlane.doctor.program import check_machine
+from runlane.doctor.results import Level
+from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
+from runlane.work.kinds import MAX_ATTEMPTS, Limits
+
+ATTEMPTS, ATTEMPTS_ALIAS = "RUNLANE_WORK_MAX_ATTEMPTS", "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS"
+TIMEOUT, TIMEOUT_ALIAS = "RUNLANE_WORK_ITEM_TIMEOUT_S", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
+
+Load = Callable[..., Settings]
+
+
+@pytest.fixture
+def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
+    """Reads settings from these variables, and from files of that name in the secrets folder."""
+    for name in (ATTEMPTS, ATTEMPTS_ALIAS, TIMEOUT, TIMEOUT_ALIAS):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("RUNLANE_SECRETS_DIR", str(tmp_path))
+
+    def read(files: dict[str, str] | None = None, **variables: str) -> Settings:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        for name, value in (files or {}).items():
+            (tmp_path / name.lower()).write_text(value)
+        return Settings.load()
+
+    return read
+
+
+def test_work_is_tried_three_times_unless_an_operator_says_otherwise(load: Load) -> None:
+    assert load().work_limits.max_attempts == MAX_ATTEMPTS == 3
+
+
+def test_names_of_the_document_are_read(load: Load) -> None:
+    settings = load(**{ATTEMPTS_ALIAS: "5", TIMEOUT_ALIAS: "900"})
+
+    assert settings.work_limits == Limits(max_attempts=5, timeout=timedelta(minutes=15))
+    assert alias_conflicts(settings) == []
+    assert set(ALIASES.values()) == {ATTEMPTS_ALIAS, TIMEOUT_ALIAS}
+
+
+def test_our_name_wins_and_the_contradiction_is_said_to_doctor_too(load: Load) -> None:
+    settings = load(**{TIMEOUT: "60", TIMEOUT_ALIAS: "900"})
+
+    said = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
+    assert settings.work_limits.timeout == timedelta(minutes=1)
+    assert alias_conflicts(settings) == [said]
+    assert [check.detail for check in check_machine(settings) if check.level is Level.WARN][-1] == said
+
+
+def test_our_name_wins_from_a_file_as_well(load: Load) -> None:
+    settings = load({ATTEMPTS: "4"}, **{ATTEMPTS_ALIAS: "9"})
+
+    assert settings.work_max_attempts == 4
+    assert len(alias_conflicts(settings)) == 1
+
+
+@pytest.mark.parametrize("same", ["60", "60.0", " 60 ", ""])
+def test_the_same_said_twice_is_no_contradiction(load: Load, same: str) -> None:
+    assert alias_conflicts(load(**{TIMEOUT: "60", TIMEOUT_ALIAS: same})) == []
+
+
+def test_empty_variable_of_the_document_is_as_none(load: Load) -> None:
+    assert load(**{ATTEMPTS_ALIAS: ""}).work_max_attempts == MAX_ATTEMPTS
+
+
+@pytest.mark.parametrize("value", ["0", "21", "many", "2.5"])
+def test_number_of_attempts_that_cannot_be_is_refused_under_either_name(load: Load, value: str) -> None:
+    for name in (ATTEMPTS_ALIAS, ATTEMPTS):
+        with pytest.raises(ValidationError, match="work_max_attempts"):
+            load(**{name: value})
+
+
+@pytest.mark.parametrize("value", ["0", "-5", "nan", "inf", "604801"])
+def test_limit_of_time_that_cannot_be_is_refused(load: Load, value: str) -> None:
+    with pytest.raises(ValidationError, match="work_item_timeout_s"):
+        load(**{TIMEOUT: value})
+
+
+def test_names_of_the_document_are_no_unknown_variables() -> None:
+    assert unknown_variables({ATTEMPTS: "3", TIMEOUT_ALIAS: "9", "RUNLANE_WORK_TIMEOUT": "9"}) == [
+        "RUNLANE_WORK_TIMEOUT"
+    ]
+
+
+def test_each_process_says_at_its_start_what_contradicts_its_settings(tmp_path: Path) -> None:
+    start = "from runlane.cli.commands.processes import _load; _load()"
+    environment = {TIMEOUT: "60", TIMEOUT_ALIAS: "900", "PATH": os.environ["PATH"]}
+
+    done = subprocess.run(
+        [sys.executable, "-c", start],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    assert f"warning: {TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence." in done.stderr

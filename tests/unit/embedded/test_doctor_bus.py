@@ -1,0 +1,33 @@
+"""What the doctor says of the event bus."""
+
+from dataclasses import replace
+
+from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, LaneStatus
+from runlane.doctor.bus import judge
+from runlane.doctor.results import Level
+
+LANE = LaneStatus(
+    lane="notifications", last_seq=10, read_seq=10, lost=0, heartbeat_at=None, lag_events=90_000, lag_s=600,
+    pending=0, oldest_pending_s=None, acked=0, skipped=0, failed=0, dead=0, unknown=0, lock_conflicts=0,
+    locks_lost=0, last_error=None, last_error_at=None, dead_letters=0, paused_at=None, paused_by=None,
+    pause_reason=None, health="lagging",
+)  # fmt: skip
+BUS = BusStatus([LANE], last_seq=90_010, published_seq=90_010, epoch=1, unpublished=0,
+                oldest_unpublished_s=0, commands_aside=0)  # fmt: skip
+
+
+def test_lane_that_lags_is_named_with_what_it_is_behind() -> None:
+    check = judge(BUS)
+
+    assert check.level is Level.WARN
+    assert "lane notifications is lagging, 90000 events behind" in check.detail
+
+
+def test_events_that_wait_for_the_stream_are_told_though_no_lane_lags() -> None:
+    well = replace(LANE, health="ok")
+
+    check = judge(replace(BUS, lanes=[well], unpublished=7, oldest_unpublished_s=LAGGING_AFTER_S + 1))
+
+    assert check.level is Level.WARN
+    assert "7 events are not on the stream yet, the oldest for 61 s" in check.detail
+    assert judge(replace(BUS, lanes=[well])).level is Level.OK

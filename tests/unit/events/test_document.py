@@ -1,0 +1,79 @@
+"""What the document says of the bus in numbers, lists and examples."""
+
+from datetime import timedelta
+
+import pytest
+
+from lanes.consumer import reader, unordered
+from runlane.bus import stream
+from runlane.bus.outbox import LANE_DEAD_AFTER
+from runlane.events import LEAVES, SUBSCRIPTIONS, Lane, find_leaf
+from runlane.maintenance.model import Retention
+from runlane.settings import Settings
+
+EXAMPLES = (
+    "workspace.config.updated", "integration.settings.updated",
+    "asset.discovered", "asset.url.discovered", "vulnerability.detected", "vulnerability.status.updated",
+    "job.created", "job.completed", "job.failed", "scan.schedule.fired", "target.scan.completed",
+    "workflow.run.started", "project.assets.added", "project.run.completed",
+    "worker.joined", "worker.timed_out", "worker.network.connected",
+    "notification.sent", "notification.failed", "integration.sync.failed", "integration.ticket.created",
+)  # fmt: skip
+WITHOUT_A_PRODUCER = {"notification.sent", "notification.failed", "integration.sync.failed"}
+
+WORDS = {
+    "inventory": {"asset", "vulnerability"},
+    "jobs": {"job"},
+    "workflows": {"workflow"},
+    "statistics": {"statistic"},
+    "workers": {"worker"},
+    "integrations": {"integration"},
+    "assets": {"asset"},
+    "projects": {"project"},
+    "vulnerabilities": {"vulnerability"},
+}
+LANES = {
+    Lane.PROJECTION: ("inventory jobs workflows statistics", {"target", "scan"}),
+    Lane.NOTIFICATIONS: (
+        "inventory jobs workflows workers integrations",
+        {"target", "issue", "network", "scan", "project", "dead_letter", "work_item"},
+    ),
+    Lane.INTEGRATIONS: (
+        "inventory jobs workflows integrations",
+        {"target", "issue", "scan", "project", "work_item"},
+    ),
+    Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "asset_group"}),
+}
+"""Which domains the document has each lane read, and the further ones that are ours."""
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_every_event_that_the_document_names_is_a_leaf_and_most_have_a_producer(name: str) -> None:
+    leaf = find_leaf(name)
+
+    assert leaf is not None
+    assert leaf.is_reserved == (name in WITHOUT_A_PRODUCER)
+
+
+def test_what_nothing_publishes_says_why() -> None:
+    reserved = {name for name, leaf in LEAVES.items() if leaf.is_reserved}
+
+    assert {name for name, leaf in LEAVES.items() if leaf.why_reserved} == reserved
+    assert len(reserved) < 32
+
+
+def test_each_lane_reads_the_domains_of_the_document_and_no_more_than_is_said() -> None:
+    for lane, (documented, own) in LANES.items():
+        wanted = set().union(*(WORDS[word] for word in documented.split()))
+        assert SUBSCRIPTIONS[lane] == frozenset(wanted | own), lane
+    assert SUBSCRIPTIONS[Lane.AUDIT] is None
+    assert LANES.keys() | {Lane.AUDIT} == SUBSCRIPTIONS.keys()
+
+
+def test_limits_are_those_of_the_document_and_the_design() -> None:
+    assert reader.MAX_ATTEMPTS == 5
+    assert timedelta(seconds=30) == unordered.IDLE
+    assert Settings.model_fields["stream_max_length"].default == 100_000
+    assert timedelta(days=7) == stream.RETENTION
+    assert Retention().audit_days == 90
+    assert timedelta(minutes=10) == LANE_DEAD_AFTER

@@ -1,0 +1,147 @@
+"""What an attempt leaves: amounts that were used, items that follow."""
+
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from runlane.core.errors import Invalid
+from runlane.work import Context, FollowUp, Kind, Options, Payload, Registry, handler
+from runlane.work.effects import MAX_AFTER, MAX_AMOUNT, MAX_FOLLOW_UPS, Effects
+
+OTHER = UUID(int=1)
+PLAIN = Options()
+
+
+class Letter(Payload):
+    to: str
+
+
+SEND = Kind(name="send_letter", payload=Letter)
+BURN = Kind(name="burn_letter", payload=Letter)
+
+
+@handler(SEND)
+async def send(context: Context[Letter]) -> None:
+    context.use(letters=1)
+
+
+@pytest.fixture
+def effects() -> Effects:
+    """Of an attempt that may leave letters."""
+    registry = Registry()
+    registry.declare(SEND)
+    registry.declare(BURN)
+    registry.add(send)
+    return Effects(registry)
+
+
+def leave(effects: Effects, *after: FollowUp | UUID, options: Options = PLAIN, to: str = "x") -> FollowUp:
+    return effects.follow_up(SEND, Letter(to=to), after, options)
+
+
+def fault(effects: Effects, *after: FollowUp | UUID, options: Options = PLAIN, to: str = "x") -> Invalid:
+    before = effects.follow_ups
+    with pytest.raises(Invalid) as refused:
+        leave(effects, *after, options=options, to=to)
+    assert effects.follow_ups == before
+    return refused.value
+
+
+def test_amounts_add_up_by_name(effects: Effects) -> None:
+    effects.use(tokens=800, seconds=0.5)
+    effects.use(tokens=12)
+
+    assert effects.usage == {"tokens": 812, "seconds": 0.5}
+
+
+@pytest.mark.parametrize(
+    "amounts",
+    [
+        *({"tokens": -1}, {"tokens": float("nan")}, {"tokens": float("inf")}, {"tokens": 10**400}),
+        *(
+            {"tokens": True},
+            {"tokens": "many"},
+            {"Tokens": 1},
+            {"x" * 65: 1},
+            {f"n{n}": 1 for n in range(60)},
+        ),
+    ],
+    ids=["negative", "nan", "infinite", "huge", "bool", "text", "capital", "long_name", "many_names"],
+)
+def test_amount_that_cannot_be_counted_is_refused_and_nothing_of_the_call_counts(
+    effects: Effects, amounts: dict[str, float]
+) -> None:
+    effects.use(tokens=5)
+
+    with pytest.raises(Invalid) as refused:
+        effects.use(calls=1, **amounts)
+
+    assert refused.value.code == "work.usage"
+    assert effects.usage == {"tokens": 5}
+
+
+def test_sum_of_amounts_stays_where_every_unit_counts(effects: Effects) -> None:
+    effects.use(tokens=MAX_AMOUNT)
+
+    with pytest.raises(Invalid):
+        effects.use(tokens=1)
+
+    assert effects.usage == {"tokens": MAX_AMOUNT}
+
+
+def test_follow_ups_are_in_order_and_wait_for_earlier_ones_and_for_other_items(effects: Effects) -> None:
+    first = leave(effects)
+    second = leave(effects, first, OTHER, first)
+
+    assert effects.follow_ups == (first, second)
+    assert (first.place, second.place) == (0, 1)
+    assert second.after == (first, OTHER)
+
+
+def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: Effects) -> None:
+    foreign = leave(Effects(effects.checks))
+    leave(effects)
+
+    error = fault(effects, foreign)
+
+    assert (error.code, set(error.fields)) == ("work.follow_up", {"after"})
+
+
+def test_follow_up_without_a_handler_is_refused(effects: Effects) -> None:
+    with pytest.raises(Invalid) as refused:
+        effects.follow_up(BURN, Letter(to="x"), (), PLAIN)
+
+    assert refused.value.code == "kind.no_handler"
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        (Options(key=""), "key"),
+        (Options(key="x" * 256), "key"),
+        (Options(key="a\x00"), "key"),
+        (Options(source=""), "source"),
+        (Options(source="scan\n"), "source"),
+        (Options(priority=1_001), "priority"),
+        (Options(delay=timedelta(seconds=-1)), "delay"),
+        (Options(delay=timedelta(days=400)), "delay"),
+    ],
+)
+def test_what_is_said_of_a_follow_up_stays_in_its_bounds(
+    effects: Effects, options: Options, field: str
+) -> None:
+    assert set(fault(effects, options=options).fields) == {field}
+
+
+def test_follow_ups_are_bounded_in_number_size_and_in_what_they_wait_for(effects: Effects) -> None:
+    assert set(fault(effects, *(UUID(int=n) for n in range(MAX_AFTER + 1))).fields) == {"after"}
+
+    large = Effects(effects.checks)
+    for _ in range(32):
+        leave(large, to="x" * (256 * 1024 - 100))
+    assert set(fault(large, to="x" * 256 * 100).fields) == {"payload"}
+
+    for _ in range(MAX_FOLLOW_UPS):
+        leave(effects)
+    assert set(fault(effects).fields) == {""}

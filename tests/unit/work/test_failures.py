@@ -1,0 +1,206 @@
+"""What a failure of a handler means: types first, then words, and what is tried again when."""
+
+import asyncio
+import errno
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+
+import asyncpg
+import httpx2
+import pytest
+import redis
+import sqlalchemy.exc
+from pydantic import BaseModel, ValidationError
+
+from runlane.core.errors import Conflict, Defect, Invalid, Unavailable
+from runlane.work import Permanent, Transient
+from runlane.work.failures import LifecycleTimeout, backoff, classify
+
+
+class Page(BaseModel):
+    timeout: int
+
+
+class BudgetExceeded(Exception):
+    pass
+
+
+class SchemaValidationFailed(Exception):
+    pass
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError
+
+
+def invalid_page() -> ValidationError:
+    with pytest.raises(ValidationError) as refused:
+        Page.model_validate({"timeout": "timed out"})
+    return refused.value
+
+
+def caused(error: BaseException, cause: BaseException) -> BaseException:
+    error.__cause__ = cause
+    return error
+
+
+def circle() -> BaseException:
+    first, second = RuntimeError("a"), RuntimeError("b")
+    first.__cause__, second.__cause__ = second, first
+    return first
+
+
+@contextmanager
+def suppressing() -> Iterator[None]:
+    try:
+        yield
+    except TimeoutError:
+        raise RuntimeError("the fallback is broken")  # noqa: B904  # as handlers of others do
+
+
+TRANSIENT: list[BaseException] = [
+    Transient("validation: come back later"),
+    Unavailable("the bucket does not answer"),
+    ConnectionResetError(),
+    BrokenPipeError(),
+    ConnectionRefusedError(),
+    TimeoutError(),
+    asyncio.IncompleteReadError(b"", 8),
+    OSError(errno.EHOSTUNREACH, "No route to host"),
+    socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"),
+    asyncpg.DeadlockDetectedError("deadlock detected"),
+    asyncpg.SerializationError("could not serialize access"),
+    asyncpg.TooManyConnectionsError("too many clients already"),
+    asyncpg.ConnectionDoesNotExistError("connection was closed in the middle of operation"),
+    asyncpg.QueryCanceledError("canceling statement due to statement timeout"),
+    asyncpg.AdminShutdownError("terminating connection"),
+    asyncpg.LockNotAvailableError("canceling statement due to lock timeout"),
+    caused(
+        sqlalchemy.exc.DBAPIError("SELECT 1", {}, RuntimeError("wrapped")),
+        asyncpg.DeadlockDetectedError("deadlock"),
+    ),
+    sqlalchemy.exc.TimeoutError("QueuePool limit reached"),
+    redis.ConnectionError("Error 111"),
+    redis.TimeoutError("Timeout reading"),
+    redis.BusyLoadingError("loading"),
+    httpx2.ReadTimeout("slow"),
+    httpx2.ConnectError("refused"),
+    httpx2.RemoteProtocolError("server disconnected"),
+    caused(RuntimeError("the page was not read"), ConnectionAbortedError()),
+    ExceptionGroup("two", [TimeoutError(), ConnectionResetError()]),
+    caused(RuntimeError("all failed"), ExceptionGroup("two", [TimeoutError(), ConnectionResetError()])),
+    RuntimeError("Read or write conflict. Please retry."),
+    RuntimeError("this transaction can be retried"),
+    RuntimeError("the model is temporarily unavailable"),
+    RuntimeError("Request timeout."),
+    RuntimeError("timeout"),
+    RuntimeError('{"error": "timeout"}'),
+    RuntimeError("(timed out)"),
+    RuntimeError("read  timed\nout"),
+    RuntimeError("HTTP 429 Too Many Requests"),
+    RuntimeError("rate limit: 20 a minute"),
+    RuntimeError("you are being rate-limited"),
+    OSError("connection reset by peer"),
+    RuntimeError("send failed: Broken pipe"),
+    RuntimeError("StorageError::Conflict"),
+    RuntimeError("StorageError::ConnectionError(eof)"),
+    RuntimeError("PipelineError::LeaseConflict { id }"),
+    caused(RuntimeError("nothing said"), RuntimeError("connection reset")),
+]
+
+PERMANENT: list[BaseException] = [
+    Permanent("timeout"),
+    LifecycleTimeout("took longer than 30 minutes: timeout"),
+    Invalid("rate limit must be a number"),
+    Conflict("read or write conflict"),
+    Defect("timed out"),
+    invalid_page(),
+    ValueError("timeout is not a number"),
+    KeyError("timeout"),
+    TypeError("unexpected keyword argument 'timeout'"),
+    AssertionError("timed out"),
+    FileNotFoundError(errno.ENOENT, "No such file", "/etc/timeout"),
+    PermissionError("rate limit"),
+    BudgetExceeded("rate limit of the budget: too many requests"),
+    SchemaValidationFailed("timeout"),
+    asyncpg.UniqueViolationError('duplicate key value violates unique constraint "timeout"'),
+    asyncpg.UndefinedColumnError("column timeout does not exist"),
+    caused(ValueError("not a page"), TimeoutError()),
+    ExceptionGroup("mixed", [TimeoutError(), ValueError("no")]),
+    RuntimeError("validation failed: timeout is required"),
+    RuntimeError("pydantic.ValidationError: timeout"),
+    RuntimeError("invalid timeout"),
+    RuntimeError("the timeout must be positive"),
+    RuntimeError("security violation: too many requests"),
+    RuntimeError("the budget was exceeded: rate limit"),
+    RuntimeError("timeouts"),
+    RuntimeError("no option named timeout_s"),
+    RuntimeError("no option named connect-timeout"),
+    RuntimeError("config.timeout is not read"),
+    RuntimeError("started with timeout=0"),
+    RuntimeError("no such file: conf/timeout.yaml"),
+    RuntimeError("an untimely event"),
+    RuntimeError("a corporate limit"),
+    RuntimeError("x" * 20_000 + " timeout"),
+    RuntimeError(""),
+    OSError(errno.ENOSPC, "No space left on device"),
+    SystemExit(1),
+    Unprintable(),
+    circle(),
+]
+
+
+@pytest.mark.parametrize("error", TRANSIENT, ids=repr)
+def test_failure_that_may_pass_is_tried_again(error: BaseException) -> None:
+    assert classify(error).is_transient
+
+
+@pytest.mark.parametrize("error", PERMANENT, ids=lambda error: f"{type(error).__name__}-{error!r:.60}")
+def test_failure_that_stays_is_not_tried_again(error: BaseException) -> None:
+    assert not classify(error).is_transient
+
+
+def test_error_that_was_raised_while_another_was_handled_is_judged_by_itself() -> None:
+    with pytest.raises(RuntimeError) as failed, suppressing():
+        raise TimeoutError
+
+    assert isinstance(failed.value.__context__, TimeoutError)
+    assert not classify(failed.value).is_transient
+
+
+def test_verdict_has_the_code_and_the_delay_of_a_typed_error() -> None:
+    verdict = classify(Transient("come back", code="model.busy", delay=timedelta(minutes=3)))
+
+    assert (verdict.is_transient, verdict.code, verdict.delay) == (True, "model.busy", timedelta(minutes=3))
+    assert classify(LifecycleTimeout("too long")).code == "work.timed_out"
+    assert classify(TimeoutError()).code == "work.transient"
+    assert classify(ValueError()).code == "work.permanent"
+
+
+def test_group_waits_for_the_member_that_asks_for_most() -> None:
+    members = [Transient("a", delay=timedelta(seconds=1)), Transient("b", delay=timedelta(seconds=9))]
+
+    assert classify(ExceptionGroup("both", members)).delay == timedelta(seconds=9)
+
+
+def test_back_off_doubles_from_ten_seconds_to_two_minutes_less_a_fifth_at_most() -> None:
+    documented = [10, 20, 40, 80, 120, 120]
+
+    pauses = [backoff(n, "seed").total_seconds() for n in range(1, 7)]
+
+    assert all(0.8 * most <= pause <= most for pause, most in zip(pauses, documented, strict=True))
+
+
+def test_back_off_is_as_long_as_a_handler_asks_but_for_an_hour_at_most() -> None:
+    assert backoff(1, "seed", timedelta(minutes=4)) == timedelta(minutes=4)
+    assert backoff(1, "seed", timedelta(days=4)) == timedelta(hours=1)
+
+
+def test_items_that_failed_together_do_not_come_back_together() -> None:
+    pauses = {backoff(1, f"item-{n}") for n in range(100)}
+
+    assert len(pauses) > 90
+    assert backoff(1, "item-1") == backoff(1, "item-1")

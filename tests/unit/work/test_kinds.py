@@ -1,0 +1,139 @@
+"""Kinds of work: the contracts of the document, and everything that a kind may not be."""
+
+import re
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, ConfigDict
+
+from runlane.core.errors import Invalid
+from runlane.work import Kind, Lane, Payload
+from runlane.work.docs import render_kinds
+from runlane.work.kinds import (
+    DEFAULT_PRIORITY,
+    DOCUMENTED,
+    EXTRACT_ASSERTIONS,
+    RECONCILE_LIVING_WIKI,
+    RENDER_DOC,
+    Limits,
+)
+from runlane.work.states import LEASE
+
+PRIORITIES = {
+    "render_doc": 10,
+    "validate_artifacts": 8,
+    "commit_artifacts": 8,
+    "plan_extraction": 5,
+    "extract_assertions": 5,
+    "tm_resolve_slot": 8,
+    "tm_commit": 8,
+    "freshness_sweep": 1,
+}
+"""Source: Work queue, Priority."""
+
+
+class Letter(Payload):
+    to: str
+
+
+class Open(Payload):
+    model_config = ConfigDict(extra="allow")
+
+
+class Foreign(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+
+
+def test_priorities_are_those_of_the_document_and_otherwise_in_the_middle() -> None:
+    assert {kind.name: kind.priority for kind in DOCUMENTED} == {
+        kind.name: PRIORITIES.get(kind.name, DEFAULT_PRIORITY) for kind in DOCUMENTED
+    }
+    assert PRIORITIES.keys() <= {kind.name for kind in DOCUMENTED}
+
+
+def test_documented_kinds_have_different_names() -> None:
+    assert len({kind.name for kind in DOCUMENTED}) == len(DOCUMENTED) == 18
+
+
+def test_room_is_reserved_for_what_plans_and_reads() -> None:
+    reserved = {kind.name for kind in DOCUMENTED if kind.lane is Lane.EXTRACTION}
+
+    assert reserved == {"plan_extraction", "extract_assertions"}
+
+
+def test_every_documented_payload_refuses_a_field_that_it_does_not_know() -> None:
+    schemas = {kind.name: kind.payload.model_json_schema() for kind in DOCUMENTED}
+
+    assert {name for name, schema in schemas.items() if schema["additionalProperties"] is not False} == set()
+
+
+def test_the_wiki_may_take_longer_than_what_the_operator_sets_for_all() -> None:
+    defaults = Limits(max_attempts=7, timeout=timedelta(minutes=5))
+
+    assert RENDER_DOC.limits(defaults) == defaults
+    assert RECONCILE_LIVING_WIKI.limits(defaults).timeout > timedelta(hours=1)
+    assert RECONCILE_LIVING_WIKI.lease > LEASE == RENDER_DOC.lease == timedelta(seconds=300)
+
+
+def test_a_kind_may_be_tried_once_only() -> None:
+    kind = Kind(name="send_letter", payload=Letter, max_attempts=1)
+
+    assert kind.limits(Limits()).max_attempts == 1
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("name", ""),
+        ("name", "Render"),
+        ("name", "render doc"),
+        ("name", "render_doc\n"),
+        ("name", "a" * 65),
+        ("name", 7),
+        ("payload", Open),
+        ("payload", Foreign),
+        ("payload", {"to": "str"}),
+        ("lane", "general"),
+        ("priority", 1_001),
+        ("priority", 5.0),
+        ("priority", True),
+        ("lease", timedelta(0)),
+        ("lease", timedelta(hours=2)),
+        ("lease", 300),
+        ("timeout", timedelta(0)),
+        ("timeout", timedelta(days=8)),
+        ("timeout", 300),
+        ("max_attempts", 0),
+        ("max_attempts", 21),
+        ("max_attempts", "3"),
+    ],
+    ids=lambda value: str(value)[:20] if not isinstance(value, type) else value.__name__,
+)
+def test_a_kind_that_cannot_be_is_refused_with_the_field(field: str, value: object) -> None:
+    values: dict[str, Any] = {"name": "send_letter", "payload": Letter, field: value}
+
+    with pytest.raises(Invalid) as refused:
+        Kind(**values)
+
+    assert refused.value.code == "kind.contract"
+    assert refused.value.fields.keys() == {field}
+
+
+def test_all_that_is_wrong_with_a_kind_is_said_at_once() -> None:
+    with pytest.raises(Invalid) as refused:
+        Kind(name="?", payload=Letter, priority=5_000, max_attempts=0)
+
+    assert refused.value.fields.keys() == {"name", "priority", "max_attempts"}
+
+
+def test_the_page_of_the_kinds_has_every_one_with_its_fields() -> None:
+    page = render_kinds()
+
+    assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == [kind.name for kind in DOCUMENTED]
+    assert (
+        f"| `{EXTRACT_ASSERTIONS.name}` | extraction | 5 | 5 min | 30 min unless set | 3 unless set |" in page
+    )
+    assert {
+        name for kind in DOCUMENTED for name in kind.payload.model_fields if f"- `{name}`: " not in page
+    } == set()

@@ -1,0 +1,226 @@
+"""Packages that bring kinds and handlers: found once they are installed, named when one is broken.
+
+They are put where an installer would put them: modules beside a `.dist-info` folder, on the path of imports.
+"""
+
+import hashlib
+import re
+import tomllib
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Generic
+from uuid import UUID, uuid4
+
+import pytest
+
+from runlane.core.errors import Invalid
+from runlane.work import Context, FollowUp, Item, Kind, Options, Payload, Permanent, Registry
+from runlane.work.effects import Effects
+from runlane.work.failures import classify
+from runlane.work.handlers import PayloadT_co
+from runlane.work.kinds import DOCUMENTED
+from runlane.work.packages import ENTRY_POINTS, load_registry
+from tests.support.paths import ROOT
+from tests.support.work.kind_packages import Install, install_example, installing
+
+PAGE = ROOT / "docs/work-queue.md"
+PLAIN = Options()
+
+
+install = pytest.fixture(installing)
+
+
+@pytest.fixture
+def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Registry:
+    """What is known once the example is installed, which seals folders under `tmp_path`."""
+    install_example(install)
+    monkeypatch.setenv("SEALED_FOLDERS", str(tmp_path))
+    return load_registry()
+
+
+class Attempt(Generic[PayloadT_co]):
+    """One attempt whose effects can be looked at; nothing takes its item away."""
+
+    def __init__(self, registry: Registry, kind: str, payload: PayloadT_co) -> None:
+        self.effects = Effects(registry)
+        self.item = Item(uuid4(), uuid4(), kind, payload, attempt=1)
+        self.is_cancelled = False
+        self.told: list[tuple[str, int | None, int | None]] = []
+
+    async def extend_lease(self, duration: timedelta) -> bool:
+        return duration > timedelta(0)
+
+    async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
+        self.told.append((note, done, total))
+
+    def use(self, **amounts: float) -> None:
+        self.effects.use(**amounts)
+
+    def follow_up(
+        self,
+        kind: Kind[Payload],
+        payload: Payload,
+        *,
+        after: Sequence[FollowUp | UUID] = (),
+        options: Options = PLAIN,
+    ) -> FollowUp:
+        return self.effects.follow_up(kind, payload, after, options)
+
+
+async def carry_out(registry: Registry, kind: str, **fields: object) -> Attempt[Payload]:
+    checked = registry.check(kind, fields)
+    attempt = Attempt(registry, kind, registry.read(kind, checked.payload))
+    context: Context[Payload] = attempt
+    await registry.handler(kind).run(context)
+    return attempt
+
+
+def refusal() -> Invalid:
+    with pytest.raises(Invalid) as refused:
+        load_registry()
+    assert refused.value.code == "kind.package"
+    return refused.value
+
+
+def test_without_packages_the_documented_kinds_are_known() -> None:
+    assert {kind.name for kind in load_registry().kinds} == {kind.name for kind in DOCUMENTED}
+
+
+def test_example_is_found_once_it_is_installed(example: Registry) -> None:
+    own = {kind.name for kind in example.kinds} - {kind.name for kind in DOCUMENTED}
+
+    assert own == {"digest_file", "seal_folder"}
+    assert {example.handler(name).kind.name for name in own} == own
+    with pytest.raises(Invalid, match="no installed package brings a handler"):
+        example.handler("render_doc")
+
+
+async def test_example_seals_a_folder_after_the_digests_that_it_needs(
+    example: Registry, tmp_path: Path
+) -> None:
+    (tmp_path / "box").mkdir()
+    for name in ("a.txt", "b.txt"):
+        (tmp_path / "box" / name).write_text(name * 3)
+
+    first = await carry_out(example, "digest_file", folder="box", name="a.txt")
+    early = await carry_out(example, "seal_folder", folder="box")
+    for follow_up in early.effects.follow_ups:
+        last = await carry_out(
+            example,
+            follow_up.work.kind.name,
+            **example.read(follow_up.work.kind.name, follow_up.work.payload).model_dump(),
+        )
+
+    assert first.effects.usage == {"read_bytes": 15}
+    assert early.told == [("looked for digests", 1, 2)]
+    assert [follow_up.work.kind.name for follow_up in early.effects.follow_ups] == [
+        "digest_file",
+        "seal_folder",
+    ]
+    assert early.effects.follow_ups[1].after == (early.effects.follow_ups[0],)
+    assert last.effects.follow_ups == ()
+    lines = [f"{hashlib.sha256((name * 3).encode()).hexdigest()}  {name}\n" for name in ("a.txt", "b.txt")]
+    assert (tmp_path / "box/.seal").read_text() == hashlib.sha256("".join(lines).encode()).hexdigest()
+
+
+async def test_example_run_twice_leaves_what_one_run_leaves(example: Registry, tmp_path: Path) -> None:
+    (tmp_path / "box").mkdir()
+    (tmp_path / "box/a.txt").write_text("a")
+
+    for _ in range(2):
+        await carry_out(example, "digest_file", folder="box", name="a.txt")
+        await carry_out(example, "seal_folder", folder="box")
+
+    assert sorted(path.name for path in (tmp_path / "box").rglob("*")) == [
+        *(".digests", ".seal", "a.txt", "a.txt.sha256"),
+    ]
+
+
+@pytest.mark.parametrize("name", ["..", "a/b", ".digests", "", "a\n", "/etc/passwd"])
+def test_example_reads_no_file_outside_of_its_folder(example: Registry, name: str) -> None:
+    with pytest.raises(Invalid, match="does not fit digest_file"):
+        example.check("digest_file", {"folder": "box", "name": name})
+
+
+async def test_example_fails_for_good_where_there_is_no_such_folder_or_file(
+    example: Registry, tmp_path: Path
+) -> None:
+    with pytest.raises(Permanent, match="no folder box"):
+        await carry_out(example, "digest_file", folder="box", name="a.txt")
+    (tmp_path / "box").mkdir()
+    with pytest.raises(FileNotFoundError) as gone:
+        await carry_out(example, "digest_file", folder="box", name="a.txt")
+
+    assert not classify(gone.value).is_transient
+
+
+def fences(language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+
+
+async def test_package_of_the_page_is_found_and_does_its_work(install: Install) -> None:
+    (source,), (declaration,) = fences("python"), fences("toml")
+    points = tomllib.loads(declaration)["project"]["entry-points"][ENTRY_POINTS]
+    install("letter-kinds", points, letter_kinds=source)
+
+    attempt = await carry_out(load_registry(), "send_letter", letter_id="letter:1", copies=2)
+
+    assert attempt.effects.usage == {"letters": 2}
+    assert [follow_up.work.payload for follow_up in attempt.effects.follow_ups] == [
+        '{"letter_id":"letter:1"}'
+    ]
+
+
+KIND = """
+from runlane.work import Context, Kind, Payload, handler
+class Letter(Payload):
+    to: str
+SEND = Kind(name="send_letter", payload=Letter)
+@handler(SEND)
+async def send(context: Context[Letter]) -> None: ...
+def register(registry):
+    registry.declare(SEND)
+    registry.add(send)
+"""
+BROKEN = {
+    "absent": ("nowhere:register", "", "ModuleNotFoundError"),
+    "no_attribute": ("no_attribute:register", "", "AttributeError"),
+    "no_function": ("no_function:register", "register = 7", "is no function"),
+    "syntax": ("syntax:register", "def register(:", "SyntaxError"),
+    "at_import": ("at_import:register", "raise OSError('disk')", "OSError: disk"),
+    "at_registering": ("at_registering:register", "def register(registry): 1 / 0", "ZeroDivisionError"),
+    "of_two": ("of_two:register", "def register(registry, more): ...", "TypeError"),
+    "bad_kind": ("bad_kind:register", KIND.replace("send_letter", "Send"), "kind.contract"),
+    "unknown": ("unknown:register", KIND.replace("    registry.declare(SEND)\n", ""), "kind.unknown"),
+    "taken": ("taken:register", KIND.replace("send_letter", "render_doc"), "kind.doubled"),
+    "twice": ("twice:register", KIND + "    registry.add(send)\n", "kind.handler_doubled"),
+    "plain": ("plain:register", KIND.replace("async def", "def"), "kind.handler"),
+}
+
+
+@pytest.mark.parametrize("name", BROKEN)
+def test_package_that_cannot_be_used_is_named_with_the_reason(install: Install, name: str) -> None:
+    value, source, reason = BROKEN[name]
+    install("some-kinds", {name: value}, **({name: source} if source or name == "no_attribute" else {}))
+
+    error = refusal()
+
+    assert error.fields.keys() == {f"{name} (some-kinds 0.1.0)"}
+    assert reason in error.fields[f"{name} (some-kinds 0.1.0)"]
+
+
+def test_all_packages_that_cannot_be_used_are_named_at_once(install: Install) -> None:
+    install("good-kinds", {"letters": "letters:register"}, letters=KIND)
+    install("bad-kinds", {"a": "nowhere:register", "b": "elsewhere:register"})
+
+    assert refusal().fields.keys() == {"a (bad-kinds 0.1.0)", "b (bad-kinds 0.1.0)"}
+
+
+def test_two_packages_with_one_kind_are_refused(install: Install) -> None:
+    install("some-kinds", {"letters": "letters:register"}, letters=KIND)
+    install("other-kinds", {"posts": "posts:register"}, posts=KIND)
+
+    error = refusal()
+
+    assert error.fields == {"posts (other-kinds 0.1.0)": "kind.doubled: there is a kind send_letter already"}

@@ -1,0 +1,51 @@
+"""The order in which items of one call are written, for any way in which they wait for each other."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from runlane.core.errors import Invalid
+from runlane.work.enqueue import make_plan
+from runlane.work.model import NewItem
+
+EDGES = st.integers(1, 8).flatmap(
+    lambda size: st.lists(
+        st.lists(st.integers(0, size - 1), max_size=3, unique=True), min_size=size, max_size=size
+    )
+)
+
+
+def made(edges: list[list[int]]) -> list[NewItem]:
+    return [NewItem("k", "general", 5, "{}", after=tuple(after)) for after in edges]
+
+
+def can_be_worked_off(edges: list[list[int]]) -> bool:
+    """Whether all can be done one after the other, each after those that it waits for."""
+    done: set[int] = set()
+    while ready := [place for place, after in enumerate(edges) if place not in done and done >= set(after)]:
+        done.update(ready)
+    return len(done) == len(edges)
+
+
+@given(edges=EDGES)
+def test_what_is_waited_for_comes_first_and_what_can_never_begin_is_refused(edges: list[list[int]]) -> None:
+    if not can_be_worked_off(edges):
+        with pytest.raises(Invalid, match=r"wait"):
+            make_plan(made(edges))
+        return
+    plan = make_plan(made(edges))
+
+    assert sorted(plan.order) == list(range(len(edges)))
+    places = {place: n for n, place in enumerate(plan.order)}
+    assert all(places[dep] < places[place] for place, after in enumerate(edges) for dep in after)
+
+
+@given(keys=st.lists(st.sampled_from(["a", "b", None]), min_size=1, max_size=8))
+def test_one_key_is_one_item_wherever_it_is_named(keys: list[str | None]) -> None:
+    items = [NewItem("k", "general", 5, "{}", key=key) for key in keys]
+
+    plan = make_plan(items)
+
+    assert [items[first].key for first in plan.first_of] == keys
+    named = [key for key in keys if key is not None]
+    assert len(plan.order) == len(keys) - len(named) + len(set(named))

@@ -1,0 +1,189 @@
+"""Rules of the work queue: what is tried again and when, what a payload may be, what follows what."""
+
+import json
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+from hypothesis import assume, given
+from hypothesis import strategies as st
+
+from runlane.core.errors import Invalid
+from runlane.work import Context, FollowUp, Kind, Options, Payload, Registry, handler
+from runlane.work.effects import Effects
+from runlane.work.failures import BASE_DELAY, MAX_ASKED_DELAY, MAX_DELAY, backoff, classify
+from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
+
+PHRASES = st.sampled_from(
+    [
+        *("read or write conflict", "transaction can be retried", "temporarily unavailable"),
+        *("timeout", "timed out", "rate limit", "too many requests", "connection reset", "broken pipe"),
+        *("StorageError::Conflict", "StorageError::ConnectionError", "PipelineError::LeaseConflict"),
+    ]
+)
+"""Source: Work queue, Retry with Exponential Backoff."""
+
+WORD = st.characters(categories=["L", "N"]) | st.just("_")
+APART = st.sampled_from(["", " ", "\n", "(", '"', "[E7] ", "... ", "– "])
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
+    max_leaves=12,
+)
+
+
+class Anything(Payload):
+    value: object
+    note: str = "none"
+
+
+class Letter(Payload):
+    to: str
+
+
+ANYTHING = Kind(name="anything", payload=Anything)
+SEND = Kind(name="send_letter", payload=Letter)
+
+
+@handler(ANYTHING)
+async def accept(context: Context[Anything]) -> None:
+    await context.progress("accepted")
+
+
+@handler(SEND)
+async def send(context: Context[Letter]) -> None:
+    await context.progress("sent")
+
+
+def registry() -> Registry:
+    known = Registry()
+    known.declare(ANYTHING)
+    known.declare(SEND)
+    known.add(accept)
+    known.add(send)
+    return known
+
+
+@given(PHRASES, APART, APART, st.booleans())
+def test_phrase_of_the_document_is_transient_wherever_it_stands_by_itself(
+    phrase: str, before: str, behind: str, is_upper: bool
+) -> None:
+    text = f"{before}{phrase.upper() if is_upper else phrase}{behind[::-1]}"
+
+    assert classify(RuntimeError(text)).is_transient
+
+
+@given(PHRASES, st.text(WORD, max_size=5), st.text(WORD, max_size=5))
+def test_phrase_inside_of_longer_words_says_nothing(phrase: str, before: str, behind: str) -> None:
+    assume(before or behind)
+    assume(not (phrase == "rate limit" and not before and behind.lower() in ("ed", "ing", "s")))
+
+    assert not classify(RuntimeError(f"{before}{phrase}{behind}")).is_transient
+
+
+@given(PHRASES, st.sampled_from([ValueError, TypeError, KeyError, AssertionError]), st.text(max_size=20))
+def test_phrase_in_an_error_about_what_was_said_is_not_read(
+    phrase: str, kind: type[Exception], text: str
+) -> None:
+    assert not classify(kind(f"{text} {phrase}")).is_transient
+
+
+@given(st.text(max_size=200), st.booleans())
+def test_any_error_has_a_verdict_and_the_same_each_time(text: str, is_wrapped: bool) -> None:
+    error: BaseException = RuntimeError(text)
+    if is_wrapped:
+        error = BaseExceptionGroup("all", [error])
+
+    assert classify(error) == classify(error)
+
+
+@given(st.integers(1, 10**9), st.text(max_size=40), st.timedeltas(timedelta(0), timedelta(days=30)))
+def test_pause_is_between_a_first_and_a_longest_one_or_what_was_asked(
+    failures: int, seed: str, asked: timedelta
+) -> None:
+    documented = min(BASE_DELAY * 2 ** min(failures - 1, 30), MAX_DELAY)
+
+    pause, longer = backoff(failures, seed), backoff(failures, seed, asked)
+
+    assert 0.8 * documented <= pause <= documented
+    assert longer == max(pause, min(asked, MAX_ASKED_DELAY))
+
+
+@given(st.lists(st.sampled_from(list(WorkVerb)), max_size=30))
+def test_no_way_leads_out_of_done_or_cancelled_and_none_but_a_reset_out_of_failed(
+    verbs: list[WorkVerb],
+) -> None:
+    status = WORK_ITEMS.initial
+    for verb in verbs:
+        if status not in WORK_ITEMS.sources_of(verb):
+            continue
+        assert status not in WORK_ITEMS.terminal
+        assert status is not WorkStatus.FAILED or verb is WorkVerb.RESET
+        status = WORK_ITEMS.advance(status, verb)
+
+
+@given(JSON, st.none() | st.text())
+def test_payload_is_stored_as_it_was_said_or_refused(value: object, note: str | None) -> None:
+    payload = {"value": value} if note is None else {"value": value, "note": note}
+    if not is_storable(payload):
+        with pytest.raises(Invalid, match="does not fit anything"):
+            registry().check("anything", payload)
+        return
+
+    checked = registry().check("anything", payload)
+
+    assert json.loads(checked.payload) == payload
+    assert registry().check("anything", dict(reversed(payload.items()))) == checked
+    assert registry().read("anything", checked.payload) == Anything.model_validate(payload)
+
+
+def is_storable(value: object) -> bool:
+    """Whether PostgreSQL gives it back: no NUL, no half of a surrogate pair, no NaN, no more than 64 bits."""
+    match value:
+        case int():
+            return -(2**63) <= value < 2**63
+        case str():
+            return "\x00" not in value and not any("\ud800" <= each <= "\udfff" for each in value)
+        case float():
+            return value - value == 0
+        case dict():
+            return all(is_storable(key) and is_storable(each) for key, each in value.items())
+        case list():
+            return all(map(is_storable, value))
+        case _:
+            return True
+
+
+@given(st.lists(st.lists(st.integers(0, 30), max_size=4), max_size=12))
+def test_follow_ups_wait_only_for_what_is_written_before_them(wishes: list[list[int]]) -> None:
+    effects = Effects(registry())
+    for wish in wishes:
+        earlier = effects.follow_ups
+        after: list[FollowUp | UUID] = [earlier[n] if n < len(earlier) else UUID(int=n) for n in wish]
+        effects.follow_up(SEND, Letter(to="x"), after, Options())
+
+    for place, follow_up in enumerate(effects.follow_ups):
+        assert follow_up.place == place
+        assert all(each.place < place for each in follow_up.after if isinstance(each, FollowUp))
+        assert len(set(follow_up.after)) == len(follow_up.after)
+
+
+@pytest.mark.parametrize("deep", [16, 17, 300, 2_000])
+def test_payload_of_a_handler_is_as_deep_as_one_from_outside_may_be(deep: int) -> None:
+    value: object = 1
+    for _ in range(deep - 1):  # the payload itself is the first level
+        value = [value]
+
+    if deep == 16:
+        assert registry().check("anything", {"value": value}).payload
+        return
+    with pytest.raises(Invalid, match="nested deeper than 16"):
+        registry().check("anything", {"value": value})
+
+
+def test_every_number_that_would_not_come_back_is_told_by_its_place() -> None:
+    with pytest.raises(Invalid) as refused:
+        registry().check("anything", Anything(value={"a": [1, 2**63], "b": 10**400}))
+
+    said = "a number needs more than 64 bits"
+    assert refused.value.fields == {"value.a.1": said, "value.b": said}
