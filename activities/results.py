@@ -19,7 +19,7 @@ from temporalio import activity
 from activities.failures import translated
 from activities.heartbeats import beating
 from activities.job_events import events_of
-from activities.screenshots import put_pictures, unwanted
+from activities.screenshots import put_screenshots, unwanted
 from activities.staged_results import NOTHING, Found, fitting, read_bodies
 from runlane.bus import outbox
 from runlane.core.errors import Unavailable
@@ -77,7 +77,7 @@ class ResultActivities:
     def __init__(self, pool: Pool, storage: Storage) -> None:
         self._pool = pool
         self._storage = storage
-        self._pictures = storage.of_pictures()
+        self._screenshots = storage.of_screenshots()
 
     @activity.defn
     async def settle_batches(self, request: SettleInput) -> SettleResult:
@@ -104,7 +104,7 @@ class ResultActivities:
         waiting = {attempt.dispatch_id for attempt in attempts if attempt.result_id in left}
         attempts = [attempt for attempt in attempts if attempt.result_id not in left]
         found, corrupt = await read_bodies(self._storage, bodies, attempts)
-        pictures = await put_pictures(self._pictures, attempts, found)
+        screenshots = await put_screenshots(self._screenshots, attempts, found)
         async with self._pool.acquire() as conn, conn.transaction():
             locked = await finalization.lock(conn, attempts)
             merge = _Merge(conn, found, corrupt)
@@ -128,7 +128,7 @@ class ResultActivities:
                 conn, [body.result_id for body in bodies], list(endings)
             )
         await _discard(self._storage, keys)
-        await _discard(self._pictures, unwanted(pictures, decisions))
+        await _discard(self._screenshots, unwanted(screenshots, decisions))
         return SettleResult(
             again=[EndedBatch(str(i), endings[i]) for i in sorted(again | late)],
             delay_s=_delay_s(merge.failed),

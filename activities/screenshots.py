@@ -1,4 +1,4 @@
-"""Pictures of web services on their way from a staged result to their own bucket.
+"""Screenshots of web services on their way from a staged result to their own bucket.
 
 They are written before the transaction that refers to them, so that no row names an object that is not there.
 """
@@ -13,10 +13,10 @@ from runlane.storage import Storage
 from runlane.tools.screenshot import ScreenshotRecord
 
 
-async def put_pictures(
+async def put_screenshots(
     storage: Storage, attempts: Sequence[Attempt], found: Mapping[UUID, Found]
 ) -> dict[UUID, str]:
-    """Writes the picture of each attempt that brought one; answers keys by job.
+    """Writes the screenshot of each attempt that brought one; answers keys by job.
 
     An attempt has one key, so a second run writes the same object again.
     """
@@ -25,14 +25,14 @@ async def put_pictures(
         records = found[attempt.job_id].parsed.records if attempt.job_id in found else ()
         first = next(iter(records), None)
         if isinstance(first, ScreenshotRecord):
-            key = names.picture_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
+            key = names.screenshot_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
             await storage.put(key, first.png)
             keys[attempt.job_id] = key
     return keys
 
 
-def unwanted(pictures: Mapping[UUID, str], decisions: Sequence[Decision]) -> list[str]:
-    """Keys of pictures that the merge has left out.
+def unwanted(screenshots: Mapping[UUID, str], decisions: Sequence[Decision]) -> list[str]:
+    """Keys of screenshots that the merge has left out.
 
     Those of jobs that were not decided here stay: another run of the same merge may have decided them.
     """
@@ -41,4 +41,4 @@ def unwanted(pictures: Mapping[UUID, str], decisions: Sequence[Decision]) -> lis
         for decision in decisions
         if decision.summary.get("outside", 0) == decision.summary.get("records")
     }
-    return [key for job_id, key in pictures.items() if job_id in left_out]
+    return [key for job_id, key in screenshots.items() if job_id in left_out]

@@ -89,7 +89,7 @@ class SweepActivities:
         self._temporal = temporal
         self._storage = buckets.results
         self._archive = buckets.archive
-        self._pictures = buckets.results.of_pictures()
+        self._screenshots = buckets.results.of_screenshots()
         self._settling = ResultActivities(pool, buckets.results)
         self._keep = keep = bounds.keep
         self._parts: Mapping[Part, Callable[[str], Awaitable[SweepAnswer]]] = {
@@ -116,7 +116,7 @@ class SweepActivities:
             Part.STAGED_RESULTS: self._remove_results,
             Part.STAGED_OBJECTS: self._remove_objects,
             Part.UPLOADS: self._remove_uploads,
-            Part.PICTURES: self._remove_pictures,
+            Part.SCREENSHOTS: self._remove_screenshots,
             Part.AUDIT_EVENTS: self._archive_audit,
             Part.OUTBOX_DAYS: self._drop_days,
             Part.OLD_ROWS: self._prune_rows,
@@ -288,13 +288,13 @@ class SweepActivities:
         await self._storage.discard(keys)
         return _page(found, Report(len(found), len(found) - failed, failed))
 
-    async def _remove_pictures(self, cursor: str) -> SweepAnswer:
-        """Pictures that no row refers to. One of unknown age stays; a young one may be on its way."""
-        objects = await self._pictures.page(cursor, PAGE)
+    async def _remove_screenshots(self, cursor: str) -> SweepAnswer:
+        """Screenshots that no row refers to. One of unknown age stays; a young one may be on its way."""
+        objects = await self._screenshots.page(cursor, PAGE)
         async with self._pool.acquire() as conn:
             bound = await retention.days_ago(conn, self._keep.results_days)
             orphans = await staging.unreferred(conn, older(objects, bound))
-        await self._pictures.discard(orphans)
+        await self._screenshots.discard(orphans)
         return _answer(Report(len(objects), len(orphans)), objects[-1].key if len(objects) == PAGE else "")
 
     async def _archive_audit(self, _cursor: str) -> SweepAnswer:

@@ -45,7 +45,7 @@ class Resources:
     """Role runlane_system: keys, and the worker endpoints."""
     schema: MigrationCheck
     storage: Storage
-    pictures: Storage
+    screenshots: Storage
     temporal: Client
     """Connects when first used: the API serves while Temporal is away."""
     starter: Starter
@@ -105,7 +105,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             pool,
             schema,
             storage,
-            storage.of_pictures(),
+            storage.of_screenshots(),
             temporal,
             starter,
             control,

@@ -1,4 +1,4 @@
-"""The buckets: staged results and, apart from them, the pictures of web services.
+"""The buckets: staged results and, apart from them, the screenshots of web services.
 
 The `minio` client is blocking, so every call runs in a thread. Keys carry the dispatch and a random part:
 nothing is ever overwritten, and uniqueness is the database's business, not the bucket's.
@@ -172,9 +172,9 @@ class Storage:
             config.public_url or config.endpoint, config.access_key, config.secret_key, config.region
         )
 
-    def of_pictures(self) -> "Storage":
-        """The bucket of pictures on the same server."""
-        return Storage(self._config, names.PICTURES_BUCKET)
+    def of_screenshots(self) -> "Storage":
+        """The bucket of screenshots on the same server."""
+        return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
     async def ensure_bucket(self) -> None:
         """Creates the bucket if it is not there."""

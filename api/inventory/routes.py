@@ -24,7 +24,6 @@ from api.problems import problems
 from api.schemas import PageOf
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.inventory import queries as inventory_queries
-from runlane.registry.inventory.queries import find_picture, list_pictures
 from runlane.registry.inventory.triage import judge
 from runlane.storage import CorruptObject
 
@@ -85,8 +84,10 @@ async def _judge(access: Access, body: Judgement, findings: list[UUID]) -> Findi
 async def list_screenshots(
     access: ReadInventory, query: Annotated[ScreenshotQuery, Query()]
 ) -> PageOf[Screenshot]:
-    """Lists pictures of web services; sorts by `created_at` or `observed_at`."""
-    page = await list_pictures(access.conn, access.workspace_id, query.wanted, query.page)
+    """Lists screenshots of web services; sorts by `created_at` or `observed_at`."""
+    page = await inventory_queries.list_screenshots(
+        access.conn, access.workspace_id, query.wanted, query.page
+    )
     return PageOf[Screenshot].model_validate(page, from_attributes=True)
 
 
@@ -100,12 +101,12 @@ async def download_screenshot(
     opened: AppResources,
     screenshot_id: Annotated[UUID, Path(description="id of a screenshot")],
 ) -> Response:
-    """Downloads a picture."""
-    stored = await find_picture(access.conn, access.workspace_id, screenshot_id)
+    """Downloads a screenshot."""
+    stored = await inventory_queries.find_screenshot(access.conn, access.workspace_id, screenshot_id)
     try:
-        png = await opened.pictures.load(stored.key, size_bytes=stored.size_bytes, sha256=stored.sha256)
+        png = await opened.screenshots.load(stored.key, size_bytes=stored.size_bytes, sha256=stored.sha256)
     except CorruptObject as error:
-        raise Conflict("the picture cannot be read", code="screenshot.unreadable") from error
+        raise Conflict("the screenshot cannot be read", code="screenshot.unreadable") from error
     # a hostile host has drawn it: it is an image and nothing else
     headers = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
     return Response(png, media_type="image/png", headers=headers)

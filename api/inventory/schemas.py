@@ -147,7 +147,7 @@ class FindingQuery(PageQuery):
 
 
 class Screenshot(Answer):
-    """A picture that a run has taken of a web service."""
+    """A screenshot that a run has taken of a web service."""
 
     id: UUID
     run_id: UUID
@@ -164,7 +164,7 @@ class Screenshot(Answer):
 
 
 class ScreenshotQuery(PageQuery):
-    """Which pictures."""
+    """Which screenshots."""
 
     target: UUID | None = Field(None, description="id of a target")
     asset: UUID | None = Field(None, description="id of an asset")

@@ -53,7 +53,7 @@ class DemoResult:
     services: int
     urls: int
     findings: int
-    pictures: int
+    screenshots: int
     """Zero if no browser is available."""
     missing: list[str]
     unexpected: list[str]
@@ -122,7 +122,7 @@ class _Demo:
         self._client = client
         self._lab = lab
         self._platform = platform
-        self.manifest = lab.manifest.with_pictures() if has_browser(client) else lab.manifest
+        self.manifest = lab.manifest.with_screenshots() if has_browser(client) else lab.manifest
         self.found = Inventory()
 
     async def run(self, *, is_json: bool) -> DemoResult:
@@ -145,7 +145,7 @@ class _Demo:
             services=len(self.found.services),
             urls=len(self.found.urls),
             findings=len(self.found.findings),
-            pictures=len(self.found.pictures),
+            screenshots=len(self.found.screenshots),
             missing=difference.missing,
             unexpected=difference.unexpected,
             events=await self._events(),
@@ -185,9 +185,8 @@ def _print_report(result: DemoResult, found: Inventory, manifest: Manifest) -> N
     expected = manifest.inventory()
     note(f"Run {result.run_id} {result.status} after {result.seconds} s.")
     note(f"  {'':<12} {'found':>6} {'expected':>9}")
-    for name in ("assets", "services", "web", "urls", "findings", "pictures"):
-        label = "screenshots" if name == "pictures" else name
-        note(f"  {label:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
+    for name in ("assets", "services", "web", "urls", "findings", "screenshots"):
+        note(f"  {name:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
     note(f"  {'jobs':<12} {', '.join(f'{number} {status}' for status, number in result.jobs.items())}")
     note(f"  {'events':<12} {sum(result.events.values())} of {len(result.events)} types")
     for each in result.missing:

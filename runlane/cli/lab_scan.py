@@ -6,7 +6,7 @@ from runlane.lab.manifest import (
     Manifest,
     asset_key,
     finding_key,
-    picture_key,
+    screenshot_key,
     service_key,
     url_key,
     web_key,
@@ -34,7 +34,7 @@ def start_scan(client: ApiClient, manifest: Manifest, resolver: str, *, name: st
         "findings": {"default_logins": True},
     }
     body: Json = {
-        "definition": _with_pictures() if manifest.pictures else DEFINITION,
+        "definition": _with_screenshots() if manifest.screenshots else DEFINITION,
         "targets": [target_id(client, manifest)],
         "name": name,
         "config": config,
@@ -64,13 +64,13 @@ def read_inventory(client: ApiClient, manifest: Manifest) -> Inventory:
         inventory.urls.add(url_key(str(url["url"])))
     for finding in client.items("/v1/findings", query):
         inventory.findings.add(finding_key(str(finding["check_id"]), str(finding["url"])))
-    if manifest.pictures:
-        for picture in client.items("/v1/screenshots", query):
-            inventory.pictures.add(picture_key(str(picture["url"])))
+    if manifest.screenshots:
+        for screenshot in client.items("/v1/screenshots", query):
+            inventory.screenshots.add(screenshot_key(str(screenshot["url"])))
     return inventory
 
 
-def _with_pictures() -> Json:
+def _with_screenshots() -> Json:
     definition = BUILTIN[DEFINITION].as_json()
-    step = {"name": "Pictures", "run": "screenshot", "needs": ["http"]}
-    return {**definition, "jobs": {**get_field(definition, "jobs", Json), "pictures": step}}
+    step = {"name": "Screenshots", "run": "screenshot", "needs": ["http"]}
+    return {**definition, "jobs": {**get_field(definition, "jobs", Json), "screenshots": step}}

@@ -87,8 +87,8 @@ RESULTS_BUCKET: Final = "job-results"
 """Bucket of staged results. Source: Job registry, Results."""
 AUDIT_BUCKET: Final = "audit-archive"
 """Bucket of audit events that have left the database."""
-PICTURES_BUCKET: Final = "screenshots"
-"""Bucket of the pictures that runs have taken; they stay as long as their rows."""
+SCREENSHOTS_BUCKET: Final = "screenshots"
+"""Bucket of the screenshots that runs have taken; they stay as long as their rows."""
 
 # Labels of containers
 CONTAINER_HOME: Final = "runlane.home"
@@ -373,8 +373,8 @@ def integration_of(workflow_id: str) -> UUID:
     return UUID(workflow_id.removeprefix(DELIVER_PREFIX))
 
 
-def picture_key(workspace_id: UUID, run_id: UUID, job_id: UUID, attempt: int) -> str:
-    """Key of the picture that one attempt has taken."""
+def screenshot_key(workspace_id: UUID, run_id: UUID, job_id: UUID, attempt: int) -> str:
+    """Key of the screenshot that one attempt has taken."""
     return f"{workspace_id}/{run_id}/{job_id}-{attempt}.png"
 
 

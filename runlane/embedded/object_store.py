@@ -13,7 +13,7 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import PROBE_TIMEOUT_S, Site, check_listening, server_environment
 from runlane.embedded.state import LOOPBACK
 
-BUCKETS: Final = (names.RESULTS_BUCKET, names.PICTURES_BUCKET)
+BUCKETS: Final = (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET)
 
 
 _HALF_WRITTEN: Final = ".tmp.*"

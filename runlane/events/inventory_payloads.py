@@ -63,7 +63,7 @@ class AssetCertificateExpired(Payload):
 
 
 class AssetScreenshotCaptured(Payload):
-    """There is a picture of what a service shows."""
+    """There is a screenshot of what a service shows."""
 
     service_id: UUID
     asset_id: UUID

@@ -68,11 +68,11 @@ class Inventory:
     web: set[str] = field(default_factory=set)
     urls: set[str] = field(default_factory=set)
     findings: set[str] = field(default_factory=set)
-    pictures: set[str] = field(default_factory=set)
+    screenshots: set[str] = field(default_factory=set)
 
     def keys(self) -> set[str]:
         """Every key of every kind."""
-        return self.assets | self.services | self.web | self.urls | self.findings | self.pictures
+        return self.assets | self.services | self.web | self.urls | self.findings | self.screenshots
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +91,12 @@ class Manifest:
     web: tuple[WebService, ...]
     urls: tuple[FoundUrl, ...]
     findings: tuple[Finding, ...]
-    pictures: tuple[str, ...] = ()
-    """URLs of which a scan must take a picture; none where there is no browser."""
+    screenshots: tuple[str, ...] = ()
+    """URLs of which a scan must take a screenshot; none where there is no browser."""
 
-    def with_pictures(self) -> "Manifest":
-        """What a scan must find that also takes a picture of every web service."""
-        return replace(self, pictures=tuple(each.url for each in self.web))
+    def with_screenshots(self) -> "Manifest":
+        """What a scan must find that also takes a screenshot of every web service."""
+        return replace(self, screenshots=tuple(each.url for each in self.web))
 
     @property
     def port_list(self) -> str:
@@ -111,7 +111,7 @@ class Manifest:
             web={web_key(each.url, each.status) for each in self.web},
             urls={url_key(each.url) for each in self.urls},
             findings={finding_key(each.check, each.url) for each in self.findings},
-            pictures={picture_key(url) for url in self.pictures},
+            screenshots={screenshot_key(url) for url in self.screenshots},
         )
 
     def to_json(self) -> dict[str, object]:
@@ -135,7 +135,7 @@ def compare(manifest: Manifest, inventory: Inventory) -> Difference:
     """Compares what was found with the truth."""
     truth, found = manifest.inventory().keys(), inventory.keys()
     # The headless shell renders the page behind a login prompt; full Chromium does not.
-    optional = {picture_key(each.url) for each in manifest.web if each.status == HTTPStatus.UNAUTHORIZED}
+    optional = {screenshot_key(each.url) for each in manifest.web if each.status == HTTPStatus.UNAUTHORIZED}
     return Difference(missing=sorted(truth - found - optional), unexpected=sorted(found - truth))
 
 
@@ -164,6 +164,6 @@ def finding_key(check: str, url: str) -> str:
     return f"finding {check} {url}"
 
 
-def picture_key(url: str) -> str:
-    """`picture http://app.lab.test:8080/`."""
-    return f"picture {url}"
+def screenshot_key(url: str) -> str:
+    """`screenshot http://app.lab.test:8080/`."""
+    return f"screenshot {url}"

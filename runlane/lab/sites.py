@@ -15,7 +15,7 @@ def _env_file(*lines: str) -> Page:
 
 
 def _icon(number: int) -> bytes:
-    """A picture of one grey pixel; each number has its own hash."""
+    """A screenshot of one grey pixel; each number has its own hash."""
     size, pixel = b"\x01\x00\x01\x00", bytes((number, number, number, 255))
     head = (
         b"\x00\x00\x01\x00\x01\x00\x01\x01\x00\x00" + size[:2] + b"\x20\x00\x30\x00\x00\x00\x16\x00\x00\x00"

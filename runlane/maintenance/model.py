@@ -32,7 +32,7 @@ class Part(StrEnum):
     STAGED_RESULTS = "staged_results"
     STAGED_OBJECTS = "staged_objects"
     UPLOADS = "uploads"
-    PICTURES = "pictures"
+    SCREENSHOTS = "screenshots"
     AUDIT_EVENTS = "audit_events"
     OUTBOX_DAYS = "outbox_days"
     OLD_ROWS = "old_rows"
@@ -109,9 +109,9 @@ _ALL: Final = (
         at=3 * HOUR + 20 * MINUTE,
     ),
     Sweep(
-        "pictures",
+        "screenshots",
         DAY,
-        (Part.PICTURES,),
+        (Part.SCREENSHOTS,),
         "removes screenshots whose runs are gone, or that were never merged",
         at=3 * HOUR + 30 * MINUTE,
     ),

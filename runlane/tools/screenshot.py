@@ -1,4 +1,4 @@
-"""Pictures of web services. Sample: `{"url": "https://a.example.com/", "png": "iVBORw0…"}` (base64)."""
+"""Screenshots of web services. Sample: `{"url": "https://a.example.com/", "png": "iVBORw0…"}` (base64)."""
 
 import base64
 import binascii
@@ -11,10 +11,10 @@ from typing import Final
 from runlane.tools.records import Fields, MalformedRecord
 
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
-"""A larger picture is refused; one of 1280 by 800 pixels rarely has a quarter of that."""
+"""A larger screenshot is refused; one of 1280 by 800 pixels rarely has a quarter of that."""
 
 MAX_SIDE: Final = 16_384
-"""Pixels of width or height: what shows pictures must not be asked for gigabytes by their header."""
+"""Pixels of width or height: what shows screenshots must not be asked for gigabytes by their header."""
 
 _SIGNATURE: Final = b"\x89PNG\r\n\x1a\n"
 _HEADER: Final = struct.Struct(">I4sII")
@@ -22,7 +22,7 @@ _HEADER: Final = struct.Struct(">I4sII")
 
 @dataclass(frozen=True, slots=True)
 class ScreenshotRecord:
-    """The picture of one web service. One for each job; the picture itself is kept as an object."""
+    """The screenshot of one web service. One for each job; the screenshot itself is kept as an object."""
 
     url: str
     host: str
@@ -34,7 +34,7 @@ class ScreenshotRecord:
 
 
 def parse(raw: object) -> ScreenshotRecord:
-    """Reads one record. The picture is looked at as far as its header.
+    """Reads one record. The screenshot is looked at as far as its header.
 
     Raises:
         MalformedRecord: see there.

@@ -17,11 +17,11 @@ from runlane.scanner.containers.engine import Engine
 from runlane.storage import Storage
 
 _AT_ONCE: Final = Retention(results_days=0)
-_PARTS: Final = (Part.STAGED_RESULTS, Part.STAGED_OBJECTS, Part.PICTURES)
+_PARTS: Final = (Part.STAGED_RESULTS, Part.STAGED_OBJECTS, Part.SCREENSHOTS)
 
 _REFERRED: Final[Mapping[str, str]] = {
     "results": "SELECT object_key FROM job_results WHERE object_key IS NOT NULL",
-    "pictures": "SELECT object_key FROM screenshots",
+    "screenshots": "SELECT object_key FROM screenshots",
 }
 
 
@@ -93,7 +93,7 @@ async def unreferred_objects(pool: Pool, storage: Storage) -> list[str]:
 
 
 def _buckets(storage: Storage) -> dict[str, Storage]:
-    return {"results": storage, "pictures": storage.of_pictures()}
+    return {"results": storage, "screenshots": storage.of_screenshots()}
 
 
 async def _referred(pool: Pool, name: str) -> set[str]:

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 BASE = "127.21.0.0/24"
 DEMO_KEYS = [
-    "run_id", "status", "seconds", "jobs", "assets", "services", "urls", "findings", "pictures", "missing",
+    "run_id", "status", "seconds", "jobs", "assets", "services", "urls", "findings", "screenshots", "missing",
     "unexpected", "events",
 ]  # fmt: skip
 

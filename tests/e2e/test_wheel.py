@@ -53,4 +53,4 @@ def test_installed_demo_runs_inside_another_application(installed_bin: Path, tmp
 
     result = json.loads(output)
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
-    assert result["pictures"] == 0
+    assert result["screenshots"] == 0

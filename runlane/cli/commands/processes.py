@@ -120,7 +120,7 @@ async def migrate_database(settings: "Settings") -> None:
     if settings.s3_endpoint:
         storage = Storage(StorageConfig(**settings.bucket))
         await storage.ensure_bucket()
-        await storage.of_pictures().ensure_bucket()
+        await storage.of_screenshots().ensure_bucket()
 
 
 async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:

@@ -12,7 +12,7 @@ from runlane.db.connection import Connection
 from runlane.registry.inventory.findings import merge_findings
 from runlane.registry.inventory.observations import Announce, Ledger, MergeJob, MergeSummary
 from runlane.registry.inventory.ports import merge_ports
-from runlane.registry.inventory.screenshots import merge_pictures
+from runlane.registry.inventory.screenshots import merge_screenshots
 from runlane.registry.inventory.subdomains import merge_subdomains
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.inventory.urls import merge_urls
@@ -33,7 +33,7 @@ MERGES: Final[Mapping[Category, Callable[[Connection, Sequence[MergeJob], Ledger
             Category.HTTP_PROBE: merge_web,
             Category.URL_DISCOVERY: merge_urls,
             Category.VULNERABILITIES: merge_findings,
-            Category.SCREENSHOT: merge_pictures,
+            Category.SCREENSHOT: merge_screenshots,
             Category.BENCH: _merge_nothing,
         }
     )

@@ -1,6 +1,6 @@
 """What a person reads of the inventory: assets, services, URLs, findings; what is gone only if asked for.
 
-What a person reads of the pictures that runs have taken.
+What a person reads of the screenshots that runs have taken.
 """
 
 from collections.abc import Sequence
@@ -137,7 +137,7 @@ def _technologies() -> ColumnElement[list[str]]:
     )
 
 
-PICTURE_ORDERS: Final[Orders] = {
+SCREENSHOT_ORDERS: Final[Orders] = {
     "created_at": (screenshots.c.id,),
     "observed_at": (screenshots.c.observed_at, screenshots.c.id),
 }
@@ -145,18 +145,18 @@ _HIDDEN: Final = frozenset({"workspace_id", "object_key", "sha256"})
 
 
 @dataclass(frozen=True, slots=True)
-class StoredPicture:
-    """Where a picture is, and what it must be."""
+class StoredScreenshot:
+    """Where a screenshot is, and what it must be."""
 
     key: str
     size_bytes: int
     sha256: bytes
 
 
-async def list_pictures(
+async def list_screenshots(
     conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
 ) -> Page[dict[str, object]]:
-    """Pictures of a workspace with the asset's name as `host`; `wanted.run_id` is the run that took them."""
+    """Screenshots of a workspace with the asset's name as `host`; `wanted.run_id` is the run that took them."""
     columns = [column for column in screenshots.c if column.name not in _HIDDEN]
     of_service = (asset_services.c.workspace_id == screenshots.c.workspace_id) & (
         asset_services.c.id == screenshots.c.service_id
@@ -177,20 +177,20 @@ async def list_pictures(
     ):
         if value is not None:
             statement = statement.where(column == value)
-    return await fetch_page(conn, statement, PICTURE_ORDERS, page)
+    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page)
 
 
-async def find_picture(conn: Connection, workspace_id: UUID, picture_id: UUID) -> StoredPicture:
-    """Where a picture is.
+async def find_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UUID) -> StoredScreenshot:
+    """Where a screenshot is.
 
     Raises:
         NotFound: `screenshot.not_found`.
     """
     columns = (screenshots.c.object_key, screenshots.c.size_bytes, screenshots.c.sha256)
     statement = select(*columns).where(
-        screenshots.c.workspace_id == workspace_id, screenshots.c.id == picture_id
+        screenshots.c.workspace_id == workspace_id, screenshots.c.id == screenshot_id
     )
     row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such screenshot", code="screenshot.not_found")
-    return StoredPicture(*row)
+    return StoredScreenshot(*row)

@@ -1,4 +1,4 @@
-"""Merge of pictures: what a run saw of a web service. The pictures themselves are objects, written before."""
+"""Merge of screenshots: what a run saw of a web service. The screenshots themselves are objects, written before."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -30,8 +30,8 @@ RETURNING o.job_id, old.id IS NULL AS is_new
 """
 
 
-async def merge_pictures(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges the first picture of each job, if it is of a service of the job's own asset."""
+async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
+    """Merges the first screenshot of each job, if it is of a service of the job's own asset."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     taken: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}
@@ -53,7 +53,7 @@ async def merge_pictures(conn: Connection, jobs: Sequence[MergeJob], ledger: Led
 
 
 def _row(job: MergeJob, service_id: UUID, record: ScreenshotRecord) -> tuple[object, ...]:
-    key = names.picture_key(job.workspace_id, job.run_id, job.job_id, job.attempt)
+    key = names.screenshot_key(job.workspace_id, job.run_id, job.job_id, job.attempt)
     ids = (job.workspace_id, job.run_id, service_id, job.job_id)
     size = (len(record.png), record.sha256, record.width, record.height)
     return (*ids, record.url, key, *size, job.observed_at)

@@ -1,4 +1,4 @@
-"""chromium: a picture of a web service as a browser shows it.
+"""chromium: a screenshot of a web service as a browser shows it.
 
 The browser is told that one name leads to one address and that no other name or address leads anywhere, so a
 page can make it contact nothing but its own host: no redirect, image or script leads it elsewhere.
@@ -26,7 +26,7 @@ from runlane.tools.adapters.jobs import BadTarget, web_url
 from runlane.tools.adapters.options import Options, integer
 from runlane.tools.screenshot import MAX_PNG_BYTES
 
-_PICTURE: Final = "page.png"
+_SCREENSHOT: Final = "page.png"
 _TRANSIENT_ERRORS: Final = re.compile(
     r"net::ERR_(CONNECTION_|NETWORK_|SOCKET_|ADDRESS_|INTERNET_|TIMED_OUT|EMPTY_RESPONSE"
     r"|INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|FAILED)"
@@ -41,8 +41,8 @@ _BACKGROUND_FEATURES: Final = (
 _FAILED: Final = "] Page load failed: "
 
 
-def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Command, Reader]:
-    """One page with a fresh profile; the picture lies in the private folder."""
+def take_screenshot(job: ToolJob, options: Options, place: Workplace) -> tuple[Command, Reader]:
+    """One page with a fresh profile; the screenshot lies in the private folder."""
     url = web_url(job)
     if job.address is None:
         raise BadTarget("an address is needed")
@@ -60,19 +60,19 @@ def take_picture(job: ToolJob, options: Options, place: Workplace) -> tuple[Comm
         f"--host-resolver-rules=MAP {job.host} {address},MAP * ~NOTFOUND",
         f"--user-data-dir={place.folder}/profile",
         f"--disk-cache-size={16 * 1024 * 1024}",
-        f"--screenshot={place.folder}/{_PICTURE}",
+        f"--screenshot={place.folder}/{_SCREENSHOT}",
         f"--window-size={width},{height}",
         f"--timeout={options.whole('page_s', 20) * 1_000}",
         *("--", url),
     )
     # Full Chromium does not exit once a page has started a download.
-    done_markers = (_FAILED.encode(), f"bytes written to file {place.folder}/{_PICTURE}".encode())
+    done_markers = (_FAILED.encode(), f"bytes written to file {place.folder}/{_SCREENSHOT}".encode())
     # It also creates a Unix socket in TMPDIR and aborts if that path exceeds about 100 bytes. The working
     # directory is the private folder, so a relative path is always short enough.
-    return Command(argv, output=_PICTURE, env={"TMPDIR": "."}, done_markers=done_markers), _Picture(url)
+    return Command(argv, output=_SCREENSHOT, env={"TMPDIR": "."}, done_markers=done_markers), _Screenshot(url)
 
 
-class _Picture:
+class _Screenshot:
     def __init__(self, url: str) -> None:
         self._url = url
 
@@ -83,12 +83,12 @@ class _Picture:
         coverage = {"url": self._url}
         failure = ended.stderr.rpartition(_FAILED)[2].split("\n")[0] if _FAILED in ended.stderr else None
         if failure is not None and not _TRANSIENT_ERRORS.match(failure):
-            return Conclusion(complete=True, coverage=coverage, note=f"no picture: {failure[:100]}")
+            return Conclusion(complete=True, coverage=coverage, note=f"no screenshot: {failure[:100]}")
         if ended.code or not ended.output:
-            return Conclusion(failure=failure or f"exit code {ended.code}, no picture")
+            return Conclusion(failure=failure or f"exit code {ended.code}, no screenshot")
         if len(ended.output) > MAX_PNG_BYTES:
             return Conclusion(
-                complete=True, reachable=True, coverage=coverage, note="the picture is too large"
+                complete=True, reachable=True, coverage=coverage, note="the screenshot is too large"
             )
         record = {"url": self._url, "png": base64.b64encode(ended.output).decode()}
         return Conclusion(complete=True, reachable=True, coverage=coverage, records=(record,))
@@ -104,7 +104,7 @@ ADAPTER: Final = Adapter(
         ),
     ),
     schema={"width": integer(200, 4_000), "height": integer(200, 4_000), "page_s": integer(1, 60)},
-    way=Each((take_picture,)),
+    way=Each((take_screenshot,)),
     silence_s=60,
     address_space_bytes=None,
 )

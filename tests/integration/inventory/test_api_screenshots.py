@@ -1,4 +1,4 @@
-"""Pictures as the API gives them: a list, and each as the PNG that was taken."""
+"""Screenshots as the API gives them: a list, and each as the PNG that was taken."""
 
 import base64
 import json
@@ -22,23 +22,23 @@ pytestmark = pytest.mark.integration
 URL = "http://app.lab.test:8080/"
 
 
-async def take_picture(inventory: World, settings: Settings) -> Storage:
+async def take_screenshot(inventory: World, settings: Settings) -> Storage:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await inventory.merge(Category.PORTS_SCANNER, inventory.job(Category.PORTS_SCANNER, scan))
-    picture = {"url": URL, "png": base64.b64encode(png()).decode()}
-    job = inventory.job(Category.SCREENSHOT, picture, minute=1)
-    pictures = Storage(StorageConfig(**settings.bucket)).of_pictures()
-    await pictures.ensure_bucket()
-    await pictures.put(names.picture_key(job.workspace_id, job.run_id, job.job_id, 1), png())
+    screenshot = {"url": URL, "png": base64.b64encode(png()).decode()}
+    job = inventory.job(Category.SCREENSHOT, screenshot, minute=1)
+    screenshots = Storage(StorageConfig(**settings.bucket)).of_screenshots()
+    await screenshots.ensure_bucket()
+    await screenshots.put(names.screenshot_key(job.workspace_id, job.run_id, job.job_id, 1), png())
     await inventory.merge(Category.SCREENSHOT, job)
-    return pictures
+    return screenshots
 
 
-async def test_pictures_are_listed_and_given_to_their_workspace_alone(
+async def test_screenshots_are_listed_and_given_to_their_workspace_alone(
     api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
     inventory = await World.make(pool)
-    await take_picture(inventory, settings)
+    await take_screenshot(inventory, settings)
 
     async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as stranger:
         (row,) = (await owner.http.get("/v1/screenshots")).json()["items"]
@@ -67,11 +67,11 @@ async def test_pictures_are_listed_and_given_to_their_workspace_alone(
     assert_problem(refused, 404, "screenshot.not_found")
 
 
-async def test_picture_is_saved_to_a_new_file(
+async def test_screenshot_is_saved_to_a_new_file(
     api: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
     inventory = await World.make(pool)
-    await take_picture(inventory, settings)
+    await take_screenshot(inventory, settings)
     async with api.caller_of(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
         listed = await terminal.run("screenshot", "list", "--json")
@@ -84,13 +84,13 @@ async def test_picture_is_saved_to_a_new_file(
     assert (tmp_path / "page.png").read_bytes() == png()
 
 
-async def test_picture_that_is_not_the_one_that_was_merged_is_not_given(
+async def test_screenshot_that_is_not_the_one_that_was_merged_is_not_given(
     api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
     inventory = await World.make(pool)
-    pictures = await take_picture(inventory, settings)
+    screenshots = await take_screenshot(inventory, settings)
     row = await inventory.row("SELECT id, object_key FROM screenshots WHERE workspace_id = $1")
-    await pictures.put(row["object_key"], png(b"else"))
+    await screenshots.put(row["object_key"], png(b"else"))
 
     async with api.caller_of(inventory.workspace_id) as owner:
         answer = await owner.http.get(f"/v1/screenshots/{row['id']}/image")

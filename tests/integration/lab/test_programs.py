@@ -27,7 +27,7 @@ from runlane.scanner.tool_detection import Toolbox, find_tools
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import Each, ToolJob, Workplace
-from runlane.tools.adapters.chromium import take_picture
+from runlane.tools.adapters.chromium import take_screenshot
 from runlane.tools.adapters.options import Options
 from runlane.tools.ports_scanner import PortRecord
 from runlane.tools.screenshot import ScreenshotRecord
@@ -103,7 +103,7 @@ def ports_of(member: Member) -> dict[int, PortRecord]:
     return {record.port: record for record in parsed.records if isinstance(record, PortRecord)}
 
 
-def pictures_of(member: Member) -> list[ScreenshotRecord]:
+def screenshots_of(member: Member) -> list[ScreenshotRecord]:
     parsed = parse_records(Category.SCREENSHOT, [orjson.loads(text) for text in member.records])
     assert parsed.quarantined == 0
     return [record for record in parsed.records if isinstance(record, ScreenshotRecord)]
@@ -161,15 +161,15 @@ async def test_cancelled_nmap_dies(nmap: ProgramHost) -> None:
     assert not any(found.startswith(mark) for _, found in marked_processes())
 
 
-async def test_browser_takes_a_picture_of_each_service(browser: ProgramHost, lab: Lab) -> None:
+async def test_browser_takes_a_screenshot_of_each_service(browser: ProgramHost, lab: Lab) -> None:
     web = {each.url: each for each in lab.manifest.web if "lab.test:18443" in each.url or "app." in each.url}
     targets = {url: {"host": url.split("/")[2].split(":")[0], "url": url} for url in web}
 
     members = await run(batch_of(browser, "screenshot", targets, resolver=lab.resolver))
 
     for url, member in members.items():
-        (picture,) = pictures_of(member)
-        assert (picture.url, picture.width, picture.height) == (url, 1280, 800)
+        (screenshot,) = screenshots_of(member)
+        assert (screenshot.url, screenshot.width, screenshot.height) == (url, 1280, 800)
         assert (member.outcome, member.complete, member.error) == (Outcome.COMPLETED, True, None)
     assert len(targets) >= 3
     assert list(browser.folder.iterdir()) == []
@@ -184,7 +184,9 @@ async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: P
 
     members = await run(batch_of(browser, "screenshot", targets, resolver=lab.resolver))
 
-    assert {name: [picture.url for picture in pictures_of(member)] for name, member in members.items()} == {
+    assert {
+        name: [screenshot.url for screenshot in screenshots_of(member)] for name, member in members.items()
+    } == {
         "name": [named],
         "address": [literal],
     }
@@ -230,8 +232,8 @@ async def test_hostile_page_cannot_make_the_browser_contact_anybody_else(browser
             members = await run(batch_of(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
 
     assert other.connections == 0
-    assert [len(pictures_of(members[name])) for name in ("lures", "away")] == [1, 0]
-    assert members["away"].error == "no picture: net::ERR_NAME_NOT_RESOLVED"
+    assert [len(screenshots_of(members[name])) for name in ("lures", "away")] == [1, 0]
+    assert members["away"].error == "no screenshot: net::ERR_NAME_NOT_RESOLVED"
 
 
 @pytest.mark.slow
@@ -256,8 +258,8 @@ async def test_page_that_cannot_be_displayed_completes_its_job(browser: ProgramH
         replies, Outcome.COMPLETED
     )
     for member in members.values():
-        assert pictures_of(member) or "net::ERR_" in (member.error or "")
-    assert pictures_of(members["/embedded-download"])
+        assert screenshots_of(member) or "net::ERR_" in (member.error or "")
+    assert screenshots_of(members["/embedded-download"])
 
 
 @pytest.mark.slow
@@ -265,7 +267,7 @@ async def test_browser_makes_no_background_connections(browser: ProgramHost, tmp
     log_path = tmp_path / "network.json"
     async with serve_http(lambda _: page("Welcome")) as server:
         job = ToolJob("a", "front.test", server.host, url=f"http://front.test:{server.port}/")
-        command, _ = take_picture(job, Options(), Workplace(str(tmp_path)))
+        command, _ = take_screenshot(job, Options(), Workplace(str(tmp_path)))
         argv = (browser.paths[CHROMIUM.name], f"--log-net-log={log_path}", *command.argv[1:])
         env = {"HOME": str(tmp_path), "PATH": os.defpath}
         await asyncio.to_thread(subprocess.run, argv, env=env, check=True, timeout=WAIT_S)
@@ -293,7 +295,7 @@ async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None
     assert not any(found.startswith(batch._spec.mark) for _, found in marked_processes())
 
 
-async def test_service_that_is_gone_is_no_picture_but_a_failure(browser: ProgramHost) -> None:
+async def test_service_that_is_gone_is_no_screenshot_but_a_failure(browser: ProgramHost) -> None:
     targets = {"a": {"host": f"{NETWORK}.11", "url": f"http://{NETWORK}.11:18999/"}}
 
     member = (await run(batch_of(browser, "screenshot", targets)))["a"]

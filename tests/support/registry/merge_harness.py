@@ -164,6 +164,6 @@ def png(filling: bytes = b"") -> bytes:
     return b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + filling
 
 
-def picture(url: str, filling: bytes = b"") -> dict[str, object]:
-    """The record of a picture of a page."""
+def screenshot(url: str, filling: bytes = b"") -> dict[str, object]:
+    """The record of a screenshot of a page."""
     return {"url": url, "png": base64.b64encode(png(filling)).decode()}

@@ -2,7 +2,7 @@
 
 from runlane.tools import Category
 
-PICTURE, PORTS = Category.SCREENSHOT, Category.PORTS_SCANNER
+SCREENSHOT, PORTS = Category.SCREENSHOT, Category.PORTS_SCANNER
 URL = "http://app.lab.test:8080/"
 
 ORIGIN = "http://app.lab.test:8080/"

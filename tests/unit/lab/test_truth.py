@@ -222,8 +222,8 @@ def test_unknown_scenario_is_refused_with_the_known_ones() -> None:
 
 
 def test_only_screenshots_of_login_prompts_are_optional(full: Manifest) -> None:
-    manifest = full.with_pictures()
+    manifest = full.with_screenshots()
 
     missing = compare(manifest, full.inventory()).missing
 
-    assert manifest.inventory().pictures - set(missing) == {"picture http://admin.lab.test:18080/"}
+    assert manifest.inventory().screenshots - set(missing) == {"screenshot http://admin.lab.test:18080/"}

@@ -1,4 +1,4 @@
-"""What lines and pictures of foreign programs mean, and that no line breaks a reader."""
+"""What lines and screenshots of foreign programs mean, and that no line breaks a reader."""
 
 import base64
 import json
@@ -236,8 +236,8 @@ def test_browser_contacts_its_own_host_at_the_judged_address_and_nothing_else() 
     assert command.output == "page.png"
 
 
-def test_picture_is_a_record_and_an_error_page_is_none() -> None:
-    _, reader = chromium.take_picture(APP, Options(), PLACE)
+def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
+    _, reader = chromium.take_screenshot(APP, Options(), PLACE)
 
     taken = reader.conclude(Ended(0, "", PNG))
     away = reader.conclude(Ended(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
@@ -246,7 +246,7 @@ def test_picture_is_a_record_and_an_error_page_is_none() -> None:
     assert parse_records(Category.SCREENSHOT, taken.records).quarantined == 0
     assert (away.complete, away.records, away.failure) == (True, (), None)
     assert refused.failure == "net::ERR_CONNECTION_REFUSED"
-    assert reader.conclude(Ended(0, "", None)).failure == "exit code 0, no picture"
+    assert reader.conclude(Ended(0, "", None)).failure == "exit code 0, no screenshot"
 
 
 @pytest.mark.parametrize(
@@ -261,12 +261,12 @@ def test_picture_is_a_record_and_an_error_page_is_none() -> None:
         "A" * (screenshot.MAX_PNG_BYTES * 2),
     ],
 )
-def test_picture_that_is_none_is_malformed(png: object) -> None:
+def test_screenshot_that_is_none_is_malformed(png: object) -> None:
     with pytest.raises(MalformedRecord, match=r"^png: "):
         screenshot.parse({"url": "http://app.lab.test/", "png": png})
 
 
-def test_large_picture_is_not_cut_on_its_way() -> None:
+def test_large_screenshot_is_not_cut_on_its_way() -> None:
     png = PNG + b"x" * 300_000
 
     record = screenshot.parse({"url": "http://app.lab.test/", "png": base64.b64encode(png).decode()})
@@ -278,6 +278,6 @@ def test_large_picture_is_not_cut_on_its_way() -> None:
 def test_browser_sandbox_is_disabled_only_for_root(monkeypatch: pytest.MonkeyPatch, user_id: int) -> None:
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    command, _ = chromium.take_picture(APP, Options(), PLACE)
+    command, _ = chromium.take_screenshot(APP, Options(), PLACE)
 
     assert ("--no-sandbox" in command.argv) is (user_id == 0)

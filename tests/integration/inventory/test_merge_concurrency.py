@@ -12,7 +12,7 @@ from runlane.registry.inventory.merge import merge
 from runlane.registry.inventory.observations import MergeJob
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.tools import Category
-from tests.support.registry.merge_harness import TOOL_OF, World, at, picture, untold
+from tests.support.registry.merge_harness import TOOL_OF, World, at, screenshot, untold
 
 pytestmark = pytest.mark.integration
 
@@ -87,7 +87,7 @@ def some_record(dice: random.Random, category: Category, host: str) -> dict[str,
             url = origin + dice.choice("abc")
             return {"url": url, "status": status, "depth": dice.randint(0, 3), "source": "link"}
         case Category.SCREENSHOT:
-            return picture(origin, dice.choice((b"x", b"y")))
+            return screenshot(origin, dice.choice((b"x", b"y")))
         case _:
             url, severity = origin + dice.choice("ab"), dice.choice(("low", "high"))
             return {"check": "exposed-git", "name": "n", "severity": severity, "url": url}

@@ -1,12 +1,12 @@
-"""Pictures of web services: a row for each job, and the object that it refers to."""
+"""Screenshots of web services: a row for each job, and the object that it refers to."""
 
 import pytest
 import pytest_asyncio
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from tests.support.registry.merge_harness import World, at, picture, png
-from tests.support.scanner.scan_records import PICTURE, PORTS, URL
+from tests.support.registry.merge_harness import World, at, png, screenshot
+from tests.support.scanner.scan_records import PORTS, SCREENSHOT, URL
 
 pytestmark = pytest.mark.integration
 
@@ -21,11 +21,11 @@ async def merge_harness(pool: Pool) -> World:
     return world
 
 
-async def test_picture_is_a_row_of_its_service_and_run(merge_harness: World) -> None:
-    job = merge_harness.job(PICTURE, picture(URL), minute=1)
+async def test_screenshot_is_a_row_of_its_service_and_run(merge_harness: World) -> None:
+    job = merge_harness.job(SCREENSHOT, screenshot(URL), minute=1)
 
-    merged = await merge_harness.merge(PICTURE, job)
-    again = await merge_harness.merge(PICTURE, job)
+    merged = await merge_harness.merge(SCREENSHOT, job)
+    again = await merge_harness.merge(SCREENSHOT, job)
 
     assert merged.summaries[job.job_id].new == 1
     assert [each.type for each in merged.envelopes] == ["asset.screenshot.captured"]
@@ -39,32 +39,34 @@ async def test_picture_is_a_row_of_its_service_and_run(merge_harness: World) -> 
     )
     assert merged.envelopes[0].data["service_id"] == str(service["id"])
     assert (row["url"], row["width"], row["height"], row["size_bytes"]) == (URL, 1280, 800, len(png()))
-    assert row["object_key"] == names.picture_key(
+    assert row["object_key"] == names.screenshot_key(
         merge_harness.workspace_id, merge_harness.run_id, job.job_id, 1
     )
     assert row["observed_at"] == at(1)
 
 
-async def test_picture_of_another_host_or_an_unknown_port_is_left_out(merge_harness: World) -> None:
-    job = merge_harness.job(PICTURE, picture("http://else.test:8080/"), picture("http://app.lab.test:81/"))
+async def test_screenshot_of_another_host_or_an_unknown_port_is_left_out(merge_harness: World) -> None:
+    job = merge_harness.job(
+        SCREENSHOT, screenshot("http://else.test:8080/"), screenshot("http://app.lab.test:81/")
+    )
 
-    merged = await merge_harness.merge(PICTURE, job)
+    merged = await merge_harness.merge(SCREENSHOT, job)
 
     assert merged.summaries[job.job_id].outside == 2
     assert await merge_harness.rows(ROW) == []
 
 
-async def test_only_the_first_picture_of_a_job_counts(merge_harness: World) -> None:
-    job = merge_harness.job(PICTURE, picture(URL), picture(URL, b"x"))
+async def test_only_the_first_screenshot_of_a_job_counts(merge_harness: World) -> None:
+    job = merge_harness.job(SCREENSHOT, screenshot(URL), screenshot(URL, b"x"))
 
-    merged = await merge_harness.merge(PICTURE, job)
+    merged = await merge_harness.merge(SCREENSHOT, job)
 
     assert (merged.summaries[job.job_id].new, merged.summaries[job.job_id].outside) == (1, 1)
     assert (await merge_harness.row(ROW))["size_bytes"] == len(png())
 
 
-async def test_picture_goes_with_its_run(merge_harness: World) -> None:
-    await merge_harness.merge(PICTURE, merge_harness.job(PICTURE, picture(URL)))
+async def test_screenshot_goes_with_its_run(merge_harness: World) -> None:
+    await merge_harness.merge(SCREENSHOT, merge_harness.job(SCREENSHOT, screenshot(URL)))
 
     await merge_harness.pool.execute("DELETE FROM job_histories WHERE id = $1", merge_harness.run_id)
 
@@ -72,11 +74,11 @@ async def test_picture_goes_with_its_run(merge_harness: World) -> None:
     assert len(await merge_harness.rows("SELECT id FROM asset_services WHERE workspace_id = $1")) == 1
 
 
-async def test_late_picture_does_not_replace_a_newer_one(merge_harness: World) -> None:
-    newer = merge_harness.job(PICTURE, picture(URL, b"newer"), minute=5)
-    older = merge_harness.job(PICTURE, picture(URL), minute=1, job_id=newer.job_id)
+async def test_late_screenshot_does_not_replace_a_newer_one(merge_harness: World) -> None:
+    newer = merge_harness.job(SCREENSHOT, screenshot(URL, b"newer"), minute=5)
+    older = merge_harness.job(SCREENSHOT, screenshot(URL), minute=1, job_id=newer.job_id)
 
-    await merge_harness.merge(PICTURE, newer)
-    await merge_harness.merge(PICTURE, older)
+    await merge_harness.merge(SCREENSHOT, newer)
+    await merge_harness.merge(SCREENSHOT, older)
 
     assert (await merge_harness.row(ROW))["size_bytes"] == len(png(b"newer"))
