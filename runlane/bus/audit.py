@@ -1,27 +1,24 @@
-"""Acts of people: who did what to what, and why, as an audited event in the same transaction.
+"""Audit events for operator actions, written in the same transaction as the action."""
 
-What was done to a rule, a profile or a secret, said in each workspace that it concerns.
-"""
-
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, TypeVar
-from uuid import UUID
+from typing import Any, Final
+from uuid import UUID, uuid4
+
+from sqlalchemy import select
 
 from runlane.bus import outbox
 from runlane.core import names
+from runlane.core.errors import Defect
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import workspaces
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope, scrub_text
-from runlane.events.leaf import PayloadT
-from runlane.events.payloads import OperatorActed
-from runlane.events.trail_payloads import ActPayload
-
-ActT = TypeVar("ActT", bound=ActPayload)
 
 
 class Action(StrEnum):
-    """What a person may do, as the event of it names it."""
+    """An operator action, published in the `action` field of its audit event."""
 
     RUN_CANCEL = "run.cancel"
     RUN_PRIORITY = "run.priority"
@@ -66,8 +63,8 @@ class Action(StrEnum):
     PAUSE_LIFT = "pause.lift"
     RATE = "rate.set"
     RATE_REMOVE = "rate.remove"
-    SECRET = "secret.set"  # noqa: S105  # what is done, not to what
-    SECRET_REMOVE = "secret.remove"  # noqa: S105  # likewise
+    SECRET = "secret.set"  # noqa: S105  # not a credential
+    SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
     TARGET_NETWORK = "target.network"
     TARGETS_TAG = "targets.tag"
@@ -81,111 +78,17 @@ class Action(StrEnum):
     WORKER_ROTATE = "worker.rotate"
 
 
-@dataclass(frozen=True, slots=True)
-class Act:
-    """Who acts, and why. `name` is what people call the actor."""
-
-    actor: Actor | None = None
-    name: str | None = None
-    reason: str | None = None
-
-    @property
-    def clean_reason(self) -> str | None:
-        """The reason with what looks like a credential masked: it is stored and published."""
-        return scrub_text(self.reason) if self.reason else None
-
-
-@dataclass(frozen=True, slots=True)
-class StepOfRun:
-    """A step that somebody acts on."""
-
-    workspace_id: UUID
-    run_id: UUID
-    step_id: str
-
-    @property
-    def subject(self) -> str:
-        """CloudEvents subject of the step."""
-        return names.step_subject(self.run_id, self.step_id)
-
-
-@dataclass(frozen=True, slots=True)
-class Deed:
-    """What was done to what. `ordinal` tells deeds of one action on one subject apart."""
-
-    action: Action
-    workspace_id: UUID
-    subject: str
-    ordinal: str = ""
-    run_id: UUID | None = None
-    step_id: str | None = None
-    job_id: UUID | None = None
-    value: str | None = None
-    jobs: int | None = None
-
-
-def acted(act: Act, deed: Deed) -> Envelope:
-    """The event of a deed; the same deed has the same id. What is done to a run is `operator.acted`."""
-    made = _operator_acted if deed.run_id else _EVENTS.get(deed.action, _operator_acted)
-    return made(act, deed)
-
-
-def _operator_acted(act: Act, deed: Deed) -> Envelope:
-    payload = OperatorActed(
-        action=deed.action,
-        run_id=deed.run_id,
-        step_id=deed.step_id,
-        job_id=deed.job_id,
-        value=deed.value,
-        jobs=deed.jobs,
-        reason=act.clean_reason,
-    )
-    return _event(EVENT_CATALOG.operator.acted, payload, act, deed)
-
-
-def _as(leaf: Leaf[ActT]) -> Callable[[Act, Deed], Envelope]:
-    """Makes events of one leaf."""
-
-    def event(act: Act, deed: Deed) -> Envelope:
-        payload = leaf.payload(
-            action=deed.action,
-            resource_id=names.id_in(deed.subject),
-            value=deed.value,
-            jobs=deed.jobs,
-            reason=act.clean_reason,
-        )
-        return _event(leaf, payload, act, deed)
-
-    return event
-
-
-def _event(leaf: Leaf[PayloadT], payload: PayloadT, act: Act, deed: Deed) -> Envelope:
-    return envelope(
-        leaf,
-        payload,
-        workspace_id=deed.workspace_id,
-        subject=deed.subject,
-        ordinal=f"{deed.action}/{deed.ordinal}",
-        actor=act.actor,
-    )
-
-
-_CONFIG: Final = _as(EVENT_CATALOG.workspace.config.updated)
-_COMMAND: Final = _as(EVENT_CATALOG.worker.command.executed)
-_TARGET: Final = _as(EVENT_CATALOG.target.updated)
-_INSTALLED: Final = _as(EVENT_CATALOG.tool.installed)
-
-_EVENTS: Final[Mapping[Action, Callable[[Act, Deed], Envelope]]] = {
-    Action.CONNECTOR: _INSTALLED,
-    Action.CONNECTOR_ENABLE: _INSTALLED,
-    Action.CONNECTOR_DISABLE: _as(EVENT_CATALOG.tool.uninstalled),
-    Action.DEFINITION_CREATE: _as(EVENT_CATALOG.workflow.created),
-    Action.DEFINITION: _as(EVENT_CATALOG.workflow.updated),
-    Action.DEFINITION_DELETE: _as(EVENT_CATALOG.workflow.deleted),
-    Action.NETWORK_CREATE: _as(EVENT_CATALOG.network.created),
-    Action.NETWORK_DELETE: _as(EVENT_CATALOG.network.deleted),
-    Action.TARGET_NETWORK: _TARGET,
-    Action.TARGETS_TAG: _TARGET,
+_LEAF_BY_ACTION: Final[Mapping[Action, Leaf[Any]]] = {
+    Action.CONNECTOR: EVENT_CATALOG.tool.installed,
+    Action.CONNECTOR_ENABLE: EVENT_CATALOG.tool.installed,
+    Action.CONNECTOR_DISABLE: EVENT_CATALOG.tool.uninstalled,
+    Action.DEFINITION_CREATE: EVENT_CATALOG.workflow.created,
+    Action.DEFINITION: EVENT_CATALOG.workflow.updated,
+    Action.DEFINITION_DELETE: EVENT_CATALOG.workflow.deleted,
+    Action.NETWORK_CREATE: EVENT_CATALOG.network.created,
+    Action.NETWORK_DELETE: EVENT_CATALOG.network.deleted,
+    Action.TARGET_NETWORK: EVENT_CATALOG.target.updated,
+    Action.TARGETS_TAG: EVENT_CATALOG.target.updated,
     **dict.fromkeys(
         (
             Action.BLACKOUT,
@@ -208,7 +111,7 @@ _EVENTS: Final[Mapping[Action, Callable[[Act, Deed], Envelope]]] = {
             Action.SECRET,
             Action.SECRET_REMOVE,
         ),
-        _CONFIG,
+        EVENT_CATALOG.workspace.config.updated,
     ),
     **dict.fromkeys(
         (
@@ -218,36 +121,98 @@ _EVENTS: Final[Mapping[Action, Callable[[Act, Deed], Envelope]]] = {
             Action.WORKER_REVOKE,
             Action.WORKER_ROTATE,
         ),
-        _COMMAND,
+        EVENT_CATALOG.worker.command.executed,
     ),
 }
-"""What has a name of its own in the trail; the rest, to runs, steps and jobs, is `operator.acted`."""
-
-
-async def concerned_by(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
-    """The workspaces that a rule of one concerns: this one, or all of them if it is the platform's (None)."""
-    if workspace_id is not None:
-        return [workspace_id]
-    rows = await conn.fetch("SELECT id FROM workspaces WHERE deleted_at IS NULL ORDER BY id")
-    return [row["id"] for row in rows]
+"""Actions that have a dedicated event type. All others are published as `operator.acted`."""
 
 
 @dataclass(frozen=True, slots=True)
-class RuleDeed:
-    """A deed about what a workspace has, or the platform (None)."""
+class Act:
+    """The actor behind a change, the actor's display name and the stated reason."""
+
+    actor: Actor | None = None
+    name: str | None = None
+    reason: str | None = None
+
+    @property
+    def clean_reason(self) -> str | None:
+        """The reason with credentials masked, safe to store and publish."""
+        return scrub_text(self.reason) if self.reason else None
+
+
+@dataclass(frozen=True, slots=True)
+class StepOfRun:
+    """A reference to one step of a run."""
+
+    workspace_id: UUID
+    run_id: UUID
+    step_id: str
+
+    @property
+    def subject(self) -> str:
+        """CloudEvents subject of the step."""
+        return names.step_subject(self.run_id, self.step_id)
+
+
+@dataclass(frozen=True, slots=True)
+class Deed:
+    """One audited action on one subject.
+
+    `workspace_id` is None for a platform-wide change. `ordinal` is part of the event id and distinguishes
+    repeats of an action on the same subject; None gives the event a unique id.
+    """
 
     action: Action
     workspace_id: UUID | None
     subject: str
-    value: str
+    ordinal: str | None = ""
+    run_id: UUID | None = None
+    step_id: str | None = None
+    job_id: UUID | None = None
+    value: str | None = None
+    jobs: int | None = None
 
 
-async def tell(conn: Connection, act: Act, deed: RuleDeed) -> None:
-    """Writes the events of a deed, one in each workspace. A second call is another deed."""
-    moment = await conn.fetchval("SELECT uuidv7()")
-    workspaces = await concerned_by(conn, deed.workspace_id)
-    deeds = [
-        Deed(deed.action, each, deed.subject, ordinal=f"{each}/{moment}", value=deed.value)
-        for each in workspaces
-    ]
-    await outbox.insert(conn, [acted(act, each) for each in deeds])
+async def record_audit(conn: Connection, act: Act, *entries: Deed) -> None:
+    """Write audit events to the outbox. A platform-wide entry produces one event per workspace."""
+    events = []
+    for entry in entries:
+        for workspace_id in await concerned_by(conn, entry.workspace_id):
+            ordinal = entry.ordinal
+            if entry.workspace_id is None and ordinal is not None:
+                ordinal = f"{workspace_id}/{ordinal}"
+            events.append(acted(act, replace(entry, workspace_id=workspace_id, ordinal=ordinal)))
+    await outbox.insert(conn, events)
+
+
+def acted(act: Act, entry: Deed) -> Envelope:
+    """Build the event for a workspace's entry, for callers that insert it together with other events.
+
+    An entry with a `run_id` is always published as `operator.acted`.
+    """
+    if entry.workspace_id is None:
+        raise Defect(f"Audit entry '{entry.action}' is platform-wide. Write it with record_audit().")
+    fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": act.clean_reason}
+    leaf: Leaf[Any] | None = _LEAF_BY_ACTION.get(entry.action)
+    if leaf is None or entry.run_id:
+        leaf = EVENT_CATALOG.operator.acted
+        payload = leaf.payload(run_id=entry.run_id, step_id=entry.step_id, job_id=entry.job_id, **fields)
+    else:
+        payload = leaf.payload(resource_id=names.id_in(entry.subject), **fields)
+    return envelope(
+        leaf,
+        payload,
+        workspace_id=entry.workspace_id,
+        subject=entry.subject,
+        ordinal=f"{entry.action}/{uuid4() if entry.ordinal is None else entry.ordinal}",
+        actor=act.actor,
+    )
+
+
+async def concerned_by(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
+    """Return the given workspace, or every live workspace for a platform-wide change (None)."""
+    if workspace_id is not None:
+        return [workspace_id]
+    live = select(workspaces.c.id).where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.id)
+    return await query.fetch_values(conn, live)

@@ -15,8 +15,7 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted, concerned_by
+from runlane.bus.audit import Act, Action, Deed, concerned_by, record_audit
 from runlane.bus.dead_letters import LetterStatus
 from runlane.core import names
 from runlane.core.errors import NotFound
@@ -76,7 +75,7 @@ async def _set(conn: Connection, lane: str, act: Act, action: Action) -> bool:
         Deed(action, each, subject, ordinal=f"{each}/{ordinal}", value=lane)
         for each in await concerned_by(conn, None)
     ]
-    await outbox.insert(conn, [acted(act, deed) for deed in deeds])
+    await record_audit(conn, act, *deeds)
     return True
 
 

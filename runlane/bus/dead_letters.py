@@ -17,7 +17,7 @@ import structlog
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
 from runlane.db import query
@@ -396,4 +396,4 @@ async def _tell(conn: Connection, workspace_id: UUID, action: Action, letters: i
     deed = Deed(
         action, workspace_id, names.workspace_subject(workspace_id), ordinal=str(moment), value=str(letters)
     )
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)

@@ -15,8 +15,7 @@ from uuid import UUID, uuid4
 
 from sqlalchemy import select
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Connection, Record, encode_json
@@ -173,7 +172,7 @@ async def replay(conn: Connection, workspace_id: UUID, delivery_id: UUID, act: A
         ordinal=str(again["id"]),
         value=str(delivery_id),
     )
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return dict(again)
 
 
@@ -201,7 +200,7 @@ async def replay_since(conn: Connection, of: Place, chosen: Chosen, act: Act) ->
             ordinal=str(ids[0]),
             value=f"{len(ids)} since {chosen.since.isoformat()}",
         )
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
     return Replayed(len(ids), len(rows) > chosen.limit)
 
 
@@ -338,7 +337,7 @@ async def backfill(conn: Connection, of: Place, past: Past, act: Act) -> Replaye
             ordinal=f"past/{events[0].envelope.id}",
             value=f"{len(events)} of the past, since {past.since.isoformat()}",
         )
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
     return Replayed(len(events), len(rows) > past.limit)
 
 

@@ -8,8 +8,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -271,4 +270,4 @@ async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, acti
     value = row.get("name") or row.get("rule") or row.get("event_type") or str(row["target_id"])
     subject = names.notification_rule_subject(row["id"])
     deed = Deed(action, workspace_id, subject, ordinal=at.isoformat(), value=value)
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)

@@ -19,8 +19,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.json_values import is_unstorable
@@ -333,5 +332,5 @@ async def ask(conn: Connection, workspace_id: UUID, items: Sequence[NewItem], ac
         if len(new) > 1:
             subject, value = names.workspace_subject(workspace_id), f"{len(new)} items"
         deed = Deed(Action.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
     return made

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.crypto import Keyring, Sealed
 from runlane.core.errors import Conflict, NotFound
@@ -160,4 +160,6 @@ def _sealed(row: Record) -> Sealed:
 
 async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, action: Action) -> None:
     value = f"named {row['name']}"  # it says what the secret is for; what it holds is nowhere but in its row
-    await tell(conn, act, RuleDeed(action, workspace_id, names.secret_subject(row["id"]), value))
+    await record_audit(
+        conn, act, Deed(action, workspace_id, names.secret_subject(row["id"]), ordinal=None, value=value)
+    )

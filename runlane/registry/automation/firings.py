@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import NotFound, Refused
 from runlane.db.commands import CommandKind, write_fire
@@ -194,7 +194,7 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, act:
         run_id=fired.run_id,
         value=fired.outcome,
     )
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return row
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands, locks
@@ -213,4 +213,8 @@ async def _write(conn: Connection, wanted: NewConnector, act: Act) -> Record:
 async def _say(conn: Connection, row: Record, act: Act, action: Action) -> None:
     """Says who did it in each workspace that it concerns."""
     value = f"{row['slug']} {row['version']} {row['digest']}"
-    await tell(conn, act, RuleDeed(action, row["workspace_id"], names.connector_subject(row["id"]), value))
+    await record_audit(
+        conn,
+        act,
+        Deed(action, row["workspace_id"], names.connector_subject(row["id"]), ordinal=None, value=value),
+    )

@@ -13,7 +13,7 @@ import orjson
 from sqlalchemy import delete, select, tuple_
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.secret_refs import names_in
@@ -169,8 +169,10 @@ def _validate_options(request: NewProfile, connector: Connector | None) -> None:
 
 async def _audit(conn: Connection, profile: ConfigProfileRow, act: Act, action: Action) -> None:
     subject = names.config_profile_subject(profile.id)
-    await tell(
-        conn, act, RuleDeed(action, profile.workspace_id, subject, f"{profile.tool_id}: {profile.name}")
+    await record_audit(
+        conn,
+        act,
+        Deed(action, profile.workspace_id, subject, ordinal=None, value=f"{profile.tool_id}: {profile.name}"),
     )
 
 

@@ -8,8 +8,7 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -144,7 +143,7 @@ async def save_definition(
         await conn.execute(_FORGET, workspace_id, row["id"])
     action = Action.DEFINITION_CREATE if row["version"] == 1 else Action.DEFINITION
     deed = _deed(action, workspace_id, row["id"], f"{row['name']} {row['version']}")
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return dict(row)
 
 
@@ -160,7 +159,7 @@ async def delete_definition(
     if row is None:
         raise NotFound("no such definition", code="definition.not_found")
     deed = _deed(Action.DEFINITION_DELETE, workspace_id, definition_id, row["name"])
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return dict(row)
 
 

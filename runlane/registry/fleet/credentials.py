@@ -14,7 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, Unauthenticated
 from runlane.db.connection import Connection
@@ -79,7 +79,7 @@ async def ask_rotation(conn: Connection, workspace_id: UUID | None, worker_id: U
             deed = Deed(
                 Action.WORKER_ROTATE, workspace_id, names.worker_subject(worker_id), requested_at.isoformat()
             )
-            await outbox.insert(conn, [acted(act, deed)])
+            await record_audit(conn, act, deed)
         return requested_at
     row = await conn.fetchrow(_FIND, worker_id, workspace_id)
     if row is None:

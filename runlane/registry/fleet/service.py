@@ -28,7 +28,7 @@ from uuid import UUID
 import orjson
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.bus.outbox import publish_quietly
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, Unauthenticated
@@ -478,7 +478,7 @@ async def _say(
 ) -> None:
     if workspace_id is not None:  # what belongs to no workspace is not on the bus
         deed = Deed(action, workspace_id, names.worker_subject(worker_id))
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
 
 
 def _not_found() -> NotFound:
@@ -550,5 +550,5 @@ async def _make(
     if workspace_id is not None:  # what belongs to no workspace is not on the bus
         subject = names.worker_subject(worker_id)
         deed = Deed(change.action, workspace_id, subject, ordinal=moment.isoformat())
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
     return True

@@ -12,8 +12,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands, locks
@@ -256,4 +255,4 @@ async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, acti
     runs = await conn.fetch(_OPEN_RUNS, workspace_id)
     if runs:
         await commands.nudge_runs(conn, [run["id"] for run in runs])
-    await outbox.insert(conn, [acted(act, Deed(action, workspace_id, names.blackout_subject(row["id"])))])
+    await record_audit(conn, act, Deed(action, workspace_id, names.blackout_subject(row["id"])))

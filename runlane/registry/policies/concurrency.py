@@ -18,7 +18,7 @@ from uuid import UUID
 from sqlalchemy import Uuid, delete, literal, or_, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query
@@ -431,4 +431,8 @@ async def _announce_change(conn: Connection, limit: LimitRow, act: Act, action: 
     await commands.nudge_blocked(conn, limit.workspace_id)
     caps = f"{limit.max_in_progress or '-'} in progress, {limit.per_minute or '-'} a minute"
     summary = f"{describe_scope(limit.workspace_id, limit.toolset)}: {caps}"
-    await tell(conn, act, RuleDeed(action, limit.workspace_id, names.limit_subject(limit.id), summary))
+    await record_audit(
+        conn,
+        act,
+        Deed(action, limit.workspace_id, names.limit_subject(limit.id), ordinal=None, value=summary),
+    )

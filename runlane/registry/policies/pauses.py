@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted, concerned_by
+from runlane.bus.audit import Act, Action, Deed, concerned_by, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands
@@ -182,4 +181,4 @@ async def _follow_up(conn: Connection, row: Record, act: Act, action: Action) ->
         Deed(action, each, subject, ordinal=str(each), run_id=row["run_id"], value=value)
         for each in workspaces
     ]
-    await outbox.insert(conn, [acted(act, deed) for deed in deeds])
+    await record_audit(conn, act, *deeds)

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, RuleDeed, tell
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.rate import PACED, SILENT, Division, Rate
@@ -171,7 +171,7 @@ async def _follow_up(conn: Connection, row: Record, act: Act, action: Action) ->
     """Nudges runs that may have waited for it, and says who did it in each workspace that it concerns."""
     await commands.nudge_blocked(conn, row["workspace_id"])
     subject, value = names.rate_subject(row["id"]), f"{row['per_second']}/s"
-    await tell(conn, act, RuleDeed(action, row["workspace_id"], subject, value))
+    await record_audit(conn, act, Deed(action, row["workspace_id"], subject, ordinal=None, value=value))
 
 
 PASSES: Final = 32

@@ -13,8 +13,7 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands
@@ -113,7 +112,7 @@ async def begin_cancel(conn: Connection, workspace_id: UUID, which: Which, act: 
     if which.target_id is not None and not await conn.fetchval(_HAS_TARGET, workspace_id, which.target_id):
         raise NotFound("no such target", code="target.not_found")
     row = await cancel.write(conn, workspace_id, Action.JOBS_CANCEL, which.as_json(), act)
-    await outbox.insert(conn, [acted(act, _deed(row, Action.JOBS_CANCEL))])
+    await record_audit(conn, act, _deed(row, Action.JOBS_CANCEL))
     moved = await _advance(conn, row)
     if moved["finished_at"] is None:
         await cancel.call(conn)
@@ -141,7 +140,7 @@ async def abort(conn: Connection, workspace_id: UUID, operation_id: UUID, act: A
     """
     row = await conn.fetchrow(_ABORT, workspace_id, operation_id)
     if row is not None:
-        await outbox.insert(conn, [acted(act, _deed(row, Action.JOBS_CANCEL_ABORT))])
+        await record_audit(conn, act, _deed(row, Action.JOBS_CANCEL_ABORT))
         return dict(row)
     found = await conn.fetchrow(_FIND, workspace_id, operation_id)
     if found is None:

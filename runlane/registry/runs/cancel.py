@@ -15,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, StepOfRun, acted
+from runlane.bus.audit import Act, Action, Deed, StepOfRun, acted, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -233,7 +233,7 @@ async def cancel_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: Ac
                 run_id=job["run_id"],
                 job_id=job_id,
             )
-            await outbox.insert(conn, [acted(act, deed)])
+            await record_audit(conn, act, deed)
             return True
         job = await conn.fetchrow(_JOB, workspace_id, job_id)  # it ended while we waited for its row
     if job is None or job["status"] != cancelled:

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, StepOfRun, acted
+from runlane.bus.audit import Act, Action, Deed, StepOfRun, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -188,4 +187,4 @@ async def _moment(conn: Connection) -> str:
 async def _follow_up(conn: Connection, act: Act, deed: Deed) -> None:
     if deed.run_id is not None:
         await commands.nudge_runs(conn, [deed.run_id])
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)

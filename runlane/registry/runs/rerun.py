@@ -20,7 +20,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, acted, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -223,7 +223,7 @@ async def rerun_run(
         step_id=from_step,
         value=str(made.run_id),
     )
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return made
 
 
@@ -421,7 +421,7 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: A
         # Adopted like a run that lost its workflow: then what it has in progress is settled first.
         row = await conn.fetchrow(_START, made.run_id)
         await outbox.insert(conn, [run_started(made.run_id, row)] if row is not None else [])
-    await outbox.insert(conn, [acted(act, _deed(workspace_id, job_id, made))])
+    await record_audit(conn, act, _deed(workspace_id, job_id, made))
     return made
 
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency, locks
@@ -320,5 +319,5 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Ac
     command_id = await write_start(conn, workspace_id, run_id)
     subject = names.run_subject(run_id)
     deed = Deed(Action.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return RunStatus(status)

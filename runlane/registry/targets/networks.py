@@ -14,8 +14,7 @@ from uuid import UUID
 from sqlalchemy import Text, cast, select
 from sqlalchemy.dialects.postgresql import ARRAY
 
-from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.names import check_given_name
@@ -268,7 +267,7 @@ async def _hold(conn: Connection, workspace_id: UUID, network_id: UUID) -> Recor
 async def _done(conn: Connection, row: Record, act: Act, action: Action) -> dict[str, object]:
     subject = names.network_subject(row["id"])
     deed = Deed(action, row["workspace_id"], subject, ordinal=str(row["version"]), value=row["name"])
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return dict(row)
 
 

@@ -23,7 +23,7 @@ import asyncpg
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import Act, Action, Deed, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands, query
@@ -99,7 +99,7 @@ async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, act: Act)
         value = " ".join([*(f"+{tag}" for tag in add), *(f"-{tag}" for tag in remove)])
         subject = names.workspace_subject(workspace_id)
         deed = Deed(Action.TARGETS_TAG, workspace_id, subject, ordinal=moment.isoformat(), value=value)
-        await outbox.insert(conn, [acted(act, deed)])
+        await record_audit(conn, act, deed)
     return int(done["changed"])
 
 
@@ -248,7 +248,7 @@ async def move_target(
         value=str(reach.network_id) if reach.network_id else None,
         jobs=len(jobs),
     )
-    await outbox.insert(conn, [acted(act, deed)])
+    await record_audit(conn, act, deed)
     return dict(moved)
 
 
