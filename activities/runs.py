@@ -15,7 +15,7 @@ from temporalio import activity
 
 from activities.failures import translated
 from activities.heartbeats import beating
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.lifecycle.states import RunVerb
@@ -255,8 +255,8 @@ class RunActivities:
         async with self._transaction() as conn:
             read = await run_service.resync(conn, UUID(ref.run_id), ref.workflow_id)
             if not read.is_closed:
-                act = Act(reason="cancelled in Temporal")
-                await cancel.cancel_run(conn, read.workspace_id, read.run_id, act)
+                audit = AuditContext(reason="cancelled in Temporal")
+                await cancel.cancel_run(conn, read.workspace_id, read.run_id, audit)
 
     @activity.defn
     async def next_batches(self, request: NextInput) -> NextResult:

@@ -142,14 +142,14 @@ class SweepActivities:
         async with beating(), translated():
             return await self._parts[Part(turn.part)](turn.cursor)
 
-    async def _pages(self, find: Find, act: Act[DoneT], cursor: str) -> SweepAnswer:
+    async def _pages(self, find: Find, audit: Act[DoneT], cursor: str) -> SweepAnswer:
         """Page after page until nothing is left or the turn has lasted long enough."""
         clock = asyncio.get_running_loop().time
         began, report, after = clock(), Report(), _after(cursor)
         while True:
             async with self._pool.acquire() as conn:
                 found = await find(conn, after, PAGE)
-            done, failed = await self._each(found, act)
+            done, failed = await self._each(found, audit)
             report += Report(len(found), len(done), failed)
             if len(found) < PAGE:
                 return _answer(report)
@@ -157,12 +157,12 @@ class SweepActivities:
             if clock() - began > TURN_S:
                 return _answer(report, str(after))
 
-    async def _each(self, found: Sequence[UUID], act: Act[DoneT]) -> tuple[list[DoneT], int]:
+    async def _each(self, found: Sequence[UUID], audit: Act[DoneT]) -> tuple[list[DoneT], int]:
         """All of them together, else one by one; returns what was done and how many failed."""
         if not found:
             return [], 0
         try:
-            return list(await self._in_transaction(found, act)), 0
+            return list(await self._in_transaction(found, audit)), 0
         except (asyncpg.PostgresError, RunlaneError) as error:
             if _is_away(error):
                 raise
@@ -171,7 +171,7 @@ class SweepActivities:
         failed = 0
         for each in found:
             try:
-                done += await self._in_transaction([each], act)
+                done += await self._in_transaction([each], audit)
             except (asyncpg.PostgresError, RunlaneError) as error:
                 if _is_away(error):
                     raise
@@ -179,9 +179,9 @@ class SweepActivities:
                 log.warning("sweep_row_failed", row=str(each), error=_said(error))
         return done, failed
 
-    async def _in_transaction(self, found: Sequence[UUID], act: Act[DoneT]) -> Sequence[DoneT]:
+    async def _in_transaction(self, found: Sequence[UUID], audit: Act[DoneT]) -> Sequence[DoneT]:
         async with self._pool.acquire() as conn, conn.transaction():
-            return await act(conn, found)
+            return await audit(conn, found)
 
     async def _repeat_nudges(self, _cursor: str) -> SweepAnswer:
         async with self._pool.acquire() as conn, conn.transaction():

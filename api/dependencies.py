@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.authentication import principal_of
 from api.resources import Resources
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Forbidden, Invalid
 from runlane.db.connection import Connection, workspace_transaction
 from runlane.db.idempotency import IdempotentRequest, hash_body
@@ -48,9 +48,9 @@ class Access:
         """The caller as events name it."""
         return Actor(str(self.principal.key_id), "api_key", self.traceparent)
 
-    def act(self, reason: str | None) -> Act:
+    def act(self, reason: str | None) -> AuditContext:
         """What the caller does, and why."""
-        return Act(self.actor, self.principal.name, reason)
+        return AuditContext(self.actor, self.principal.name, reason)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +61,9 @@ class PlatformAccess:
     principal: Principal
     workspace_id: None = None
 
-    def act(self, reason: str | None) -> Act:
+    def act(self, reason: str | None) -> AuditContext:
         """What the caller does, and why."""
-        return Act(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
+        return AuditContext(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
 
 
 def traceparent_of(request: Request) -> str | None:

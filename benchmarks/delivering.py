@@ -18,7 +18,7 @@ import orjson
 
 from benchmarks.report import Bound
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.core.crypto import Keyring
@@ -107,7 +107,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             events=["job.*"], signing_key=new_key(),
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
-            row = await integration_service.connect(conn, wanted, keyring, Act())
+            row = await integration_service.connect(conn, wanted, keyring, AuditContext())
         places.append(Place(workspace_id, UUID(str(row["id"]))))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
@@ -120,7 +120,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             await asyncio.sleep(0.05)
     for place in places:
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.disconnect(conn, place, Act())
+            await integration_service.disconnect(conn, place, AuditContext())
     return [1000 * (at - sent[event_id]) for path in well for event_id, at in receivers.arrived[path].items()]
 
 

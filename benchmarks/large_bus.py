@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 
 from benchmarks.report import Bound
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.bus.checkpoints import read_bus
 from runlane.cli.platform import Platform
 from runlane.core import names
@@ -230,7 +230,7 @@ async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID) 
         wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, wanted, pepper)
     rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=READERS)
-    await rules.save_rule(conn, rule, Act())
+    await rules.save_rule(conn, rule, AuditContext())
 
 
 def _p95(values: Sequence[float]) -> float:

@@ -39,8 +39,8 @@ async def create_blackout(access: WriteRuns, body: NewWindow) -> Window:
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
 async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
     """Removes a window; jobs that it held go on at once."""
-    act = access.act(reason)
-    row = await blackouts.remove_window(access.conn, access.workspace_id, window_id, act)
+    audit = access.act(reason)
+    row = await blackouts.remove_window(access.conn, access.workspace_id, window_id, audit)
     return Window.model_validate(row)
 
 

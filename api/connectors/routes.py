@@ -55,8 +55,8 @@ async def disable_connector(
     access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Disable a connector. Running jobs finish, and no new ones start."""
-    act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=False)
+    audit = access.act(reason_of(body))
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, audit, enabled=False)
     return ConnectorChanged.model_validate(row)
 
 
@@ -68,8 +68,8 @@ async def enable_connector(
     access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Enable a connector, so that its pending jobs can start."""
-    act = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, act, enabled=True)
+    audit = access.act(reason_of(body))
+    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, audit, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 

@@ -56,8 +56,8 @@ async def delete_definition(
     access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
 ) -> SavedDefinition:
     """Deletes a saved definition; its runs go on."""
-    act = access.act(reason)
-    row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, act)
+    audit = access.act(reason)
+    row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return SavedDefinition.model_validate(row)
 
 
@@ -84,6 +84,6 @@ async def delete_config_profile(
     access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
 ) -> Profile:
     """Deletes a profile; a later start that names it is refused."""
-    act = access.act(reason)
-    row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, act)
+    audit = access.act(reason)
+    row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, audit)
     return Profile.model_validate(row)

@@ -69,15 +69,15 @@ async def pause_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | 
     What leaves the stream meanwhile it reads from the outbox, which keeps events for 7 days. Needs a platform
     key.
     """
-    act = access.act(reason_of(body))
-    return LaneChanged(lane=lane, changed=await checkpoints.pause_lane(access.conn, lane, act))
+    audit = access.act(reason_of(body))
+    return LaneChanged(lane=lane, changed=await checkpoints.pause_lane(access.conn, lane, audit))
 
 
 @router.post("/platform/lanes/{lane}/resume", responses=problems(NotFound))
 async def resume_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
     """Lets a paused lane go on where it stopped. Audited in every workspace. Needs a platform key."""
-    act = access.act(reason_of(body))
-    return LaneChanged(lane=lane, changed=await checkpoints.resume_lane(access.conn, lane, act))
+    audit = access.act(reason_of(body))
+    return LaneChanged(lane=lane, changed=await checkpoints.resume_lane(access.conn, lane, audit))
 
 
 LetterId = Annotated[UUID, Path(description="id of a dead letter")]
@@ -102,16 +102,16 @@ async def get_dead_letter(access: ReadEvents, letter_id: LetterId) -> DeadLetter
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Has the lanes of open letters, and no others, handle them once more; what became of it is on each."""
-    act = access.act(body.reason)
-    done = await dead_letters.redrive(access.conn, access.workspace_id, body.letters, act)
+    audit = access.act(body.reason)
+    done = await dead_letters.redrive(access.conn, access.workspace_id, body.letters, audit)
     return LettersTouched(letters=done)
 
 
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
     """Removes letters, and their copies on the dead-letter stream."""
-    act = access.act(body.reason)
-    done = await dead_letters.purge(access.conn, access.workspace_id, body.letters, act)
+    audit = access.act(body.reason)
+    done = await dead_letters.purge(access.conn, access.workspace_id, body.letters, audit)
     return LettersTouched(letters=done)
 
 
@@ -125,5 +125,5 @@ async def list_unroutable_entries(access: ForPlatform) -> Items[UnroutableEntry]
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: ForPlatform, body: ChosenLetters) -> LettersTouched:
     """Removes entries of no workspace or no known event, and their copies; needs a platform key."""
-    act = access.act(body.reason)
-    return LettersTouched(letters=await dead_letters.purge_entries(access.conn, body.letters, act))
+    audit = access.act(body.reason)
+    return LettersTouched(letters=await dead_letters.purge_entries(access.conn, body.letters, audit))

@@ -47,8 +47,8 @@ async def delete_exclusion(
     access: ScopedWriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
     """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
-    act = access.act(reason)
-    row = await exclusions.remove_exclusion(access.conn, access.workspace_id, exclusion_id, act)
+    audit = access.act(reason)
+    row = await exclusions.remove_exclusion(access.conn, access.workspace_id, exclusion_id, audit)
     return Exclusion.model_validate(row)
 
 

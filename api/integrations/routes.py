@@ -63,8 +63,8 @@ async def create_integration(
         body.is_ordered,
         new_key() if body.kind is Kind.WEBHOOK else None,
     )
-    act = access.act(body.reason)
-    made = await integration_service.connect(access.conn, wanted, opened.keyring, act)
+    audit = access.act(body.reason)
+    made = await integration_service.connect(access.conn, wanted, opened.keyring, audit)
     return _shown(made, wanted.signing_key, response)
 
 
@@ -103,8 +103,10 @@ async def update_integration(
         body.min_severity,
         body.is_ordered,
     )
-    act = access.act(None)
-    return _tagged(await integration_service.edit(access.conn, place, wanted, opened.keyring, act), response)
+    audit = access.act(None)
+    return _tagged(
+        await integration_service.edit(access.conn, place, wanted, opened.keyring, audit), response
+    )
 
 
 @router.delete("/integrations/{integration_id}", responses=problems(NotFound))
@@ -112,8 +114,8 @@ async def delete_integration(
     access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
-    act = access.act(reason)
-    done = await integration_service.disconnect(access.conn, _place(access, integration_id), act)
+    audit = access.act(reason)
+    done = await integration_service.disconnect(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
@@ -122,8 +124,8 @@ async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
     """Switches an integration off: what it would get is noted as skipped. Repeatable."""
-    act = access.act(reason_of(body))
-    done = await integration_service.disable(access.conn, _place(access, integration_id), act)
+    audit = access.act(reason_of(body))
+    done = await integration_service.disable(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
@@ -132,8 +134,8 @@ async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
     """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
-    act = access.act(reason_of(body))
-    done = await integration_service.enable(access.conn, _place(access, integration_id), act)
+    audit = access.act(reason_of(body))
+    done = await integration_service.enable(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
@@ -142,8 +144,8 @@ async def rotate_signing_key(
     access: WriteIntegrations, opened: AppResources, integration_id: IntegrationId, response: Response
 ) -> ConnectedIntegration:
     """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
-    place, key, act = _place(access, integration_id), new_key(), access.act(None)
-    done = await integration_service.rotate_signing(access.conn, place, key, opened.keyring, act)
+    place, key, audit = _place(access, integration_id), new_key(), access.act(None)
+    done = await integration_service.rotate_signing(access.conn, place, key, opened.keyring, audit)
     return _shown(done, key, response)
 
 
@@ -168,8 +170,8 @@ async def replay_deliveries(
 ) -> ReplayedDeliveries:
     """Has what was made since a time delivered once more, oldest first, under the same ids."""
     chosen = replay.Chosen(body.since, body.state)
-    place, act = _place(access, integration_id), access.act(body.reason)
-    done = await replay.replay_since(access.conn, place, chosen, act)
+    place, audit = _place(access, integration_id), access.act(body.reason)
+    done = await replay.replay_since(access.conn, place, chosen, audit)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 
@@ -186,8 +188,8 @@ async def backfill_integration(
     An event that it has a delivery of is passed over, so a second call goes on behind the first.
     """
     past = Past(body.since, body.until, body.events)
-    place, act = _place(access, integration_id), access.act(body.reason)
-    done = await replay.backfill(access.conn, place, past, act)
+    place, audit = _place(access, integration_id), access.act(body.reason)
+    done = await replay.backfill(access.conn, place, past, audit)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
 
 
@@ -256,6 +258,6 @@ async def replay_delivery(
     access: WriteIntegrations, delivery_id: DeliveryId, body: ReasonRequest | None = None
 ) -> Delivery:
     """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
-    act = access.act(reason_of(body))
-    again = await replay.replay(access.conn, access.workspace_id, delivery_id, act)
+    audit = access.act(reason_of(body))
+    again = await replay.replay(access.conn, access.workspace_id, delivery_id, audit)
     return Delivery.model_validate(again)

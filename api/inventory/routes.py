@@ -76,8 +76,8 @@ async def triage_finding(
 
 
 async def _judge(access: Access, body: Judgement, findings: list[UUID]) -> FindingsJudged:
-    conn, act = access.conn, access.act(body.reason)
-    return FindingsJudged(changed=await judge(conn, access.workspace_id, findings, body.status, act))
+    conn, audit = access.conn, access.act(body.reason)
+    return FindingsJudged(changed=await judge(conn, access.workspace_id, findings, body.status, audit))
 
 
 @router.get("/screenshots")

@@ -89,16 +89,16 @@ async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
     """Cancels a job, final at once. Its process dies; others of its batch go on."""
-    act = access.act(reason_of(body))
-    is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, act)
+    audit = access.act(reason_of(body))
+    is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
 
 
 @router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
-    act = access.act(body.reason)
-    done = await priority.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, act)
+    audit = access.act(body.reason)
+    done = await priority.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, audit)
     return Prioritised(run_id=done.run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -116,11 +116,11 @@ async def remerge_job(
 ) -> Rerun:
     """Merges the kept result of a job anew whose merge had failed, as a new job; nothing is scanned."""
     wanted = body or ReasonRequest()
-    conn, act = access.conn, access.act(wanted.reason)
+    conn, audit = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
 
     return await rerunner.answer(
-        conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, act)
+        conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, audit)
     )
 
 
@@ -138,11 +138,11 @@ async def rerun_job(
 ) -> Rerun:
     """Does a job once more that has ended: in its run if its step is open, else in a new run."""
     wanted = body or RerunJob()
-    conn, act = access.conn, access.act(wanted.reason)
+    conn, audit = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
 
     return await rerunner.answer(
-        conn, request, lambda: rerun.rerun_job(conn, access.workspace_id, job_id, act, follow=wanted.follow)
+        conn, request, lambda: rerun.rerun_job(conn, access.workspace_id, job_id, audit, follow=wanted.follow)
     )
 
 
@@ -251,6 +251,6 @@ async def abort_operation(
     access: WriteJobs, operation_id: OperationId, body: ReasonRequest | None = None
 ) -> Operation:
     """Ends an operation before its time; what it has done stays done."""
-    act = access.act(reason_of(body))
-    done = await bulk.abort(access.conn, access.workspace_id, operation_id, act)
+    audit = access.act(reason_of(body))
+    done = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
     return Operation.model_validate(done)

@@ -50,8 +50,8 @@ async def delete_job_limit(
     access: ScopedWriteRuns, limit_id: LimitId, reason: ReasonQuery = None
 ) -> LimitSet:
     """Delete a job limit."""
-    act = access.act(reason)
-    row = await concurrency.delete_limit(access.conn, access.workspace_id, limit_id, act)
+    audit = access.act(reason)
+    row = await concurrency.delete_limit(access.conn, access.workspace_id, limit_id, audit)
     return LimitSet.model_validate(row)
 
 
@@ -87,8 +87,8 @@ async def set_rate_limit(access: WriteRuns, body: NewRate) -> Rate:
 )
 async def delete_rate_limit(access: ScopedWriteRuns, rate_id: RateId, reason: ReasonQuery = None) -> Rate:
     """Delete a rate limit."""
-    act = access.act(reason)
-    row = await rate_limits.remove_rate(access.conn, access.workspace_id, rate_id, act)
+    audit = access.act(reason)
+    row = await rate_limits.remove_rate(access.conn, access.workspace_id, rate_id, audit)
     return Rate.model_validate(row)
 
 

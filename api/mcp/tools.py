@@ -79,8 +79,8 @@ async def retry_work_item(access: Access, asked: RetryAsked) -> ItemQueued:
     The answer says that the item was queued, not that it is done. Say in `reason` what was mended; people
     read it in the audit trail.
     """
-    act = access.act(asked.reason)
-    await admin.retry(access.conn, access.workspace_id, asked.id, act)
+    audit = access.act(asked.reason)
+    await admin.retry(access.conn, access.workspace_id, asked.id, audit)
     return ItemQueued(id=asked.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 
 

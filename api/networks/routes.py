@@ -61,8 +61,8 @@ async def update_network(
 @router.delete("/networks/{network_id}", responses=problems(NotFound, Conflict))
 async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
     """Deletes a network that no target, worker, valid key or rule refers to."""
-    act = access.act(reason)
-    done = await networks.delete_network(access.conn, access.workspace_id, network_id, act)
+    audit = access.act(reason)
+    done = await networks.delete_network(access.conn, access.workspace_id, network_id, audit)
     return Network.model_validate(done)
 
 

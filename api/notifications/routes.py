@@ -85,8 +85,8 @@ async def delete_notification_rule(
     access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None
 ) -> Rule:
     """Removes a rule; without one called `default`, the workspace has the default rule again."""
-    act = access.act(reason)
-    row = await rules.remove_rule(access.conn, access.workspace_id, rule_id, act)
+    audit = access.act(reason)
+    row = await rules.remove_rule(access.conn, access.workspace_id, rule_id, audit)
     return Rule.model_validate(row)
 
 
@@ -109,8 +109,8 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> MuteAnswer:
 @router.delete("/notifications/mutes/{mute_id}", responses=problems(NotFound))
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> MuteAnswer:
     """Ends a mute before its time."""
-    act = access.act(reason)
-    row = await rules.unmute(access.conn, access.workspace_id, mute_id, act)
+    audit = access.act(reason)
+    row = await rules.unmute(access.conn, access.workspace_id, mute_id, audit)
     return MuteAnswer.model_validate(row)
 
 

@@ -39,8 +39,8 @@ async def create_pause(access: WriteRuns, body: PauseToolset | None = None) -> P
 @router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
 async def delete_pause(access: ScopedWriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """End a pause. Dispatch resumes unless another pause applies."""
-    act = access.act(reason)
-    done = await pauses.lift(access.conn, access.workspace_id, pause_id, act)
+    audit = access.act(reason)
+    done = await pauses.lift(access.conn, access.workspace_id, pause_id, audit)
     return Pause.model_validate(done.row)
 
 

@@ -29,8 +29,10 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 @router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Makes a project; what any of its rules fits comes in soon, and whatever is found later."""
-    conn, act = access.conn, access.act(None)
-    made = await project_service.create_project(conn, access.workspace_id, body.name, _rules(body.rules), act)
+    conn, audit = access.conn, access.act(None)
+    made = await project_service.create_project(
+        conn, access.workspace_id, body.name, _rules(body.rules), audit
+    )
     return _tagged(made, response)
 
 
@@ -55,9 +57,9 @@ async def update_project(
     """Renames a project, or gives it other rules. `If-Match` is its `ETag`."""
     rules = None if body.rules is None else _rules(body.rules)
     wanted = project_service.ProjectEdit(version_in(if_match), body.name, rules)
-    conn, act = access.conn, access.act(None)
+    conn, audit = access.conn, access.act(None)
     return _tagged(
-        await project_service.edit_project(conn, access.workspace_id, project_id, wanted, act), response
+        await project_service.edit_project(conn, access.workspace_id, project_id, wanted, audit), response
     )
 
 
@@ -66,8 +68,8 @@ async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
 ) -> ProjectDetail:
     """Deletes a project; its assets and its runs stay."""
-    act = access.act(reason)
-    done = await project_service.delete_project(access.conn, access.workspace_id, project_id, act)
+    audit = access.act(reason)
+    done = await project_service.delete_project(access.conn, access.workspace_id, project_id, audit)
     return ProjectDetail.model_validate(done)
 
 

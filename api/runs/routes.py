@@ -28,7 +28,7 @@ from api.runs.schemas import (
     StepCancelled,
 )
 from api.schemas import PageOf, ReasonRequest, reason_of
-from runlane.bus.audit import StepOfRun
+from runlane.bus.audit import StepRef
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.fleet.routing import routes_of
 from runlane.registry.lifecycle.states import RunStatus
@@ -113,8 +113,8 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 
     Of more than a thousand jobs the rest follows in portions, as an operation; nothing of them is begun.
     """
-    act = access.act(reason_of(body))
-    result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, act)
+    audit = access.act(reason_of(body))
+    result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
     return RunCancelled(run_id=run_id, status=RunStatus.CANCELLED, jobs=result.jobs)
 
 
@@ -125,8 +125,8 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 )
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
     """Lets an open run go on: lifts its pause, and starts its workflow if it is gone. Else harmless."""
-    act = access.act(reason_of(body))
-    status = await start.resume_run(access.conn, access.workspace_id, run_id, act)
+    audit = access.act(reason_of(body))
+    status = await start.resume_run(access.conn, access.workspace_id, run_id, audit)
     return RunRef(run_id=run_id, status=status)
 
 
@@ -141,8 +141,8 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
 @router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
-    act = access.act(body.reason)
-    done = await priority.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, act)
+    audit = access.act(body.reason)
+    done = await priority.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, audit)
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 
 
@@ -160,13 +160,13 @@ async def rerun_run(
 ) -> Rerun:
     """Does a run once more as a new run: whole, or from a step on with all that needs it."""
     wanted = body or RerunRun()
-    conn, act = access.conn, access.act(wanted.reason)
+    conn, audit = access.conn, access.act(wanted.reason)
     request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, wanted)
 
     return await rerunner.answer(
         conn,
         request,
-        lambda: rerun.rerun_run(conn, access.workspace_id, run_id, act, from_step=wanted.from_step),
+        lambda: rerun.rerun_run(conn, access.workspace_id, run_id, audit, from_step=wanted.from_step),
     )
 
 
@@ -192,8 +192,8 @@ async def cancel_step(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepCancelled:
     """Cancels a step and its jobs that have not ended. Steps that need it are skipped, others go on."""
-    act = access.act(reason_of(body))
-    done = await cancel.cancel_step(access.conn, StepOfRun(access.workspace_id, run_id, step_id), act)
+    audit = access.act(reason_of(body))
+    done = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=done.jobs)
 
 
@@ -202,7 +202,7 @@ async def set_step_priority(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
 ) -> Prioritised:
     """Gives a step a priority, and its jobs that have not ended or are still to come."""
-    step = StepOfRun(access.workspace_id, run_id, step_id)
+    step = StepRef(access.workspace_id, run_id, step_id)
     done = await priority.prioritise_step(access.conn, step, body.priority, access.act(body.reason))
     return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
 

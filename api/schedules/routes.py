@@ -107,8 +107,8 @@ async def pause_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
     """Lets a schedule fire no more until it is resumed; its runs go on."""
-    act = access.act(reason_of(body))
-    done = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, act)
+    audit = access.act(reason_of(body))
+    done = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(done)
 
 
@@ -117,14 +117,14 @@ async def resume_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
     """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
-    act = access.act(reason_of(body))
-    done = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, act)
+    audit = access.act(reason_of(body))
+    done = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(done)
 
 
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Deletes a schedule; its runs go on."""
-    act = access.act(reason)
-    done = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, act)
+    audit = access.act(reason)
+    done = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(done)

@@ -34,15 +34,17 @@ async def list_secrets(access: ReadRuns) -> Secrets:
 async def set_secret(access: WriteSecrets, opened: AppResources, name: SecretName, body: NewValue) -> Secret:
     """Stores a value under a name, in place of the one that was there. Runs refer to it by that name."""
     wanted = workspace_secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
-    act = access.act(body.reason)
-    return Secret.model_validate(await workspace_secrets.set_secret(access.conn, wanted, opened.keyring, act))
+    audit = access.act(body.reason)
+    return Secret.model_validate(
+        await workspace_secrets.set_secret(access.conn, wanted, opened.keyring, audit)
+    )
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Removes a secret; jobs that refer to it fail when they are claimed."""
-    act = access.act(reason)
-    row = await workspace_secrets.remove_secret(access.conn, access.workspace_id, name, act)
+    audit = access.act(reason)
+    row = await workspace_secrets.remove_secret(access.conn, access.workspace_id, name, audit)
     return Secret.model_validate(row)
 
 

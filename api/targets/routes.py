@@ -89,9 +89,9 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
-    conn, act = access.conn, access.act(body.reason)
+    conn, audit = access.conn, access.act(body.reason)
     return Target.model_validate(
-        await target_service.move_target(conn, access.workspace_id, target_id, body.network, act)
+        await target_service.move_target(conn, access.workspace_id, target_id, body.network, audit)
     )
 
 

@@ -85,16 +85,16 @@ async def list_work_dead_letters(
 @router.post("/work-items/retry")
 async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
     """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
-    act = access.act(body.reason)
-    done = await admin.retry_many(access.conn, access.workspace_id, body.which, act)
+    audit = access.act(body.reason)
+    done = await admin.retry_many(access.conn, access.workspace_id, body.which, audit)
     return WorkItemsChanged(items=len(done))
 
 
 @router.post("/work-items/cancel")
 async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
     """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
-    act = access.act(body.reason)
-    done = await admin.cancel(access.conn, access.workspace_id, body.which, act)
+    audit = access.act(body.reason)
+    done = await admin.cancel(access.conn, access.workspace_id, body.which, audit)
     return WorkItemsChanged(items=len(done))
 
 
@@ -110,8 +110,8 @@ async def retry_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
     """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
-    act = access.act(reason_of(body))
-    await admin.retry(access.conn, access.workspace_id, item_id, act)
+    audit = access.act(reason_of(body))
+    await admin.retry(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
 
@@ -120,6 +120,6 @@ async def cancel_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
     """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
-    act = access.act(reason_of(body))
-    is_changed = await admin.cancel_one(access.conn, access.workspace_id, item_id, act)
+    audit = access.act(reason_of(body))
+    is_changed = await admin.cancel_one(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

@@ -47,8 +47,8 @@ async def rotate_worker_token(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerRotation:
     """Request that a worker replace its token, now or when it reconnects. Idempotent."""
-    act = access.act(reason_of(body))
-    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, act)
+    audit = access.act(reason_of(body))
+    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, audit)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
 
 
@@ -62,8 +62,8 @@ async def drain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActed:
     """Let a worker finish its running jobs without claiming new ones."""
-    act = access.act(reason_of(body))
-    changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, act)
+    audit = access.act(reason_of(body))
+    changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
@@ -77,8 +77,8 @@ async def undrain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActed:
     """Let a drained worker claim jobs again."""
-    act = access.act(reason_of(body))
-    changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, act)
+    audit = access.act(reason_of(body))
+    changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 
@@ -92,8 +92,8 @@ async def revoke_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActed:
     """Permanently revoke a worker's token. Its jobs go to other workers."""
-    act = access.act(reason_of(body))
-    changed = await fleet_service.revoke_worker(access.conn, access.workspace_id, worker_id, act)
+    audit = access.act(reason_of(body))
+    changed = await fleet_service.revoke_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActed(worker_id=worker_id, changed=changed)
 
 

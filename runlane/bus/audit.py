@@ -17,7 +17,7 @@ from runlane.db.tables import workspaces
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope, scrub_text
 
 
-class Action(StrEnum):
+class AuditAction(StrEnum):
     """An operator action, published in the `action` field of its audit event."""
 
     RUN_CANCEL = "run.cancel"
@@ -78,48 +78,48 @@ class Action(StrEnum):
     WORKER_ROTATE = "worker.rotate"
 
 
-_LEAF_BY_ACTION: Final[Mapping[Action, Leaf[Any]]] = {
-    Action.CONNECTOR: EVENT_CATALOG.tool.installed,
-    Action.CONNECTOR_ENABLE: EVENT_CATALOG.tool.installed,
-    Action.CONNECTOR_DISABLE: EVENT_CATALOG.tool.uninstalled,
-    Action.DEFINITION_CREATE: EVENT_CATALOG.workflow.created,
-    Action.DEFINITION: EVENT_CATALOG.workflow.updated,
-    Action.DEFINITION_DELETE: EVENT_CATALOG.workflow.deleted,
-    Action.NETWORK_CREATE: EVENT_CATALOG.network.created,
-    Action.NETWORK_DELETE: EVENT_CATALOG.network.deleted,
-    Action.TARGET_NETWORK: EVENT_CATALOG.target.updated,
-    Action.TARGETS_TAG: EVENT_CATALOG.target.updated,
+_LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
+    AuditAction.CONNECTOR: EVENT_CATALOG.tool.installed,
+    AuditAction.CONNECTOR_ENABLE: EVENT_CATALOG.tool.installed,
+    AuditAction.CONNECTOR_DISABLE: EVENT_CATALOG.tool.uninstalled,
+    AuditAction.DEFINITION_CREATE: EVENT_CATALOG.workflow.created,
+    AuditAction.DEFINITION: EVENT_CATALOG.workflow.updated,
+    AuditAction.DEFINITION_DELETE: EVENT_CATALOG.workflow.deleted,
+    AuditAction.NETWORK_CREATE: EVENT_CATALOG.network.created,
+    AuditAction.NETWORK_DELETE: EVENT_CATALOG.network.deleted,
+    AuditAction.TARGET_NETWORK: EVENT_CATALOG.target.updated,
+    AuditAction.TARGETS_TAG: EVENT_CATALOG.target.updated,
     **dict.fromkeys(
         (
-            Action.BLACKOUT,
-            Action.BLACKOUT_REMOVE,
-            Action.CONFIG_PROFILE,
-            Action.CONFIG_PROFILE_DELETE,
-            Action.EXCLUSION,
-            Action.EXCLUSION_REMOVE,
-            Action.LIMIT,
-            Action.LIMIT_REMOVE,
-            Action.NETWORK,
-            Action.NOTIFICATION_MUTE,
-            Action.NOTIFICATION_RULE,
-            Action.NOTIFICATION_RULE_REMOVE,
-            Action.NOTIFICATION_UNMUTE,
-            Action.PAUSE,
-            Action.PAUSE_LIFT,
-            Action.RATE,
-            Action.RATE_REMOVE,
-            Action.SECRET,
-            Action.SECRET_REMOVE,
+            AuditAction.BLACKOUT,
+            AuditAction.BLACKOUT_REMOVE,
+            AuditAction.CONFIG_PROFILE,
+            AuditAction.CONFIG_PROFILE_DELETE,
+            AuditAction.EXCLUSION,
+            AuditAction.EXCLUSION_REMOVE,
+            AuditAction.LIMIT,
+            AuditAction.LIMIT_REMOVE,
+            AuditAction.NETWORK,
+            AuditAction.NOTIFICATION_MUTE,
+            AuditAction.NOTIFICATION_RULE,
+            AuditAction.NOTIFICATION_RULE_REMOVE,
+            AuditAction.NOTIFICATION_UNMUTE,
+            AuditAction.PAUSE,
+            AuditAction.PAUSE_LIFT,
+            AuditAction.RATE,
+            AuditAction.RATE_REMOVE,
+            AuditAction.SECRET,
+            AuditAction.SECRET_REMOVE,
         ),
         EVENT_CATALOG.workspace.config.updated,
     ),
     **dict.fromkeys(
         (
-            Action.WORKER_DELETE,
-            Action.WORKER_DRAIN,
-            Action.WORKER_UNDRAIN,
-            Action.WORKER_REVOKE,
-            Action.WORKER_ROTATE,
+            AuditAction.WORKER_DELETE,
+            AuditAction.WORKER_DRAIN,
+            AuditAction.WORKER_UNDRAIN,
+            AuditAction.WORKER_REVOKE,
+            AuditAction.WORKER_ROTATE,
         ),
         EVENT_CATALOG.worker.command.executed,
     ),
@@ -128,7 +128,7 @@ _LEAF_BY_ACTION: Final[Mapping[Action, Leaf[Any]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class AuditContext:
     """The actor behind a change, the actor's display name and the stated reason."""
 
     actor: Actor | None = None
@@ -142,7 +142,7 @@ class Act:
 
 
 @dataclass(frozen=True, slots=True)
-class StepOfRun:
+class StepRef:
     """A reference to one step of a run."""
 
     workspace_id: UUID
@@ -156,14 +156,14 @@ class StepOfRun:
 
 
 @dataclass(frozen=True, slots=True)
-class Deed:
+class AuditEntry:
     """One audited action on one subject.
 
     `workspace_id` is None for a platform-wide change. `ordinal` is part of the event id and distinguishes
     repeats of an action on the same subject; None gives the event a unique id.
     """
 
-    action: Action
+    action: AuditAction
     workspace_id: UUID | None
     subject: str
     ordinal: str | None = ""
@@ -174,26 +174,28 @@ class Deed:
     jobs: int | None = None
 
 
-async def record_audit(conn: Connection, act: Act, *entries: Deed) -> None:
+async def record_audit(conn: Connection, audit: AuditContext, *entries: AuditEntry) -> None:
     """Write audit events to the outbox. A platform-wide entry produces one event per workspace."""
     events = []
     for entry in entries:
-        for workspace_id in await concerned_by(conn, entry.workspace_id):
+        for workspace_id in await list_affected_workspaces(conn, entry.workspace_id):
             ordinal = entry.ordinal
             if entry.workspace_id is None and ordinal is not None:
                 ordinal = f"{workspace_id}/{ordinal}"
-            events.append(acted(act, replace(entry, workspace_id=workspace_id, ordinal=ordinal)))
+            events.append(
+                build_audit_event(audit, replace(entry, workspace_id=workspace_id, ordinal=ordinal))
+            )
     await outbox.insert(conn, events)
 
 
-def acted(act: Act, entry: Deed) -> Envelope:
+def build_audit_event(audit: AuditContext, entry: AuditEntry) -> Envelope:
     """Build the event for a workspace's entry, for callers that insert it together with other events.
 
     An entry with a `run_id` is always published as `operator.acted`.
     """
     if entry.workspace_id is None:
         raise Defect(f"Audit entry '{entry.action}' is platform-wide. Write it with record_audit().")
-    fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": act.clean_reason}
+    fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": audit.clean_reason}
     leaf: Leaf[Any] | None = _LEAF_BY_ACTION.get(entry.action)
     if leaf is None or entry.run_id:
         leaf = EVENT_CATALOG.operator.acted
@@ -206,11 +208,11 @@ def acted(act: Act, entry: Deed) -> Envelope:
         workspace_id=entry.workspace_id,
         subject=entry.subject,
         ordinal=f"{entry.action}/{uuid4() if entry.ordinal is None else entry.ordinal}",
-        actor=act.actor,
+        actor=audit.actor,
     )
 
 
-async def concerned_by(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
+async def list_affected_workspaces(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
     """Return the given workspace, or every live workspace for a platform-wide change (None)."""
     if workspace_id is not None:
         return [workspace_id]

@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, concerned_by, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
 from runlane.bus.dead_letters import LetterStatus
 from runlane.core import names
 from runlane.core.errors import NotFound
@@ -37,22 +37,22 @@ RETURNING clock_timestamp() AS at
 _ANY: Final = "SELECT EXISTS (SELECT FROM lane_checkpoints WHERE paused_at IS NOT NULL)"
 
 
-async def pause_lane(conn: Connection, lane: str, act: Act) -> bool:
+async def pause_lane(conn: Connection, lane: str, audit: AuditContext) -> bool:
     """Stops a lane when its turn is over; False: it was paused before, and the reason stays.
 
     Raises:
         NotFound: `lane.not_found`.
     """
-    return await _set(conn, lane, act, Action.LANE_PAUSE)
+    return await _set(conn, lane, audit, AuditAction.LANE_PAUSE)
 
 
-async def resume_lane(conn: Connection, lane: str, act: Act) -> bool:
+async def resume_lane(conn: Connection, lane: str, audit: AuditContext) -> bool:
     """Lets a lane go on where it stopped; False: it was not paused.
 
     Raises:
         NotFound: `lane.not_found`.
     """
-    return await _set(conn, lane, act, Action.LANE_RESUME)
+    return await _set(conn, lane, audit, AuditAction.LANE_RESUME)
 
 
 async def any_lane_paused(pool: Pool) -> bool:
@@ -60,10 +60,10 @@ async def any_lane_paused(pool: Pool) -> bool:
     return bool(await pool.fetchval(_ANY))
 
 
-async def _set(conn: Connection, lane: str, act: Act, action: Action) -> bool:
+async def _set(conn: Connection, lane: str, audit: AuditContext, action: AuditAction) -> bool:
     """Writes it and, in every workspace, whose events wait or go on, who did it and why."""
-    if action is Action.LANE_PAUSE:
-        at = await conn.fetchval(_PAUSE, lane, act.name, act.clean_reason)
+    if action is AuditAction.LANE_PAUSE:
+        at = await conn.fetchval(_PAUSE, lane, audit.name, audit.clean_reason)
     else:
         at = await conn.fetchval(_RESUME, lane)
     if at is None:
@@ -72,10 +72,10 @@ async def _set(conn: Connection, lane: str, act: Act, action: Action) -> bool:
         return False
     subject, ordinal = names.lane_subject(lane), at.isoformat()
     deeds = [
-        Deed(action, each, subject, ordinal=f"{each}/{ordinal}", value=lane)
-        for each in await concerned_by(conn, None)
+        AuditEntry(action, each, subject, ordinal=f"{each}/{ordinal}", value=lane)
+        for each in await list_affected_workspaces(conn, None)
     ]
-    await record_audit(conn, act, *deeds)
+    await record_audit(conn, audit, *deeds)
     return True
 
 

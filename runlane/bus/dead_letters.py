@@ -17,7 +17,7 @@ import structlog
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
 from runlane.db import query
@@ -332,7 +332,7 @@ async def get_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> d
     return dict(row)
 
 
-async def redrive(conn: Connection, workspace_id: UUID, which: Letters, act: Act) -> int:
+async def redrive(conn: Connection, workspace_id: UUID, which: Letters, audit: AuditContext) -> int:
     """Asks the lanes of letters to handle them once more, up to `CHUNK` of them; answers how many.
 
     Letters that were redriven, or are to be, are left as they are, so a second call changes nothing.
@@ -341,13 +341,13 @@ async def redrive(conn: Connection, workspace_id: UUID, which: Letters, act: Act
         Invalid: `filter.empty`.
     """
     _require_choice(which)
-    actor = act.actor.id if act.actor else None
+    actor = audit.actor.id if audit.actor else None
     found = await conn.fetch(_ASK, *_choice(workspace_id, [LetterStatus.OPEN], which), actor)
-    await _tell(conn, workspace_id, Action.DEAD_LETTERS_REDRIVE, len(found), act)
+    await _tell(conn, workspace_id, AuditAction.DEAD_LETTERS_REDRIVE, len(found), audit)
     return len(found)
 
 
-async def purge(conn: Connection, workspace_id: UUID, which: Letters, act: Act) -> int:
+async def purge(conn: Connection, workspace_id: UUID, which: Letters, audit: AuditContext) -> int:
     """Has letters removed, and their copies on the stream, up to `CHUNK` of them; answers how many.
 
     Raises:
@@ -356,7 +356,7 @@ async def purge(conn: Connection, workspace_id: UUID, which: Letters, act: Act) 
     _require_choice(which)
     status = [LetterStatus.OPEN, LetterStatus.ASKED, LetterStatus.REDRIVEN]
     found = await conn.fetch(_PURGE, *_choice(workspace_id, status, which))
-    await _tell(conn, workspace_id, Action.DEAD_LETTERS_PURGE, len(found), act)
+    await _tell(conn, workspace_id, AuditAction.DEAD_LETTERS_PURGE, len(found), audit)
     return len(found)
 
 
@@ -365,7 +365,7 @@ async def list_entries(conn: Connection, limit: int) -> list[dict[str, object]]:
     return [dict(row) for row in await conn.fetch(_ENTRIES, limit)]
 
 
-async def purge_entries(conn: Connection, which: Letters, act: Act) -> int:
+async def purge_entries(conn: Connection, which: Letters, audit: AuditContext) -> int:
     """Has entries of no workspace removed, and their copies, up to `CHUNK` of them; answers how many.
 
     They are on nobody's trail, so the log says who did it.
@@ -376,7 +376,7 @@ async def purge_entries(conn: Connection, which: Letters, act: Act) -> int:
     _require_choice(which)
     found = await conn.fetch(_PURGE_ENTRIES, which.ids, which.lane, which.type, CHUNK)
     if found:
-        log.info("entries_purged", entries=len(found), by=act.name, reason=act.clean_reason)
+        log.info("entries_purged", entries=len(found), by=audit.name, reason=audit.clean_reason)
     return len(found)
 
 
@@ -389,11 +389,13 @@ def _choice(workspace_id: UUID, status: list[LetterStatus], which: Letters) -> t
     return workspace_id, status, which.ids, which.lane, which.type, CHUNK
 
 
-async def _tell(conn: Connection, workspace_id: UUID, action: Action, letters: int, act: Act) -> None:
+async def _tell(
+    conn: Connection, workspace_id: UUID, action: AuditAction, letters: int, audit: AuditContext
+) -> None:
     if not letters:
         return
     moment = await conn.fetchval("SELECT uuidv7()")
-    deed = Deed(
+    deed = AuditEntry(
         action, workspace_id, names.workspace_subject(workspace_id), ordinal=str(moment), value=str(letters)
     )
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)

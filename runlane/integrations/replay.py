@@ -15,7 +15,7 @@ from uuid import UUID, uuid4
 
 from sqlalchemy import select
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Connection, Record, encode_json
@@ -147,7 +147,9 @@ async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) 
     return {**row, "tries": [dict(each) for each in attempts]}
 
 
-async def replay(conn: Connection, workspace_id: UUID, delivery_id: UUID, act: Act) -> dict[str, object]:
+async def replay(
+    conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
+) -> dict[str, object]:
     """Has an event delivered once more, as another row; the receiver knows it by the same id.
 
     Repeatable: while it is still to be delivered, that row is the answer.
@@ -165,18 +167,18 @@ async def replay(conn: Connection, workspace_id: UUID, delivery_id: UUID, act: A
         return dict(open_row)
     (again,) = await conn.fetch(_AGAIN, [delivery_id])
     await call(conn, [place.integration_id])
-    deed = Deed(
-        Action.DELIVERY_REPLAY,
+    deed = AuditEntry(
+        AuditAction.DELIVERY_REPLAY,
         workspace_id,
         names.integration_subject(place.integration_id),
         ordinal=str(again["id"]),
         value=str(delivery_id),
     )
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)
     return dict(again)
 
 
-async def replay_since(conn: Connection, of: Place, chosen: Chosen, act: Act) -> Replayed:
+async def replay_since(conn: Connection, of: Place, chosen: Chosen, audit: AuditContext) -> Replayed:
     """Has what was made since a time delivered once more, the oldest first and so many at most.
 
     A second call finds what the first one has made still to be delivered, and goes on behind it.
@@ -193,14 +195,14 @@ async def replay_since(conn: Connection, of: Place, chosen: Chosen, act: Act) ->
     if ids:
         await conn.execute(_AGAIN, ids)
         await call(conn, [of.integration_id])
-        deed = Deed(
-            Action.DELIVERIES_REPLAY,
+        deed = AuditEntry(
+            AuditAction.DELIVERIES_REPLAY,
             of.workspace_id,
             names.integration_subject(of.integration_id),
             ordinal=str(ids[0]),
             value=f"{len(ids)} since {chosen.since.isoformat()}",
         )
-        await record_audit(conn, act, deed)
+        await record_audit(conn, audit, deed)
     return Replayed(len(ids), len(rows) > chosen.limit)
 
 
@@ -306,7 +308,7 @@ ON CONFLICT (integration_id, event_id, replay) DO NOTHING
 """
 
 
-async def backfill(conn: Connection, of: Place, past: Past, act: Act) -> Replayed:
+async def backfill(conn: Connection, of: Place, past: Past, audit: AuditContext) -> Replayed:
     """Has events of a time before an endpoint was connected delivered to it, the oldest first, one by one.
 
     As far as it asks for them, and so many at most; a second call goes on behind the first.
@@ -330,14 +332,14 @@ async def backfill(conn: Connection, of: Place, past: Past, act: Act) -> Replaye
     if events:
         await conn.execute(_WRITE, of.workspace_id, of.integration_id, *_columns(events))
         await call(conn, [of.integration_id])
-        deed = Deed(
-            Action.DELIVERIES_REPLAY,
+        deed = AuditEntry(
+            AuditAction.DELIVERIES_REPLAY,
             of.workspace_id,
             names.integration_subject(of.integration_id),
             ordinal=f"past/{events[0].envelope.id}",
             value=f"{len(events)} of the past, since {past.since.isoformat()}",
         )
-        await record_audit(conn, act, deed)
+        await record_audit(conn, audit, deed)
     return Replayed(len(events), len(rows) > past.limit)
 
 

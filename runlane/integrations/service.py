@@ -13,7 +13,7 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Conflict, Invalid, NotFound
@@ -129,7 +129,9 @@ WHERE integration_id = $1 AND state = 'pending'
 """What is not delivered because its endpoint is not there, or switched off. Index: `deliveries_pending`."""
 
 
-async def connect(conn: Connection, wanted: NewIntegration, keyring: Keyring, act: Act) -> dict[str, object]:
+async def connect(
+    conn: Connection, wanted: NewIntegration, keyring: Keyring, audit: AuditContext
+) -> dict[str, object]:
     """Connects an endpoint whose configuration its transport has passed.
 
     Raises:
@@ -152,17 +154,19 @@ async def connect(conn: Connection, wanted: NewIntegration, keyring: Keyring, ac
         list(wanted.events),
         wanted.min_severity,
         wanted.is_ordered,
-        act.name,
+        audit.name,
     )
     place = Place(wanted.workspace_id, row["id"])
     await secrets.put_secrets(conn, place, wanted.secrets, keyring)
     if wanted.signing_key is not None:
         await secrets.put_signing_key(conn, place, wanted.signing_key, keyring)
-    await _say(conn, row, act, "connected")
+    await _say(conn, row, audit, "connected")
     return dict(row)
 
 
-async def edit(conn: Connection, of: Place, wanted: Edit, keyring: Keyring, act: Act) -> dict[str, object]:
+async def edit(
+    conn: Connection, of: Place, wanted: Edit, keyring: Keyring, audit: AuditContext
+) -> dict[str, object]:
     """Changes an endpoint, for what is delivered from then on.
 
     Raises:
@@ -192,11 +196,11 @@ async def edit(conn: Connection, of: Place, wanted: Edit, keyring: Keyring, act:
         await secrets.put_secrets(conn, of, wanted.secrets, keyring)
     changed = [name for name, value in now.items() if value != row[name]]
     changed += ["secrets"] if wanted.secrets is not None else []
-    await _say_updated(conn, edited, act, changed)
+    await _say_updated(conn, edited, audit, changed)
     return dict(edited)
 
 
-async def disconnect(conn: Connection, of: Place, act: Act) -> dict[str, object]:
+async def disconnect(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
     """Disconnects an endpoint: its secrets are removed, and what was still to be delivered is skipped.
 
     Raises:
@@ -206,11 +210,11 @@ async def disconnect(conn: Connection, of: Place, act: Act) -> dict[str, object]
     (row,) = await conn.fetch(_DELETE, of.workspace_id, of.integration_id)
     await secrets.forget(conn, of)
     await conn.execute(SKIP, of.integration_id, "the integration was disconnected")
-    await _say(conn, row, act, "disconnected")
+    await _say(conn, row, audit, "disconnected")
     return dict(row)
 
 
-async def disable(conn: Connection, of: Place, act: Act) -> dict[str, object]:
+async def disable(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
     """Switches an endpoint off: what it would get is noted as skipped. Harmless to repeat.
 
     Raises:
@@ -221,11 +225,11 @@ async def disable(conn: Connection, of: Place, act: Act) -> dict[str, object]:
     if row is None:
         return dict(found)
     await conn.execute(SKIP, of.integration_id, "the integration was disabled")
-    await _say_updated(conn, row, act, ["status"])
+    await _say_updated(conn, row, audit, ["status"])
     return dict(row)
 
 
-async def enable(conn: Connection, of: Place, act: Act) -> dict[str, object]:
+async def enable(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
     """Switches an endpoint on: it gets one delivery at a time until it accepts one. Harmless to repeat.
 
     Raises:
@@ -236,12 +240,12 @@ async def enable(conn: Connection, of: Place, act: Act) -> dict[str, object]:
     if row is None:
         return dict(found)
     await call(conn, [of.integration_id])
-    await _say_updated(conn, row, act, ["status"])
+    await _say_updated(conn, row, audit, ["status"])
     return dict(row)
 
 
 async def rotate_signing(
-    conn: Connection, of: Place, key: str, keyring: Keyring, act: Act
+    conn: Connection, of: Place, key: str, keyring: Keyring, audit: AuditContext
 ) -> dict[str, object]:
     """Gives an endpoint another key to sign with; the one before signs along for a day.
 
@@ -255,7 +259,7 @@ async def rotate_signing(
         raise Conflict("only deliveries of webhooks are signed", code="integration.unsigned")
     await secrets.put_signing_key(conn, of, key, keyring)
     (row,) = await conn.fetch(_TOUCH, of.workspace_id, of.integration_id)
-    await _say_updated(conn, row, act, ["signing"])
+    await _say_updated(conn, row, audit, ["signing"])
     return dict(row)
 
 
@@ -306,16 +310,16 @@ async def _hold(conn: Connection, of: Place) -> Record:
     return row
 
 
-async def _say(conn: Connection, row: Record, act: Act, what: str) -> None:
+async def _say(conn: Connection, row: Record, audit: AuditContext, what: str) -> None:
     tree = EVENT_CATALOG.integration
     leaf = tree.connected if what == "connected" else tree.disconnected
     payload = IntegrationPayload(integration_id=row["id"], kind=row["kind"], name=row["name"])
     subject = names.integration_subject(row["id"])
-    told = envelope(leaf, payload, workspace_id=row["workspace_id"], subject=subject, actor=act.actor)
+    told = envelope(leaf, payload, workspace_id=row["workspace_id"], subject=subject, actor=audit.actor)
     await outbox.insert(conn, [told])
 
 
-async def _say_updated(conn: Connection, row: Record, act: Act, changes: Sequence[str]) -> None:
+async def _say_updated(conn: Connection, row: Record, audit: AuditContext, changes: Sequence[str]) -> None:
     payload = IntegrationSettingsUpdated(
         integration_id=row["id"], kind=row["kind"], name=row["name"], changes=tuple(changes)
     )
@@ -325,7 +329,7 @@ async def _say_updated(conn: Connection, row: Record, act: Act, changes: Sequenc
         workspace_id=row["workspace_id"],
         subject=names.integration_subject(row["id"]),
         ordinal=row["version"],
-        actor=act.actor,
+        actor=audit.actor,
     )
     await outbox.insert(conn, [told])
 

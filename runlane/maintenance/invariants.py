@@ -18,7 +18,7 @@ from typing import Final, cast
 from redis.asyncio import Redis
 from redis.exceptions import ResponseError
 
-from runlane.bus.audit import Action
+from runlane.bus.audit import AuditAction
 from runlane.core import names
 from runlane.db.connection import Connection
 from runlane.events import EVENT_POLICY, Lane
@@ -126,7 +126,7 @@ INVARIANTS: Final = (
         f"""
         SELECT j.id AS offender FROM job_histories h JOIN jobs j ON j.run_id = h.id
         WHERE h.closed_at IS NOT NULL AND j.status NOT IN ({_FINAL_JOB}) AND NOT EXISTS (
-          SELECT FROM operations o WHERE o.action = '{Action.RUN_CANCEL}' AND o.finished_at IS NULL
+          SELECT FROM operations o WHERE o.action = '{AuditAction.RUN_CANCEL}' AND o.finished_at IS NULL
             AND o.filter ->> 'run_id' = h.id::text)
         """,
     ),

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -149,7 +149,7 @@ async def list_rules(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[s
     return [shown, *rows]
 
 
-async def save_rule(conn: Connection, wanted: NewRule, act: Act) -> Mapping[str, object]:
+async def save_rule(conn: Connection, wanted: NewRule, audit: AuditContext) -> Mapping[str, object]:
     """Makes a rule, or changes the one of that name. Repeated, it changes nothing.
 
     Raises:
@@ -175,13 +175,15 @@ async def save_rule(conn: Connection, wanted: NewRule, act: Act) -> Mapping[str,
         raise Conflict(f"there are {MAX_RULES} rules already", code="notification.too_many_rules")
     (row,) = await conn.fetch(
         _SAVE, workspace_id, wanted.name, sorted(set(wanted.types)), wanted.least, wanted.target_id,
-        groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.enabled, act.name,
+        groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.enabled, audit.name,
     )  # fmt: skip
-    await _say(conn, workspace_id, row, act, Action.NOTIFICATION_RULE)
+    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_RULE)
     return dict(row)
 
 
-async def remove_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, act: Act) -> Mapping[str, object]:
+async def remove_rule(
+    conn: Connection, workspace_id: UUID, rule_id: UUID, audit: AuditContext
+) -> Mapping[str, object]:
     """Removes a rule and its mutes; without one of its own, the workspace has the default rule again.
 
     Raises:
@@ -191,7 +193,7 @@ async def remove_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, act: 
     if row is None:
         raise NotFound("no such rule", code="notification.rule_not_found")
     await conn.execute(_FORGET, workspace_id, row["name"])
-    await _say(conn, workspace_id, row, act, Action.NOTIFICATION_RULE_REMOVE)
+    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_RULE_REMOVE)
     return dict(row)
 
 
@@ -200,7 +202,7 @@ async def list_mutes(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[s
     return [_shown(row) for row in await conn.fetch(_MUTES, [workspace_id])]
 
 
-async def mute(conn: Connection, wanted: NewMute, act: Act) -> Mapping[str, object]:
+async def mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mapping[str, object]:
     """Mutes a rule, a type or a target for a while, by the database's clock.
 
     Raises:
@@ -218,12 +220,14 @@ async def mute(conn: Connection, wanted: NewMute, act: Act) -> Mapping[str, obje
     if len(await conn.fetch(_MUTES, [workspace_id])) >= MAX_MUTES:
         raise Conflict(f"there are {MAX_MUTES} mutes already", code="notification.too_many_mutes")
     which = (about.rule, about.type, about.target_id)
-    (row,) = await conn.fetch(_MUTE, workspace_id, *which, wanted.length, act.clean_reason, act.name)
-    await _say(conn, workspace_id, row, act, Action.NOTIFICATION_MUTE)
+    (row,) = await conn.fetch(_MUTE, workspace_id, *which, wanted.length, audit.clean_reason, audit.name)
+    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_MUTE)
     return dict(row)
 
 
-async def unmute(conn: Connection, workspace_id: UUID, mute_id: UUID, act: Act) -> Mapping[str, object]:
+async def unmute(
+    conn: Connection, workspace_id: UUID, mute_id: UUID, audit: AuditContext
+) -> Mapping[str, object]:
     """Ends a mute before its time.
 
     Raises:
@@ -232,7 +236,7 @@ async def unmute(conn: Connection, workspace_id: UUID, mute_id: UUID, act: Act) 
     row = await conn.fetchrow(_UNMUTE, workspace_id, mute_id)
     if row is None:
         raise NotFound("no such mute", code="notification.mute_not_found")
-    await _say(conn, workspace_id, row, act, Action.NOTIFICATION_UNMUTE)
+    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_UNMUTE)
     return dict(row)
 
 
@@ -264,10 +268,12 @@ async def _require_target(conn: Connection, workspace_id: UUID, target_id: UUID 
         raise NotFound("no such target", code="target.not_found")
 
 
-async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, action: Action) -> None:
+async def _say(
+    conn: Connection, workspace_id: UUID, row: Record, audit: AuditContext, action: AuditAction
+) -> None:
     """Says who did it. Each time is an act of its own."""
     at = row.get("updated_at") or row["created_at"]
     value = row.get("name") or row.get("rule") or row.get("event_type") or str(row["target_id"])
     subject = names.notification_rule_subject(row["id"])
-    deed = Deed(action, workspace_id, subject, ordinal=at.isoformat(), value=value)
-    await record_audit(conn, act, deed)
+    deed = AuditEntry(action, workspace_id, subject, ordinal=at.isoformat(), value=value)
+    await record_audit(conn, audit, deed)

@@ -13,7 +13,7 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -97,7 +97,7 @@ _ASSETS: Final = "SELECT count(*)::int FROM project_assets WHERE workspace_id = 
 
 
 async def create_project(
-    conn: Connection, workspace_id: UUID, name: str, rules: Sequence[Rule], act: Act
+    conn: Connection, workspace_id: UUID, name: str, rules: Sequence[Rule], audit: AuditContext
 ) -> dict[str, object]:
     """Makes a project; the assets that its rules fit come in soon.
 
@@ -111,14 +111,14 @@ async def create_project(
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_PROJECTS:
         raise Conflict(f"a workspace has at most {MAX_PROJECTS} projects", code="project.too_many")
     await _check_name(conn, workspace_id, name, None)
-    (row,) = await conn.fetch(_INSERT, workspace_id, name, act.name)
+    (row,) = await conn.fetch(_INSERT, workspace_id, name, audit.name)
     await _add_rules(conn, row, kept)
-    await _say(conn, row, act)
+    await _say(conn, row, audit)
     return await _shown(conn, row)
 
 
 async def edit_project(
-    conn: Connection, workspace_id: UUID, project_id: UUID, edit: ProjectEdit, act: Act
+    conn: Connection, workspace_id: UUID, project_id: UUID, edit: ProjectEdit, audit: AuditContext
 ) -> dict[str, object]:
     """Renames a project, or gives it other rules: assets come in and leave soon.
 
@@ -139,12 +139,12 @@ async def edit_project(
         await conn.execute(_DROP_RULES, workspace_id, project_id)
         await _add_rules(conn, row, kept)
         (row,) = await conn.fetch(_BEGIN_ANEW, workspace_id, project_id)
-    await _say(conn, row, act)
+    await _say(conn, row, audit)
     return await _shown(conn, row)
 
 
 async def delete_project(
-    conn: Connection, workspace_id: UUID, project_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, project_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Deletes a project and what was gathered for its next runs; its assets and runs stay.
 
@@ -155,7 +155,7 @@ async def delete_project(
     (row,) = await conn.fetch(_DELETE, workspace_id, project_id)
     for statement in _FORGET:
         await conn.execute(statement, workspace_id, project_id)
-    await _say(conn, row, act)
+    await _say(conn, row, audit)
     return {**found, "version": row["version"]}
 
 
@@ -238,7 +238,7 @@ async def _shown(conn: Connection, row: Record) -> dict[str, object]:
     return {**row, "rules": [dict(rule) for rule in rules], "assets": count}
 
 
-async def _say(conn: Connection, row: Record, act: Act) -> None:
+async def _say(conn: Connection, row: Record, audit: AuditContext) -> None:
     tree = EVENT_CATALOG.project
     is_first = row["version"] == 1
     leaf = tree.deleted if row["deleted_at"] else tree.created if is_first else tree.updated
@@ -248,7 +248,7 @@ async def _say(conn: Connection, row: Record, act: Act) -> None:
         workspace_id=row["workspace_id"],
         subject=names.project_subject(row["id"]),
         ordinal=row["version"],
-        actor=act.actor,
+        actor=audit.actor,
     )
     await outbox.insert(conn, [told])
 

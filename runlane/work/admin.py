@@ -17,7 +17,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action
+from runlane.bus.audit import AuditAction, AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Connection, Record
@@ -88,14 +88,14 @@ WHERE workspace_id = $1 AND item_id = ANY($2::uuid[]) AND ended_at IS NULL
 _NOTIFY: Final = f"SELECT pg_notify('{names.WORK_STOPS_CHANNEL}', '')"
 
 
-async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, act: Act) -> bool:
+async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> bool:
     """Cancels one item; returns False if it had been cancelled before.
 
     Raises:
         NotFound: `work_item.not_found`.
         Conflict: it is done or has failed (`work.ended`).
     """
-    if await cancel(conn, workspace_id, Which(ids=(item_id,)), act):
+    if await cancel(conn, workspace_id, Which(ids=(item_id,)), audit):
         return True
     status = await status_of(conn, workspace_id, item_id)
     if status is WorkStatus.CANCELLED:
@@ -103,7 +103,7 @@ async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, act: A
     raise Conflict(f"only an item that has not ended is cancelled; this one is {status}", code="work.ended")
 
 
-async def cancel(conn: Connection, workspace_id: UUID, which: Which, act: Act) -> list[UUID]:
+async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
     """Cancels up to `CHUNK` items that have not ended; returns them. Repeat it until there are none.
 
     Items that have ended are left as they are, so a second call changes nothing.
@@ -111,15 +111,15 @@ async def cancel(conn: Connection, workspace_id: UUID, which: Which, act: Act) -
     Raises:
         Invalid: `filter.empty`.
     """
-    rows = await conn.fetch(_CANCEL, *choice(workspace_id, which), act.clean_reason)
+    rows = await conn.fetch(_CANCEL, *choice(workspace_id, which), audit.clean_reason)
     if not rows:
         return []
     if running := [row["id"] for row in rows if row["before"] == WorkStatus.RUNNING]:
         await conn.execute(_END_ATTEMPTS, workspace_id, running)
         await conn.execute(_NOTIFY)
     cause = CAUSE_BULK if len(rows) > 1 else None
-    told = [events.cancelled(row, act, cause) for row in rows]
-    await outbox.insert(conn, [*told, events.acted_on(rows, Action.WORK_CANCEL, act)])
+    told = [events.cancelled(row, audit, cause) for row in rows]
+    await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_CANCEL, audit)])
     return [row["id"] for row in rows]
 
 
@@ -153,20 +153,20 @@ UPDATE work_item_details SET last_error = NULL WHERE workspace_id = $1 AND item_
 """
 
 
-async def retry(conn: Connection, workspace_id: UUID, item_id: UUID, act: Act) -> None:
+async def retry(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
     """Has one failed item tried again.
 
     Raises:
         NotFound: `work_item.not_found`.
         Conflict: `work.not_failed`.
     """
-    if await retry_many(conn, workspace_id, Which(ids=(item_id,)), act):
+    if await retry_many(conn, workspace_id, Which(ids=(item_id,)), audit):
         return
     status = await status_of(conn, workspace_id, item_id)
     raise Conflict(f"only a failed item is retried; this one is {status}", code="work.not_failed")
 
 
-async def retry_many(conn: Connection, workspace_id: UUID, which: Which, act: Act) -> list[UUID]:
+async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
     """Has up to `CHUNK` failed items tried again; returns them. Repeat it until there are none.
 
     Raises:
@@ -177,8 +177,8 @@ async def retry_many(conn: Connection, workspace_id: UUID, which: Which, act: Ac
         return []
     await _restore(conn, workspace_id, rows)
     cause = CAUSE_BULK if len(rows) > 1 else None
-    told = [events.reset(row, act, cause) for row in rows]
-    await outbox.insert(conn, [*told, events.acted_on(rows, Action.WORK_RETRY, act)])
+    told = [events.reset(row, audit, cause) for row in rows]
+    await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_RETRY, audit)])
     await conn.execute(NOTIFY)
     return [row["id"] for row in rows]
 

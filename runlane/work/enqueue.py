@@ -19,7 +19,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.json_values import is_unstorable
@@ -318,7 +318,9 @@ MAX_ASKED: Final = 1_000
 """Items of one request."""
 
 
-async def ask(conn: Connection, workspace_id: UUID, items: Sequence[NewItem], act: Act) -> list[Enqueued]:
+async def ask(
+    conn: Connection, workspace_id: UUID, items: Sequence[NewItem], audit: AuditContext
+) -> list[Enqueued]:
     """Enqueues items as `enqueue`, and says who did it. Items that were there are not told of again.
 
     Raises:
@@ -331,6 +333,6 @@ async def ask(conn: Connection, workspace_id: UUID, items: Sequence[NewItem], ac
         subject, value = names.work_item_subject(first), kind
         if len(new) > 1:
             subject, value = names.workspace_subject(workspace_id), f"{len(new)} items"
-        deed = Deed(Action.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
-        await record_audit(conn, act, deed)
+        deed = AuditEntry(AuditAction.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
+        await record_audit(conn, audit, deed)
     return made

@@ -6,7 +6,7 @@ an item has its one event.
 
 from collections.abc import Sequence
 
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
 from runlane.core import names
 from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
@@ -54,7 +54,7 @@ def retried(row: Record, error: str) -> Envelope:
     return _event(EVENT_CATALOG.work_item.retried, payload, row, f"attempt/{row['attempt']}")
 
 
-def reset(row: Record, act: Act, cause: str | None) -> Envelope:
+def reset(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     """Somebody has a failed item tried again."""
     payload = WorkItemRetried(
         item_id=row["id"],
@@ -66,7 +66,7 @@ def reset(row: Record, act: Act, cause: str | None) -> Envelope:
         error=None,
     )
     leaf = EVENT_CATALOG.work_item.retried
-    return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=act.actor)
+    return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=audit.actor)
 
 
 def released(row: Record, outcome: str) -> Envelope:
@@ -75,23 +75,25 @@ def released(row: Record, outcome: str) -> Envelope:
     return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
 
 
-def cancelled(row: Record, act: Act, cause: str | None) -> Envelope:
+def cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     """Somebody does not want an item any more."""
     payload = WorkItemCancelled(
-        item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=act.clean_reason
+        item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=audit.clean_reason
     )
     leaf = EVENT_CATALOG.work_item.cancelled
-    return _event(leaf, payload, row, row["epoch"], cause=cause, actor=act.actor)
+    return _event(leaf, payload, row, row["epoch"], cause=cause, actor=audit.actor)
 
 
-def acted_on(rows: Sequence[Record], action: Action, act: Act) -> Envelope:
+def acted_on(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
     """What a person did to items of one workspace, for the trail: to a single one by name, else how many."""
     first = rows[0]
     subject, value = names.work_item_subject(first["id"]), first["kind"]
     if len(rows) > 1:
         subject, value = names.workspace_subject(first["workspace_id"]), f"{len(rows)} items"
     ordinal = f"{first['id']}/{first['epoch']}"
-    return acted(act, Deed(action, first["workspace_id"], subject, ordinal=ordinal, value=value))
+    return build_audit_event(
+        audit, AuditEntry(action, first["workspace_id"], subject, ordinal=ordinal, value=value)
+    )
 
 
 def _event(

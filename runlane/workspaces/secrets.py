@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.crypto import Keyring, Sealed
 from runlane.core.errors import Conflict, NotFound
@@ -71,7 +71,9 @@ WHERE secrets.id = u.id
 """
 
 
-async def set_secret(conn: Connection, wanted: NewSecret, keyring: Keyring, act: Act) -> Mapping[str, object]:
+async def set_secret(
+    conn: Connection, wanted: NewSecret, keyring: Keyring, audit: AuditContext
+) -> Mapping[str, object]:
     """Stores a value under a name, in place of the one that was there; answers everything but the value.
 
     Raises:
@@ -85,11 +87,13 @@ async def set_secret(conn: Connection, wanted: NewSecret, keyring: Keyring, act:
     (row,) = await conn.fetch(
         _SET, wanted.workspace_id, wanted.name, sealed.key_id, sealed.nonce, sealed.ciphertext
     )
-    await _say(conn, wanted.workspace_id, row, act, Action.SECRET)
+    await _say(conn, wanted.workspace_id, row, audit, AuditAction.SECRET)
     return dict(row)
 
 
-async def remove_secret(conn: Connection, workspace_id: UUID, name: str, act: Act) -> Mapping[str, object]:
+async def remove_secret(
+    conn: Connection, workspace_id: UUID, name: str, audit: AuditContext
+) -> Mapping[str, object]:
     """Removes a secret: jobs that refer to it fail when they are claimed.
 
     Raises:
@@ -98,7 +102,7 @@ async def remove_secret(conn: Connection, workspace_id: UUID, name: str, act: Ac
     row = await conn.fetchrow(_REMOVE, workspace_id, name)
     if row is None:
         raise NotFound("no such secret", code="secret.not_found")
-    await _say(conn, workspace_id, row, act, Action.SECRET_REMOVE)
+    await _say(conn, workspace_id, row, audit, AuditAction.SECRET_REMOVE)
     return dict(row)
 
 
@@ -158,8 +162,12 @@ def _sealed(row: Record) -> Sealed:
     return Sealed(row["key_id"], row["nonce"], row["ciphertext"])
 
 
-async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, action: Action) -> None:
+async def _say(
+    conn: Connection, workspace_id: UUID, row: Record, audit: AuditContext, action: AuditAction
+) -> None:
     value = f"named {row['name']}"  # it says what the secret is for; what it holds is nowhere but in its row
     await record_audit(
-        conn, act, Deed(action, workspace_id, names.secret_subject(row["id"]), ordinal=None, value=value)
+        conn,
+        audit,
+        AuditEntry(action, workspace_id, names.secret_subject(row["id"]), ordinal=None, value=value),
     )

@@ -19,7 +19,7 @@ from typing import Final
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import Pool, open_pool
 from runlane.embedded.processes import ProcessSpec
@@ -228,7 +228,9 @@ class BusStorm:
         rows = await self._pool.fetch("SELECT workspace_id, id FROM job_histories WHERE closed_at IS NULL")
         for row in rows:
             async with self._pool.acquire() as conn, conn.transaction():
-                await cancel_run(conn, row["workspace_id"], row["id"], Act(reason="the storm is over"))
+                await cancel_run(
+                    conn, row["workspace_id"], row["id"], AuditContext(reason="the storm is over")
+                )
 
     async def _open(self) -> object:
         try:

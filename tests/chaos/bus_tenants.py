@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Connection, Pool
@@ -87,7 +87,7 @@ async def make_tenants(platform: Platform, pool: Pool, post: Post, *, has_runs: 
         async with pool.acquire() as conn, conn.transaction():
             made.append(await _furnish(conn, platform, post, workspace_id, number))
             if has_runs:
-                await save_definition(conn, workspace_id, parse_definition(_SCAN), Act())
+                await save_definition(conn, workspace_id, parse_definition(_SCAN), AuditContext())
     return made
 
 
@@ -97,7 +97,7 @@ async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID, 
         wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, wanted, pepper)
     if number == CURIOUS:
-        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), Act())
+        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
 
 
 async def _furnish(
@@ -114,6 +114,8 @@ async def _furnish(
         signing_key=new_key(),
     )
     keyring = Keyring.of(platform.settings.secret_key_texts)
-    connected = await integration_service.connect(conn, wanted, keyring, Act())
-    await project_service.create_project(conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], Act())
+    connected = await integration_service.connect(conn, wanted, keyring, AuditContext())
+    await project_service.create_project(
+        conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], AuditContext()
+    )
     return Tenant(workspace_id, UUID(str(connected["id"])), domain, listens_to)

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import NotFound, Refused
 from runlane.db.commands import CommandKind, write_fire
@@ -166,7 +166,9 @@ async def fire(conn: Connection, asked: Fire) -> Fired:
     return fired
 
 
-async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, act: Act) -> dict[str, object]:
+async def fire_now(
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
+) -> dict[str, object]:
     """Fires a schedule because a person says so, also a paused one; answers its row of the ledger.
 
     What becomes of it while a run of the schedule is open is what the schedule says. One that has to wait is
@@ -181,20 +183,20 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, act:
         raise NotFound("no such schedule", code="schedule.not_found")
     due_at = await conn.fetchval("SELECT clock_timestamp()")
     workflow_id = f"{names.fire_workflow_id(schedule_id)}-{due_at.isoformat()}"
-    asked = Fire(schedule_id, due_at, workflow_id, act.name or "somebody")
+    asked = Fire(schedule_id, due_at, workflow_id, audit.name or "somebody")
     fired = await _decide(conn, schedule, timing_of(schedule["spec"], schedule_id), asked)
     row = await _record(conn, schedule, asked, fired)
     if fired.outcome is FireOutcome.BUFFERED:
         await write_fire(conn, workspace_id, workflow_id, {"schedule": schedule_id, "due_at": due_at})
-    deed = Deed(
-        Action.SCHEDULE_RUN,
+    deed = AuditEntry(
+        AuditAction.SCHEDULE_RUN,
         workspace_id,
         names.schedule_subject(schedule_id),
         ordinal=due_at.isoformat(),
         run_id=fired.run_id,
         value=fired.outcome,
     )
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)
     return row
 
 
@@ -252,7 +254,7 @@ async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequen
     """Starts the run of a fire over what its selection says now."""
     run, workspace_id = schedule["run"], schedule["workspace_id"]
     for run_id in others:
-        await cancel_run(conn, workspace_id, run_id, Act(reason="the next fire of its schedule"))
+        await cancel_run(conn, workspace_id, run_id, AuditContext(reason="the next fire of its schedule"))
     selection = Selection(
         [UUID(each) for each in run["targets"]], [UUID(each) for each in run["groups"]], run["tags"]
     )

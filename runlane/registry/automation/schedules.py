@@ -14,7 +14,7 @@ from uuid import UUID
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -123,7 +123,7 @@ WHERE s.id = ANY($1::uuid[]) AND s.deleted_at IS NULL AND w.deleted_at IS NULL
 """
 
 
-async def create_schedule(conn: Connection, wanted: NewSchedule, act: Act) -> dict[str, object]:
+async def create_schedule(conn: Connection, wanted: NewSchedule, audit: AuditContext) -> dict[str, object]:
     """Writes a schedule and the command that Temporal is to be told; answers its row.
 
     Raises:
@@ -137,7 +137,7 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, act: Act) -> di
     await locks.lock(conn, f"schedules/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_SCHEDULES:
         raise Conflict(f"a workspace has at most {MAX_SCHEDULES} schedules", code="schedule.too_many")
-    row = await conn.fetchrow(_INSERT, wanted.workspace_id, wanted.name, run, dict(wanted.spec), act.name)
+    row = await conn.fetchrow(_INSERT, wanted.workspace_id, wanted.name, run, dict(wanted.spec), audit.name)
     if row is None:
         raise _duplicate()
     await conn.execute(_EXPECT, row["id"], timing_of(row["spec"], row["id"]).next_fire(now))
@@ -147,14 +147,14 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, act: Act) -> di
         payload,
         workspace_id=wanted.workspace_id,
         subject=names.schedule_subject(row["id"]),
-        actor=act.actor,
+        actor=audit.actor,
     )
     await _tell(conn, row, created)
     return _with_next(row, now)
 
 
 async def edit_schedule(
-    conn: Connection, workspace_id: UUID, schedule_id: UUID, edit: Edit, act: Act
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, edit: Edit, audit: AuditContext
 ) -> dict[str, object]:
     """Changes what a schedule starts, when it fires, or its name; its runs go on, and what waits looks again.
 
@@ -181,13 +181,13 @@ async def edit_schedule(
     if dict(wanted.spec) != row["spec"] and row["paused_at"] is None:
         expected_at = timing_of(wanted.spec, schedule_id).next_fire(now)
     values = (schedule_id, wanted.name, run, dict(wanted.spec), expected_at)
-    edited = await _change(conn, _EDIT, values, act)
+    edited = await _change(conn, _EDIT, values, audit)
     await wakeups.call_all(conn, schedule_id)
     return _with_next(edited, now)
 
 
 async def pause_schedule(
-    conn: Connection, workspace_id: UUID, schedule_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Lets a schedule fire no more until it is resumed; a paused one stays so.
 
@@ -198,11 +198,11 @@ async def pause_schedule(
     now = await conn.fetchval(_NOW)
     if row["paused_at"] is not None:
         return _with_next(row, now)
-    return _with_next(await _change(conn, _PAUSE, (schedule_id,), act), now)
+    return _with_next(await _change(conn, _PAUSE, (schedule_id,), audit), now)
 
 
 async def resume_schedule(
-    conn: Connection, workspace_id: UUID, schedule_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Lets a paused schedule fire again, from now on: what it would have done meanwhile is not made up for.
 
@@ -214,11 +214,11 @@ async def resume_schedule(
     if row["paused_at"] is None:
         return _with_next(row, now)
     expected_at = timing_of(row["spec"], schedule_id).next_fire(now)
-    return _with_next(await _change(conn, _RESUME, (schedule_id, expected_at), act), now)
+    return _with_next(await _change(conn, _RESUME, (schedule_id, expected_at), audit), now)
 
 
 async def delete_schedule(
-    conn: Connection, workspace_id: UUID, schedule_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Deletes a schedule; its runs go on and its ledger stays. What waits is told.
 
@@ -229,13 +229,13 @@ async def delete_schedule(
     row = await conn.fetchrow(_DELETE, schedule_id)
     if row is None:
         raise NotFound("no such schedule", code="schedule.not_found")
-    payload = ScheduleDeleted(schedule_id=schedule_id, name=row["name"], reason=act.clean_reason)
+    payload = ScheduleDeleted(schedule_id=schedule_id, name=row["name"], reason=audit.clean_reason)
     deleted = envelope(
         EVENT_CATALOG.scan.schedule.deleted,
         payload,
         workspace_id=workspace_id,
         subject=names.schedule_subject(schedule_id),
-        actor=act.actor,
+        actor=audit.actor,
     )
     await _tell(conn, row, deleted)
     await wakeups.call_all(conn, schedule_id)
@@ -329,12 +329,12 @@ async def _hold(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> Reco
     return row
 
 
-async def _change(conn: Connection, how: _Change, values: tuple[object, ...], act: Act) -> Record:
+async def _change(conn: Connection, how: _Change, values: tuple[object, ...], audit: AuditContext) -> Record:
     row = await conn.fetchrow(how.statement, *values)
     if row is None:  # it is held, so it is there
         raise NotFound("no such schedule", code="schedule.not_found")
     payload = ScheduleUpdated(
-        schedule_id=row["id"], name=row["name"], change=how.word, reason=act.clean_reason
+        schedule_id=row["id"], name=row["name"], change=how.word, reason=audit.clean_reason
     )
     moment = await conn.fetchval(_NOW)
     updated = envelope(
@@ -343,7 +343,7 @@ async def _change(conn: Connection, how: _Change, values: tuple[object, ...], ac
         workspace_id=row["workspace_id"],
         subject=names.schedule_subject(row["id"]),
         ordinal=f"{how.word}/{moment.isoformat()}",
-        actor=act.actor,
+        actor=audit.actor,
     )
     await _tell(conn, row, updated)
     return row

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands, locks
@@ -99,7 +99,7 @@ ORDER BY h.id
 """
 
 
-async def add_connector(conn: Connection, wanted: NewConnector, act: Act) -> Mapping[str, object]:
+async def add_connector(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Mapping[str, object]:
     """Adds a connector, or puts a new manifest in place of its old one; the same once more changes nothing.
 
     Jobs that are claimed later are given the new manifest. One that is switched off stays so.
@@ -118,13 +118,13 @@ async def add_connector(conn: Connection, wanted: NewConnector, act: Act) -> Map
     elif (found["category"], found["fans_out"]) != (manifest.category, manifest.fans_out):
         detail = "steps are built on what a tool finds and from what: take another slug"
         raise Conflict(detail, code="connector.changed_kind")
-    row = await _write(conn, wanted, act)
-    await _say(conn, row, act, Action.CONNECTOR)
+    row = await _write(conn, wanted, audit)
+    await _say(conn, row, audit, AuditAction.CONNECTOR)
     return {**row, "is_changed": True}
 
 
 async def switch_connector(
-    conn: Connection, workspace_id: UUID | None, slug: str, act: Act, *, enabled: bool
+    conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> Mapping[str, object]:
     """Switches a connector off or on; one that is so already stays so. Runs that have jobs of it are told.
 
@@ -138,7 +138,7 @@ async def switch_connector(
     runs = [run["id"] for run in await conn.fetch(_CONCERNED, row["tool_id"], workspace_id)]
     if runs:
         await commands.nudge_runs(conn, runs)
-    await _say(conn, row, act, Action.CONNECTOR_ENABLE if enabled else Action.CONNECTOR_DISABLE)
+    await _say(conn, row, audit, AuditAction.CONNECTOR_ENABLE if enabled else AuditAction.CONNECTOR_DISABLE)
     return {**row, "is_changed": True}
 
 
@@ -187,7 +187,7 @@ async def _require_room(conn: Connection, wanted: NewConnector) -> None:
         raise Conflict(f"there are {MAX_CONNECTORS} connectors already", code="connector.too_many")
 
 
-async def _write(conn: Connection, wanted: NewConnector, act: Act) -> Record:
+async def _write(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Record:
     manifest, tool_id = wanted.manifest, wanted.tool_id
     tool = manifest.tool()
     written = await conn.fetchval(
@@ -206,15 +206,17 @@ async def _write(conn: Connection, wanted: NewConnector, act: Act) -> Record:
     if written is None:
         raise Conflict("another tool has that id", code="connector.taken")
     source = (manifest.image, manifest.digest, manifest.as_json())
-    await conn.execute(_CONNECTOR, wanted.workspace_id, manifest.slug, tool_id, *source, act.name)
+    await conn.execute(_CONNECTOR, wanted.workspace_id, manifest.slug, tool_id, *source, audit.name)
     return await _find(conn, wanted.workspace_id, manifest.slug)
 
 
-async def _say(conn: Connection, row: Record, act: Act, action: Action) -> None:
+async def _say(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
     """Says who did it in each workspace that it concerns."""
     value = f"{row['slug']} {row['version']} {row['digest']}"
     await record_audit(
         conn,
-        act,
-        Deed(action, row["workspace_id"], names.connector_subject(row["id"]), ordinal=None, value=value),
+        audit,
+        AuditEntry(
+            action, row["workspace_id"], names.connector_subject(row["id"]), ordinal=None, value=value
+        ),
     )

@@ -13,7 +13,7 @@ import orjson
 from sqlalchemy import delete, select, tuple_
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.secret_refs import names_in
@@ -63,7 +63,7 @@ _COLUMNS: Final = query.columns(config_profiles, ConfigProfileRow)
 _TOOL_AND_NAME: Final = tuple_(config_profiles.c.tool_id, config_profiles.c.name)
 
 
-async def save_profile(conn: Connection, request: NewProfile, act: Act) -> ConfigProfileRow:
+async def save_profile(conn: Connection, request: NewProfile, audit: AuditContext) -> ConfigProfileRow:
     """Create a profile or replace its options. Idempotent: only a change is audited.
 
     Raises:
@@ -87,12 +87,12 @@ async def save_profile(conn: Connection, request: NewProfile, act: Act) -> Confi
     )
     profile = query.to_row(record, ConfigProfileRow)
     if record["is_changed"]:
-        await _audit(conn, profile, act, Action.CONFIG_PROFILE)
+        await _audit(conn, profile, audit, AuditAction.CONFIG_PROFILE)
     return profile
 
 
 async def delete_profile(
-    conn: Connection, workspace_id: UUID, profile_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, profile_id: UUID, audit: AuditContext
 ) -> ConfigProfileRow:
     """Delete a profile. Workflows that still refer to it can no longer be started.
 
@@ -106,7 +106,7 @@ async def delete_profile(
     )
     row = await query.fetch_optional(conn, statement, ConfigProfileRow)
     profile = require_found(row, "config_profile", profile_id, "See `runlane config-profile list`.")
-    await _audit(conn, profile, act, Action.CONFIG_PROFILE_DELETE)
+    await _audit(conn, profile, audit, AuditAction.CONFIG_PROFILE_DELETE)
     return profile
 
 
@@ -167,12 +167,16 @@ def _validate_options(request: NewProfile, connector: Connector | None) -> None:
         raise Invalid(detail, code="config_profile.too_large", fields={"options": detail})
 
 
-async def _audit(conn: Connection, profile: ConfigProfileRow, act: Act, action: Action) -> None:
+async def _audit(
+    conn: Connection, profile: ConfigProfileRow, audit: AuditContext, action: AuditAction
+) -> None:
     subject = names.config_profile_subject(profile.id)
     await record_audit(
         conn,
-        act,
-        Deed(action, profile.workspace_id, subject, ordinal=None, value=f"{profile.tool_id}: {profile.name}"),
+        audit,
+        AuditEntry(
+            action, profile.workspace_id, subject, ordinal=None, value=f"{profile.tool_id}: {profile.name}"
+        ),
     )
 
 

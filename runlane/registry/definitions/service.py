@@ -8,7 +8,7 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import check_given_name
@@ -115,7 +115,7 @@ async def find_definition(conn: Connection, workspace_id: UUID, source: str | Ma
 
 
 async def save_definition(
-    conn: Connection, workspace_id: UUID, definition: Definition, act: Act
+    conn: Connection, workspace_id: UUID, definition: Definition, audit: AuditContext
 ) -> dict[str, object]:
     """Saves a definition under its name, as a new version if there is one; runs keep what they began with.
 
@@ -138,17 +138,17 @@ async def save_definition(
     row = await conn.fetchrow(_SAVE, workspace_id, definition.name, definition.as_json())
     if row is None:
         raise NotFound("no such workspace", code="workspace.not_found")
-    await conn.execute(_KEEP, workspace_id, row["id"], row["version"], row["body"], act.name)
+    await conn.execute(_KEEP, workspace_id, row["id"], row["version"], row["body"], audit.name)
     if not definition.on:
         await conn.execute(_FORGET, workspace_id, row["id"])
-    action = Action.DEFINITION_CREATE if row["version"] == 1 else Action.DEFINITION
+    action = AuditAction.DEFINITION_CREATE if row["version"] == 1 else AuditAction.DEFINITION
     deed = _deed(action, workspace_id, row["id"], f"{row['name']} {row['version']}")
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)
     return dict(row)
 
 
 async def delete_definition(
-    conn: Connection, workspace_id: UUID, definition_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, definition_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Deletes a saved definition: no event starts a run of it any more; its runs go on.
 
@@ -158,8 +158,8 @@ async def delete_definition(
     row = await conn.fetchrow(_DELETE, workspace_id, definition_id)
     if row is None:
         raise NotFound("no such definition", code="definition.not_found")
-    deed = _deed(Action.DEFINITION_DELETE, workspace_id, definition_id, row["name"])
-    await record_audit(conn, act, deed)
+    deed = _deed(AuditAction.DEFINITION_DELETE, workspace_id, definition_id, row["name"])
+    await record_audit(conn, audit, deed)
     return dict(row)
 
 
@@ -196,6 +196,6 @@ async def list_versions(
     return await fetch_page(conn, statement, VERSION_ORDERS, page)
 
 
-def _deed(action: Action, workspace_id: UUID, definition_id: UUID, value: str) -> Deed:
+def _deed(action: AuditAction, workspace_id: UUID, definition_id: UUID, value: str) -> AuditEntry:
     subject = names.definition_subject(definition_id)
-    return Deed(action, workspace_id, subject, ordinal=value, value=value)
+    return AuditEntry(action, workspace_id, subject, ordinal=value, value=value)

@@ -14,7 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, Unauthenticated
 from runlane.db.connection import Connection
@@ -64,7 +64,9 @@ SELECT was_asked, token_issued_at, pg_notify('{names.WORKERS_CHANNEL}', id::text
 """
 
 
-async def ask_rotation(conn: Connection, workspace_id: UUID | None, worker_id: UUID, act: Act) -> datetime:
+async def ask_rotation(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+) -> datetime:
     """Asks a worker for a new credential; returns since when it is asked. Repeated, it changes nothing.
 
     `workspace_id` None: a shared worker. One that is away is asked when it is back.
@@ -76,10 +78,13 @@ async def ask_rotation(conn: Connection, workspace_id: UUID | None, worker_id: U
     requested_at: datetime | None = await conn.fetchval(_ASK, worker_id, workspace_id)
     if requested_at is not None:
         if workspace_id is not None:  # what belongs to no workspace is not on the bus
-            deed = Deed(
-                Action.WORKER_ROTATE, workspace_id, names.worker_subject(worker_id), requested_at.isoformat()
+            deed = AuditEntry(
+                AuditAction.WORKER_ROTATE,
+                workspace_id,
+                names.worker_subject(worker_id),
+                requested_at.isoformat(),
             )
-            await record_audit(conn, act, deed)
+            await record_audit(conn, audit, deed)
         return requested_at
     row = await conn.fetchrow(_FIND, worker_id, workspace_id)
     if row is None:

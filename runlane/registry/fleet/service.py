@@ -28,7 +28,7 @@ from uuid import UUID
 import orjson
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bus.outbox import publish_quietly
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, Unauthenticated
@@ -414,7 +414,9 @@ SELECT status, deleted_at FROM workers WHERE id = $1 AND workspace_id IS NOT DIS
 """
 
 
-async def revoke_worker(conn: Connection, workspace_id: UUID | None, worker_id: UUID, act: Act) -> bool:
+async def revoke_worker(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+) -> bool:
     """Revokes a worker, ends its control stream and its polls, and has its jobs looked after.
 
     Those in its hands, and those that wait on queues that only it served.
@@ -433,11 +435,13 @@ async def revoke_worker(conn: Connection, workspace_id: UUID | None, worker_id: 
     await conn.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, notice)
     await conn.execute("SELECT pg_notify($1, $2)", names.WORKERS_CHANNEL, str(worker_id))
     await look_after(conn, [worker_id])
-    await _say(conn, Action.WORKER_REVOKE, workspace_id, worker_id, act)
+    await _say(conn, AuditAction.WORKER_REVOKE, workspace_id, worker_id, audit)
     return True
 
 
-async def delete_worker(conn: Connection, workspace_id: UUID | None, worker_id: UUID, act: Act) -> bool:
+async def delete_worker(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+) -> bool:
     """Puts the row of a worker away that is off line or revoked; attempts go on to refer to it.
 
     Its token is good for nothing any more. False if it was deleted before: then nothing happens.
@@ -455,7 +459,7 @@ async def delete_worker(conn: Connection, workspace_id: UUID | None, worker_id: 
         return False
     await conn.execute("SELECT pg_notify($1, $2)", names.WORKERS_CHANNEL, str(worker_id))
     await look_after(conn, [worker_id])
-    await _say(conn, Action.WORKER_DELETE, workspace_id, worker_id, act)
+    await _say(conn, AuditAction.WORKER_DELETE, workspace_id, worker_id, audit)
     return True
 
 
@@ -474,11 +478,11 @@ async def require_known(conn: Connection, workspace_id: UUID | None, worker_id: 
 
 
 async def _say(
-    conn: Connection, action: Action, workspace_id: UUID | None, worker_id: UUID, act: Act
+    conn: Connection, action: AuditAction, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> None:
     if workspace_id is not None:  # what belongs to no workspace is not on the bus
-        deed = Deed(action, workspace_id, names.worker_subject(worker_id))
-        await record_audit(conn, act, deed)
+        deed = AuditEntry(action, workspace_id, names.worker_subject(worker_id))
+        await record_audit(conn, audit, deed)
 
 
 def _not_found() -> NotFound:
@@ -508,15 +512,17 @@ class _Change:
     """One of the two: its statement, what it is in the trail, and whom it concerns."""
 
     statement: str
-    action: Action
+    action: AuditAction
     call: Callable[[Connection, Sequence[UUID]], Awaitable[int]]
 
 
-_DRAINING: Final = _Change(_DRAIN, Action.WORKER_DRAIN, call_stranded)
-_UNDRAINING: Final = _Change(_UNDRAIN, Action.WORKER_UNDRAIN, call_blocked)
+_DRAINING: Final = _Change(_DRAIN, AuditAction.WORKER_DRAIN, call_stranded)
+_UNDRAINING: Final = _Change(_UNDRAIN, AuditAction.WORKER_UNDRAIN, call_blocked)
 
 
-async def drain_worker(conn: Connection, workspace_id: UUID | None, worker_id: UUID, act: Act) -> bool:
+async def drain_worker(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+) -> bool:
     """Drains a worker of a workspace (None: a shared one); False if it was drained before.
 
     Workflows whose batches wait on queues that only it served are asked to look.
@@ -525,21 +531,23 @@ async def drain_worker(conn: Connection, workspace_id: UUID | None, worker_id: U
         NotFound: `worker.not_found`.
         Conflict: `worker.revoked`.
     """
-    return await _make(conn, _DRAINING, workspace_id, worker_id, act)
+    return await _make(conn, _DRAINING, workspace_id, worker_id, audit)
 
 
-async def undrain_worker(conn: Connection, workspace_id: UUID | None, worker_id: UUID, act: Act) -> bool:
+async def undrain_worker(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+) -> bool:
     """Has a drained worker take jobs again; False if it was not drained. Runs that wait are asked to look.
 
     Raises:
         NotFound: `worker.not_found`.
         Conflict: `worker.revoked`.
     """
-    return await _make(conn, _UNDRAINING, workspace_id, worker_id, act)
+    return await _make(conn, _UNDRAINING, workspace_id, worker_id, audit)
 
 
 async def _make(
-    conn: Connection, change: _Change, workspace_id: UUID | None, worker_id: UUID, act: Act
+    conn: Connection, change: _Change, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
     moment = await conn.fetchval(change.statement, worker_id, workspace_id)
     if moment is None:
@@ -549,6 +557,6 @@ async def _make(
     await change.call(conn, [worker_id])
     if workspace_id is not None:  # what belongs to no workspace is not on the bus
         subject = names.worker_subject(worker_id)
-        deed = Deed(change.action, workspace_id, subject, ordinal=moment.isoformat())
-        await record_audit(conn, act, deed)
+        deed = AuditEntry(change.action, workspace_id, subject, ordinal=moment.isoformat())
+        await record_audit(conn, audit, deed)
     return True

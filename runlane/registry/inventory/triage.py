@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import NotFound
 from runlane.db.connection import Connection, Record
@@ -59,7 +59,11 @@ SELECT (SELECT count(*) FROM wanted) AS found, c.* FROM (VALUES (true)) AS once 
 
 
 async def judge(
-    conn: Connection, workspace_id: UUID, finding_ids: Collection[UUID], status: FindingStatus, act: Act
+    conn: Connection,
+    workspace_id: UUID,
+    finding_ids: Collection[UUID],
+    status: FindingStatus,
+    audit: AuditContext,
 ) -> int:
     """Judges findings of a workspace, all or none; returns how many were judged otherwise before.
 
@@ -69,20 +73,20 @@ async def judge(
         NotFound: `finding.not_found`.
     """
     wanted = set(finding_ids)
-    rows = await conn.fetch(_JUDGE, workspace_id, list(wanted), status, act.name, act.clean_reason)
+    rows = await conn.fetch(_JUDGE, workspace_id, list(wanted), status, audit.name, audit.clean_reason)
     if rows[0]["found"] != len(wanted):
         raise NotFound("there is no such finding", code="finding.not_found")
     changed = [row for row in rows if row["id"] is not None]
     cause = CAUSE_BULK if len(wanted) > 1 else None
-    told = [_status_updated(row, workspace_id, status, act, cause) for row in changed]
+    told = [_status_updated(row, workspace_id, status, audit, cause) for row in changed]
     if cause and changed:
-        told.append(_bulk_updated(changed, workspace_id, status, act))
+        told.append(_bulk_updated(changed, workspace_id, status, audit))
     await outbox.insert(conn, told)
     return len(changed)
 
 
 def _status_updated(
-    row: Record, workspace_id: UUID, status: FindingStatus, act: Act, cause: str | None
+    row: Record, workspace_id: UUID, status: FindingStatus, audit: AuditContext, cause: str | None
 ) -> Envelope:
     payload = VulnerabilityStatusUpdated(
         vulnerability_id=row["id"],
@@ -91,7 +95,7 @@ def _status_updated(
         severity=row["severity"],
         before=row["before"],
         after=status,
-        reason=act.clean_reason,
+        reason=audit.clean_reason,
     )
     return envelope(
         EVENT_CATALOG.vulnerability.status.updated,
@@ -100,17 +104,19 @@ def _status_updated(
         subject=names.vulnerability_subject(row["id"]),
         ordinal=row["judged_at"],
         cause=cause,
-        actor=act.actor,
+        actor=audit.actor,
     )
 
 
-def _bulk_updated(changed: Sequence[Record], workspace_id: UUID, status: FindingStatus, act: Act) -> Envelope:
-    payload = VulnerabilitiesUpdated(vulnerabilities=len(changed), after=status, reason=act.clean_reason)
+def _bulk_updated(
+    changed: Sequence[Record], workspace_id: UUID, status: FindingStatus, audit: AuditContext
+) -> Envelope:
+    payload = VulnerabilitiesUpdated(vulnerabilities=len(changed), after=status, reason=audit.clean_reason)
     return envelope(
         EVENT_CATALOG.vulnerability.bulk_updated,
         payload,
         workspace_id=workspace_id,
         subject=names.workspace_subject(workspace_id),
         ordinal=f"{changed[0]['id']}/{changed[0]['judged_at']}",
-        actor=act.actor,
+        actor=audit.actor,
     )

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands, locks
@@ -136,7 +136,7 @@ WHERE workspace_id = $2 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1
 """
 
 
-async def add_window(conn: Connection, wanted: NewWindow, act: Act) -> Mapping[str, object]:
+async def add_window(conn: Connection, wanted: NewWindow, audit: AuditContext) -> Mapping[str, object]:
     """Adds a window and has open runs look at it, in one transaction of the caller.
 
     Raises:
@@ -165,13 +165,13 @@ async def add_window(conn: Connection, wanted: NewWindow, act: Act) -> Mapping[s
         else (None, None, None, None)
     )
     about = (wanted.target_id, groups[0] if groups else None, wanted.tag, network_id, wanted.policy)
-    (row,) = await conn.fetch(_INSERT, workspace_id, *about, *once, *weekly, act.clean_reason, act.name)
-    await _say(conn, workspace_id, row, act, Action.BLACKOUT)
+    (row,) = await conn.fetch(_INSERT, workspace_id, *about, *once, *weekly, audit.clean_reason, audit.name)
+    await _say(conn, workspace_id, row, audit, AuditAction.BLACKOUT)
     return dict(row)
 
 
 async def remove_window(
-    conn: Connection, workspace_id: UUID, window_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes a window; jobs that it held are due now.
 
@@ -182,7 +182,7 @@ async def remove_window(
     if row is None:
         raise NotFound("no such window", code="blackout.not_found")
     until = open_until(_when(row), await conn.fetchval(_NOW))
-    await _say(conn, workspace_id, row, act, Action.BLACKOUT_REMOVE)
+    await _say(conn, workspace_id, row, audit, AuditAction.BLACKOUT_REMOVE)
     if until is not None:
         await conn.execute(_FREE, until, workspace_id)
     return dict(row)
@@ -250,9 +250,11 @@ def _when(row: Record) -> Weekly | Once:
     return Weekly(row["weekdays"], row["begins"], row["ends"], row["time_zone"])
 
 
-async def _say(conn: Connection, workspace_id: UUID, row: Record, act: Act, action: Action) -> None:
+async def _say(
+    conn: Connection, workspace_id: UUID, row: Record, audit: AuditContext, action: AuditAction
+) -> None:
     """Nudges the runs that are open, and says who did it."""
     runs = await conn.fetch(_OPEN_RUNS, workspace_id)
     if runs:
         await commands.nudge_runs(conn, [run["id"] for run in runs])
-    await record_audit(conn, act, Deed(action, workspace_id, names.blackout_subject(row["id"])))
+    await record_audit(conn, audit, AuditEntry(action, workspace_id, names.blackout_subject(row["id"])))

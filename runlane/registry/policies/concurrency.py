@@ -18,7 +18,7 @@ from uuid import UUID
 from sqlalchemy import Uuid, delete, literal, or_, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query
@@ -349,7 +349,7 @@ class LimitWithUsage(LimitRow):
 _COLUMNS: Final = query.columns(limits, LimitRow)
 
 
-async def set_limit(conn: Connection, request: NewLimit, act: Act) -> LimitRow:
+async def set_limit(conn: Connection, request: NewLimit, audit: AuditContext) -> LimitRow:
     """Create a limit or replace its values. Idempotent: only a change is audited.
 
     Raises:
@@ -370,11 +370,13 @@ async def set_limit(conn: Connection, request: NewLimit, act: Act) -> LimitRow:
     if record["is_new"]:
         await _count_running_jobs(conn, limit)
     if record["is_changed"]:
-        await _announce_change(conn, limit, act, Action.LIMIT)
+        await _announce_change(conn, limit, audit, AuditAction.LIMIT)
     return limit
 
 
-async def delete_limit(conn: Connection, workspace_id: UUID | None, limit_id: UUID, act: Act) -> LimitRow:
+async def delete_limit(
+    conn: Connection, workspace_id: UUID | None, limit_id: UUID, audit: AuditContext
+) -> LimitRow:
     """Delete a workspace's own limit, or a platform limit if `workspace_id` is None.
 
     Raises:
@@ -383,7 +385,7 @@ async def delete_limit(conn: Connection, workspace_id: UUID | None, limit_id: UU
     statement = delete(limits).where(limits.c.workspace_id == workspace_id, limits.c.id == limit_id)
     row = await query.fetch_optional(conn, statement.returning(*_COLUMNS), LimitRow)
     limit = require_found(row, "limit", limit_id)
-    await _announce_change(conn, limit, act, Action.LIMIT_REMOVE)
+    await _announce_change(conn, limit, audit, AuditAction.LIMIT_REMOVE)
     return limit
 
 
@@ -426,13 +428,15 @@ async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
     await query.execute(conn, insert(limit_claims).from_select(columns, running).on_conflict_do_nothing())
 
 
-async def _announce_change(conn: Connection, limit: LimitRow, act: Act, action: Action) -> None:
+async def _announce_change(
+    conn: Connection, limit: LimitRow, audit: AuditContext, action: AuditAction
+) -> None:
     """Wake runs that the limit may have blocked, and audit the change in every affected workspace."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     caps = f"{limit.max_in_progress or '-'} in progress, {limit.per_minute or '-'} a minute"
     summary = f"{describe_scope(limit.workspace_id, limit.toolset)}: {caps}"
     await record_audit(
         conn,
-        act,
-        Deed(action, limit.workspace_id, names.limit_subject(limit.id), ordinal=None, value=summary),
+        audit,
+        AuditEntry(action, limit.workspace_id, names.limit_subject(limit.id), ordinal=None, value=summary),
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, concerned_by, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands
@@ -110,7 +110,7 @@ ORDER BY h.id
 """
 
 
-async def pause(conn: Connection, wanted: NewPause, act: Act) -> Paused:
+async def pause(conn: Connection, wanted: NewPause, audit: AuditContext) -> Paused:
     """Stops dispatch; what is paused so already stays so, with the reason that it has.
 
     Raises:
@@ -123,36 +123,36 @@ async def pause(conn: Connection, wanted: NewPause, act: Act) -> Paused:
     if wanted.toolset is not None and not await conn.fetchval(_IS_TOOLSET, wanted.toolset):
         raise Invalid("no tool is in that set", code="toolset.unknown", fields={"toolset": "unknown"})
     where = (wanted.workspace_id, wanted.run_id, wanted.toolset)
-    row = await conn.fetchrow(_INSERT, wanted.scope, *where, act.clean_reason, act.name)
+    row = await conn.fetchrow(_INSERT, wanted.scope, *where, audit.clean_reason, audit.name)
     if row is None:
         found = await conn.fetchrow(_ACTIVE, *where)
         if found is None:  # lifted in between
             raise Conflict("the pause was lifted just now", code="pause.lifted")
         return Paused(dict(found), is_changed=False)
-    await _follow_up(conn, row, act, Action.PAUSE)
+    await _follow_up(conn, row, audit, AuditAction.PAUSE)
     return Paused(dict(row), is_changed=True)
 
 
-async def lift(conn: Connection, workspace_id: UUID | None, pause_id: UUID, act: Act) -> Paused:
+async def lift(conn: Connection, workspace_id: UUID | None, pause_id: UUID, audit: AuditContext) -> Paused:
     """Lets dispatch go on, unless another pause still stops it; one that was lifted before stays so.
 
     Raises:
         NotFound: `pause.not_found`; a pause of everything is not one of a workspace.
     """
-    row = await conn.fetchrow(_LIFT, pause_id, workspace_id, act.name)
+    row = await conn.fetchrow(_LIFT, pause_id, workspace_id, audit.name)
     if row is None:
         found = await conn.fetchrow(_FIND, pause_id, workspace_id)
         if found is None:
             raise NotFound("no such pause", code="pause.not_found")
         return Paused(dict(found), is_changed=False)
-    await _follow_up(conn, row, act, Action.PAUSE_LIFT)
+    await _follow_up(conn, row, audit, AuditAction.PAUSE_LIFT)
     return Paused(dict(row), is_changed=True)
 
 
-async def lift_of_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Act) -> bool:
+async def lift_of_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> bool:
     """Lifts the pause of a run; False when it had none."""
     row = await conn.fetchrow(_ACTIVE, workspace_id, run_id, None)
-    return row is not None and (await lift(conn, workspace_id, row["id"], act)).is_changed
+    return row is not None and (await lift(conn, workspace_id, row["id"], audit)).is_changed
 
 
 async def active(conn: Connection, workspace_id: UUID | None) -> list[dict[str, object]]:
@@ -168,17 +168,17 @@ async def _require_open_run(conn: Connection, wanted: NewPause) -> None:
         raise Conflict("the run is closed", code="run.closed")
 
 
-async def _follow_up(conn: Connection, row: Record, act: Act, action: Action) -> None:
+async def _follow_up(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
     """Nudges the runs that a pause concerns, and says who did it in each workspace that it stops."""
     workspace_id, toolset = row["workspace_id"], row["toolset"]
     runs = await conn.fetch(_CONCERNED, workspace_id, row["run_id"], toolset)
     if runs:
         await commands.nudge_runs(conn, [run["id"] for run in runs])
-    workspaces = await concerned_by(conn, workspace_id)
+    workspaces = await list_affected_workspaces(conn, workspace_id)
     subject = names.pause_subject(row["id"])
     value = f"{row['scope']} {toolset}" if toolset else str(row["scope"])
     deeds = [
-        Deed(action, each, subject, ordinal=str(each), run_id=row["run_id"], value=value)
+        AuditEntry(action, each, subject, ordinal=str(each), run_id=row["run_id"], value=value)
         for each in workspaces
     ]
-    await record_audit(conn, act, *deeds)
+    await record_audit(conn, audit, *deeds)

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.rate import PACED, SILENT, Division, Rate
@@ -124,7 +124,7 @@ _IS_TARGET: Final = (
 )
 
 
-async def set_rate(conn: Connection, wanted: NewRate, act: Act) -> Mapping[str, object]:
+async def set_rate(conn: Connection, wanted: NewRate, audit: AuditContext) -> Mapping[str, object]:
     """Sets a rate, for what is claimed from now on. Repeatable.
 
     Raises:
@@ -141,14 +141,14 @@ async def set_rate(conn: Connection, wanted: NewRate, act: Act) -> Mapping[str, 
         await locks.lock(conn, f"rate_rules/{workspace_id}")
         if await conn.fetchval(_COUNT_OTHERS, *where) >= MAX_RATES:
             raise Conflict(f"a workspace has at most {MAX_RATES} rates", code="rate.too_many")
-    (row,) = await conn.fetch(_SET, *where, wanted.per_second, act.name)
+    (row,) = await conn.fetch(_SET, *where, wanted.per_second, audit.name)
     if not row["is_same"]:
-        await _follow_up(conn, row, act, Action.RATE)
+        await _follow_up(conn, row, audit, AuditAction.RATE)
     return dict(row)
 
 
 async def remove_rate(
-    conn: Connection, workspace_id: UUID | None, rate_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID | None, rate_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes a rate; one of the platform is not one of a workspace.
 
@@ -158,7 +158,7 @@ async def remove_rate(
     row = await conn.fetchrow(_REMOVE, rate_id, workspace_id)
     if row is None:
         raise NotFound("no such rate", code="rate.not_found")
-    await _follow_up(conn, row, act, Action.RATE_REMOVE)
+    await _follow_up(conn, row, audit, AuditAction.RATE_REMOVE)
     return dict(row)
 
 
@@ -167,11 +167,13 @@ async def list_rates(conn: Connection, workspace_id: UUID | None) -> Sequence[Ma
     return [dict(row) for row in await conn.fetch(_LIST, workspace_id)]
 
 
-async def _follow_up(conn: Connection, row: Record, act: Act, action: Action) -> None:
+async def _follow_up(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
     """Nudges runs that may have waited for it, and says who did it in each workspace that it concerns."""
     await commands.nudge_blocked(conn, row["workspace_id"])
     subject, value = names.rate_subject(row["id"]), f"{row['per_second']}/s"
-    await record_audit(conn, act, Deed(action, row["workspace_id"], subject, ordinal=None, value=value))
+    await record_audit(
+        conn, audit, AuditEntry(action, row["workspace_id"], subject, ordinal=None, value=value)
+    )
 
 
 PASSES: Final = 32

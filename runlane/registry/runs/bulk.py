@@ -13,7 +13,7 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands
@@ -26,9 +26,9 @@ from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import cancel_jobs
 
 CAUSES: Final = {
-    Action.JOBS_CANCEL: "operation",
-    Action.RUN_CANCEL: CAUSE_RUN,
-    Action.STEP_CANCEL: CAUSE_STEP,
+    AuditAction.JOBS_CANCEL: "operation",
+    AuditAction.RUN_CANCEL: CAUSE_RUN,
+    AuditAction.STEP_CANCEL: CAUSE_STEP,
 }
 """What an operation may do, and the `cause` attribute of events that it brings about, job by job."""
 
@@ -86,7 +86,7 @@ RETURNING *
 
 _ABORT: Final = f"""
 UPDATE operations SET finished_at = clock_timestamp(), is_aborted = true
-WHERE workspace_id = $1 AND id = $2 AND finished_at IS NULL AND action = '{Action.JOBS_CANCEL}'
+WHERE workspace_id = $1 AND id = $2 AND finished_at IS NULL AND action = '{AuditAction.JOBS_CANCEL}'
 RETURNING *
 """
 
@@ -96,7 +96,9 @@ _HAS_RUN: Final = "SELECT EXISTS (SELECT FROM job_histories WHERE workspace_id =
 _HAS_TARGET: Final = "SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2)"
 
 
-async def begin_cancel(conn: Connection, workspace_id: UUID, which: Which, act: Act) -> dict[str, object]:
+async def begin_cancel(
+    conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext
+) -> dict[str, object]:
     """Writes the cancel of all jobs that fit, does its first chunk, and wakes who carries it on.
 
     One transaction of the caller; answers the operation's row.
@@ -111,8 +113,8 @@ async def begin_cancel(conn: Connection, workspace_id: UUID, which: Which, act: 
         raise NotFound("no such run", code="run.not_found")
     if which.target_id is not None and not await conn.fetchval(_HAS_TARGET, workspace_id, which.target_id):
         raise NotFound("no such target", code="target.not_found")
-    row = await cancel.write(conn, workspace_id, Action.JOBS_CANCEL, which.as_json(), act)
-    await record_audit(conn, act, _deed(row, Action.JOBS_CANCEL))
+    row = await cancel.write(conn, workspace_id, AuditAction.JOBS_CANCEL, which.as_json(), audit)
+    await record_audit(conn, audit, _deed(row, AuditAction.JOBS_CANCEL))
     moved = await _advance(conn, row)
     if moved["finished_at"] is None:
         await cancel.call(conn)
@@ -131,7 +133,9 @@ async def advance(conn: Connection) -> bool:
     return True
 
 
-async def abort(conn: Connection, workspace_id: UUID, operation_id: UUID, act: Act) -> dict[str, object]:
+async def abort(
+    conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
+) -> dict[str, object]:
     """Ends an operation before its time; what it has done stays done. A second call changes nothing.
 
     Raises:
@@ -140,12 +144,12 @@ async def abort(conn: Connection, workspace_id: UUID, operation_id: UUID, act: A
     """
     row = await conn.fetchrow(_ABORT, workspace_id, operation_id)
     if row is not None:
-        await record_audit(conn, act, _deed(row, Action.JOBS_CANCEL_ABORT))
+        await record_audit(conn, audit, _deed(row, AuditAction.JOBS_CANCEL_ABORT))
         return dict(row)
     found = await conn.fetchrow(_FIND, workspace_id, operation_id)
     if found is None:
         raise NotFound("no such operation", code="operation.not_found")
-    if found["action"] != Action.JOBS_CANCEL:
+    if found["action"] != AuditAction.JOBS_CANCEL:
         raise Conflict("the cancel of a run or step is final", code="operation.final")
     if not found["is_aborted"]:
         raise Conflict("the operation is finished", code="operation.finished")
@@ -176,17 +180,17 @@ async def _advance(conn: Connection, row: Record) -> Record:
 
     The workflow of a run or step that is cancelled was told at once, and is again when all is done.
     """
-    action, which = Action(row["action"]), row["filter"]
+    action, which = AuditAction(row["action"]), row["filter"]
     found = await _find(conn, row)
     is_done = len(found) < cancel.CHUNK
     concerned = {job["run_id"] for job in found}
-    if action is not Action.JOBS_CANCEL:
+    if action is not AuditAction.JOBS_CANCEL:
         concerned = {UUID(which["run_id"])} if is_done else set()
     await commands.nudge_runs(conn, sorted(concerned))
     actor = Actor(**row["actor"]) if row["actor"] else None
-    act = Act(actor, row["created_by"], row["reason"])
+    audit = AuditContext(actor, row["created_by"], row["reason"])
     ids = [job["id"] for job in found]
-    changed = await cancel_jobs(conn, row["workspace_id"], ids, act, cause=CAUSES[action])
+    changed = await cancel_jobs(conn, row["workspace_id"], ids, audit, cause=CAUSES[action])
     moved = await conn.fetchrow(_MOVE, row["id"], len(found), changed, is_done)
     return moved if moved is not None else row
 
@@ -195,7 +199,7 @@ async def _find(conn: Connection, row: Record) -> list[Record]:
     """The next jobs of an operation that have not ended, unlocked. Index: `jobs_live`."""
     which = row["filter"]
     run_id, step_id = which.get("run_id"), which.get("step_id")
-    if row["action"] != Action.JOBS_CANCEL:
+    if row["action"] != AuditAction.JOBS_CANCEL:
         return await conn.fetch(_LEFT, run_id, step_id, cancel.CHUNK)
     return await conn.fetch(
         _MATCH,
@@ -210,9 +214,9 @@ async def _find(conn: Connection, row: Record) -> list[Record]:
     )
 
 
-def _deed(row: Record, action: Action) -> Deed:
+def _deed(row: Record, action: AuditAction) -> AuditEntry:
     which = row["filter"]
-    return Deed(
+    return AuditEntry(
         action,
         row["workspace_id"],
         names.operation_subject(row["id"]),

@@ -15,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, StepOfRun, acted, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepRef, build_audit_event, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -41,15 +41,15 @@ RETURNING *
 
 
 async def write(
-    conn: Connection, workspace_id: UUID, action: Action, which: Mapping[str, str], act: Act
+    conn: Connection, workspace_id: UUID, action: AuditAction, which: Mapping[str, str], audit: AuditContext
 ) -> Record:
     """Writes an operation: what is done to which jobs, by whom and why.
 
     Raises:
         NotFound: `workspace.not_found`.
     """
-    actor = {"id": act.actor.id, "type": act.actor.type} if act.actor else None
-    row = await conn.fetchrow(_INSERT, workspace_id, action, which, act.clean_reason, act.name, actor)
+    actor = {"id": audit.actor.id, "type": audit.actor.type} if audit.actor else None
+    row = await conn.fetchrow(_INSERT, workspace_id, action, which, audit.clean_reason, audit.name, actor)
     if row is None:
         raise NotFound("no such workspace", code="workspace.not_found")
     return row
@@ -60,7 +60,7 @@ async def call(conn: Connection) -> None:
     await conn.execute("SELECT pg_notify($1, '')", names.OPERATIONS_CHANNEL)
 
 
-NOBODY: Final = Act()
+NOBODY: Final = AuditContext()
 
 # Weak enough to let a settle that holds jobs refer to the run, or each would wait for what the other holds.
 _RUN = """
@@ -132,9 +132,9 @@ WHERE id = $1 AND {run_may(RunVerb.CANCEL)}
 class _Wanted:
     """The cancel of a run or, with `step_id`, of a step of it."""
 
-    action: Action
+    action: AuditAction
     cause: str
-    act: Act
+    act: AuditContext
     workspace_id: UUID
     run_id: UUID
     step_id: str | None = None
@@ -149,7 +149,9 @@ class CancelResult:
     """Jobs that had not ended; 0 when it had been cancelled before."""
 
 
-async def cancel_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Act = NOBODY) -> CancelResult:
+async def cancel_run(
+    conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext = NOBODY
+) -> CancelResult:
     """Cancels a run and every job in it that has not ended: many in portions, of which this is the first.
 
     One transaction of the caller. Idempotent: a cancelled run is left as it is. Staged results of jobs are
@@ -164,14 +166,16 @@ async def cancel_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Ac
         return CancelResult(run_id, 0)
     _require_open(run)
     await commands.nudge_runs(conn, [run_id])
-    wanted = _Wanted(Action.RUN_CANCEL, CAUSE_RUN, act, workspace_id, run_id)
+    wanted = _Wanted(AuditAction.RUN_CANCEL, CAUSE_RUN, audit, workspace_id, run_id)
     rows, jobs = await _doom_first(conn, wanted)
     await conn.execute(_STEPS, run_id)
     await shards.close_shards(conn, run_id)
     await conn.execute(_CLOSE, run_id)
-    await _end_attempts(conn, rows, act, CAUSE_RUN)
-    deed = Deed(Action.RUN_CANCEL, workspace_id, names.run_subject(run_id), run_id=run_id, jobs=jobs)
-    await outbox.insert(conn, [_run_event(run, workspace_id, act), acted(act, deed)])
+    await _end_attempts(conn, rows, audit, CAUSE_RUN)
+    deed = AuditEntry(
+        AuditAction.RUN_CANCEL, workspace_id, names.run_subject(run_id), run_id=run_id, jobs=jobs
+    )
+    await outbox.insert(conn, [_run_event(run, workspace_id, audit), build_audit_event(audit, deed)])
     await run_events.tell_run(conn, run_id, RunVerb.CANCEL, "cancelled")
     await wakeups.call_after(conn, run_id)
     await _notify(conn, {"kind": "cancel_run", "run": str(run_id)})
@@ -179,7 +183,7 @@ async def cancel_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Ac
     return CancelResult(run_id, jobs)
 
 
-async def cancel_step(conn: Connection, step: StepOfRun, act: Act = NOBODY) -> CancelResult:
+async def cancel_step(conn: Connection, step: StepRef, audit: AuditContext = NOBODY) -> CancelResult:
     """Cancels a step and every job in it that has not ended: many in portions, of which this is the first.
 
     One transaction of the caller. Steps that need it are skipped by the run's workflow, other branches go on.
@@ -199,20 +203,22 @@ async def cancel_step(conn: Connection, step: StepOfRun, act: Act = NOBODY) -> C
     if found["status"] not in STEPS.sources_of(StepVerb.CANCEL):
         raise Conflict(f"the step is {found['status']} already", code="step.closed")
     await commands.nudge_runs(conn, [step.run_id])
-    wanted = _Wanted(Action.STEP_CANCEL, CAUSE_STEP, act, step.workspace_id, step.run_id, step.step_id)
+    wanted = _Wanted(AuditAction.STEP_CANCEL, CAUSE_STEP, audit, step.workspace_id, step.run_id, step.step_id)
     rows, jobs = await _doom_first(conn, wanted)
     counts = await conn.fetchrow(_CLOSE_STEP, step.run_id, step.step_id)
-    await _end_attempts(conn, rows, act, CAUSE_STEP)
+    await _end_attempts(conn, rows, audit, CAUSE_STEP)
     payload = StepPayload(
         run_id=step.run_id, step_id=step.step_id, tool_id=found["tool_id"], **dict(counts or {})
     )
-    await outbox.insert(conn, _step_events(step, payload, act, jobs))
+    await outbox.insert(conn, _step_events(step, payload, audit, jobs))
     await notify_workers(conn, rows)
     await _leave_rest(conn, wanted, jobs - len(rows))
     return CancelResult(step.run_id, jobs)
 
 
-async def cancel_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: Act = NOBODY) -> bool:
+async def cancel_job(
+    conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext = NOBODY
+) -> bool:
     """Cancels one job; False when it had been cancelled before. Others of its batch go on in their attempt.
 
     Raises:
@@ -225,15 +231,15 @@ async def cancel_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: Ac
     cancelled = JOBS.target_of(JobVerb.CANCEL)
     if job["status"] not in JOBS.terminal:
         await commands.nudge_runs(conn, [job["run_id"]])
-        if await cancel_jobs(conn, workspace_id, [job_id], act):
-            deed = Deed(
-                Action.JOB_CANCEL,
+        if await cancel_jobs(conn, workspace_id, [job_id], audit):
+            deed = AuditEntry(
+                AuditAction.JOB_CANCEL,
                 workspace_id,
                 names.job_subject(job_id),
                 run_id=job["run_id"],
                 job_id=job_id,
             )
-            await record_audit(conn, act, deed)
+            await record_audit(conn, audit, deed)
             return True
         job = await conn.fetchrow(_JOB, workspace_id, job_id)  # it ended while we waited for its row
     if job is None or job["status"] != cancelled:
@@ -242,14 +248,19 @@ async def cancel_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: Ac
 
 
 async def cancel_jobs(
-    conn: Connection, workspace_id: UUID, job_ids: Sequence[UUID], act: Act, *, cause: str | None = None
+    conn: Connection,
+    workspace_id: UUID,
+    job_ids: Sequence[UUID],
+    audit: AuditContext,
+    *,
+    cause: str | None = None,
 ) -> int:
     """Cancels those of these jobs that have not ended, set-based, and tells their workers; answers how many.
 
     The caller has nudged their runs before: rows of runs are locked before rows of jobs.
     """
-    rows = await conn.fetch(_DOOM, act.clean_reason, cause, workspace_id, list(job_ids))
-    await _end_attempts(conn, rows, act, cause)
+    rows = await conn.fetch(_DOOM, audit.clean_reason, cause, workspace_id, list(job_ids))
+    await _end_attempts(conn, rows, audit, cause)
     await notify_workers(conn, rows)
     return len(rows)
 
@@ -288,15 +299,17 @@ def _require_open(run: Record) -> None:
         raise Conflict(f"the run is {run['status']} already", code="run.closed")
 
 
-async def _end_attempts(conn: Connection, rows: Sequence[Record], act: Act, cause: str | None) -> None:
+async def _end_attempts(
+    conn: Connection, rows: Sequence[Record], audit: AuditContext, cause: str | None
+) -> None:
     if running := [row["id"] for row in rows if row["worker_id"]]:
         await conn.execute(_ATTEMPTS, running)
     for start in range(0, len(rows), outbox.INSERT_CHUNK):  # other requests have their turn in between
-        await outbox.insert(conn, _job_events(rows[start : start + outbox.INSERT_CHUNK], act, cause))
+        await outbox.insert(conn, _job_events(rows[start : start + outbox.INSERT_CHUNK], audit, cause))
 
 
-def _job_events(rows: Sequence[Record], act: Act, cause: str | None) -> list[Envelope]:
-    reason = act.clean_reason
+def _job_events(rows: Sequence[Record], audit: AuditContext, cause: str | None) -> list[Envelope]:
+    reason = audit.clean_reason
     return [
         envelope(
             EVENT_CATALOG.job.cancelled,
@@ -311,36 +324,36 @@ def _job_events(rows: Sequence[Record], act: Act, cause: str | None) -> list[Env
             workspace_id=row["workspace_id"],
             subject=names.job_subject(row["id"]),
             cause=cause,
-            actor=act.actor,
+            actor=audit.actor,
         )
         for row in rows
     ]
 
 
-def _run_event(run: Record, workspace_id: UUID, act: Act) -> Envelope:
+def _run_event(run: Record, workspace_id: UUID, audit: AuditContext) -> Envelope:
     return envelope(
         EVENT_CATALOG.workflow.run.cancelled,
-        RunPayload(run_id=run["id"], name=run["name"], kind=run["kind"], reason=act.clean_reason),
+        RunPayload(run_id=run["id"], name=run["name"], kind=run["kind"], reason=audit.clean_reason),
         workspace_id=workspace_id,
         subject=names.run_subject(run["id"]),
-        actor=act.actor,
+        actor=audit.actor,
     )
 
 
-def _step_events(step: StepOfRun, payload: StepPayload, act: Act, jobs: int) -> list[Envelope]:
+def _step_events(step: StepRef, payload: StepPayload, audit: AuditContext, jobs: int) -> list[Envelope]:
     cancelled = envelope(
         EVENT_CATALOG.workflow.step.cancelled,
         payload,
         workspace_id=step.workspace_id,
         subject=step.subject,
-        actor=act.actor,
+        actor=audit.actor,
     )
-    deed = Deed(
-        Action.STEP_CANCEL,
+    deed = AuditEntry(
+        AuditAction.STEP_CANCEL,
         step.workspace_id,
         step.subject,
         run_id=step.run_id,
         step_id=step.step_id,
         jobs=jobs,
     )
-    return [cancelled, acted(act, deed)]
+    return [cancelled, build_audit_event(audit, deed)]

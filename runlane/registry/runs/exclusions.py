@@ -12,7 +12,13 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted, concerned_by
+from runlane.bus.audit import (
+    AuditAction,
+    AuditContext,
+    AuditEntry,
+    build_audit_event,
+    list_affected_workspaces,
+)
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands, locks
@@ -81,7 +87,7 @@ ORDER BY j.workspace_id, j.id
 """
 
 
-async def add_exclusion(conn: Connection, wanted: NewExclusion, act: Act) -> Mapping[str, object]:
+async def add_exclusion(conn: Connection, wanted: NewExclusion, audit: AuditContext) -> Mapping[str, object]:
     """Excludes something from now on, in one transaction of the caller. Repeated, it changes nothing.
 
     Raises:
@@ -102,14 +108,14 @@ async def add_exclusion(conn: Connection, wanted: NewExclusion, act: Act) -> Map
         return {**same, "jobs": 0}
     if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_EXCLUSIONS:
         raise Conflict(f"there are {MAX_EXCLUSIONS} exclusions already", code="exclusion.too_many")
-    (row,) = await conn.fetch(_INSERT, *where, act.clean_reason, act.name)
-    jobs = await _end_covered(conn, row["id"], act)
-    await outbox.insert(conn, await _deeds(conn, row, act, Action.EXCLUSION, jobs))
+    (row,) = await conn.fetch(_INSERT, *where, audit.clean_reason, audit.name)
+    jobs = await _end_covered(conn, row["id"], audit)
+    await outbox.insert(conn, await _deeds(conn, row, audit, AuditAction.EXCLUSION, jobs))
     return {**row, "jobs": sum(jobs.values())}
 
 
 async def remove_exclusion(
-    conn: Connection, workspace_id: UUID | None, exclusion_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID | None, exclusion_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes an exclusion; one of the platform is not one of a workspace.
 
@@ -119,7 +125,7 @@ async def remove_exclusion(
     row = await conn.fetchrow(_REMOVE, exclusion_id, workspace_id)
     if row is None:
         raise NotFound("no such exclusion", code="exclusion.not_found")
-    await outbox.insert(conn, await _deeds(conn, row, act, Action.EXCLUSION_REMOVE, {}))
+    await outbox.insert(conn, await _deeds(conn, row, audit, AuditAction.EXCLUSION_REMOVE, {}))
     return dict(row)
 
 
@@ -128,7 +134,7 @@ async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> Sequen
     return [dict(row) for row in await conn.fetch(_LIST, workspace_id)]
 
 
-async def _end_covered(conn: Connection, exclusion_id: UUID, act: Act) -> dict[UUID, int]:
+async def _end_covered(conn: Connection, exclusion_id: UUID, audit: AuditContext) -> dict[UUID, int]:
     """Ends the live jobs that it covers and says how many in which workspace. Runs are locked before jobs."""
     rows = await conn.fetch(_COVERED, exclusion_id)
     if not rows:
@@ -136,7 +142,7 @@ async def _end_covered(conn: Connection, exclusion_id: UUID, act: Act) -> dict[U
     await commands.nudge_runs(conn, sorted({row["run_id"] for row in rows}))
     await exclusions.skip_jobs(conn, [row["id"] for row in rows if row["is_pending"]])
     ended: dict[UUID, int] = {}
-    why = Act(act.actor, act.name, OUT_OF_SCOPE)
+    why = AuditContext(audit.actor, audit.name, OUT_OF_SCOPE)
     for workspace_id, jobs in groupby(rows, key=lambda row: row["workspace_id"]):
         ids = [row["id"] for row in jobs]
         await cancel.cancel_jobs(conn, workspace_id, ids, why, cause=lifecycle_events.CAUSE_SCOPE)
@@ -145,14 +151,14 @@ async def _end_covered(conn: Connection, exclusion_id: UUID, act: Act) -> dict[U
 
 
 async def _deeds(
-    conn: Connection, row: Record, act: Act, action: Action, jobs: Mapping[UUID, int]
+    conn: Connection, row: Record, audit: AuditContext, action: AuditAction, jobs: Mapping[UUID, int]
 ) -> list[Envelope]:
     """Says who did it in each workspace that it concerns."""
-    workspaces = await concerned_by(conn, row["workspace_id"])
+    workspaces = await list_affected_workspaces(conn, row["workspace_id"])
     return [
-        acted(
-            act,
-            Deed(
+        build_audit_event(
+            audit,
+            AuditEntry(
                 action,
                 each,
                 names.exclusion_subject(row["id"]),

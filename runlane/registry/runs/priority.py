@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, StepOfRun, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepRef, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -72,7 +72,7 @@ _NOW: Final = "SELECT clock_timestamp()"
 
 
 async def prioritise_run(
-    conn: Connection, workspace_id: UUID, run_id: UUID, priority: Priority, act: Act
+    conn: Connection, workspace_id: UUID, run_id: UUID, priority: Priority, audit: AuditContext
 ) -> Prioritised:
     """Gives a run, its steps and its jobs that have not ended a priority. Repeated, it changes nothing.
 
@@ -85,8 +85,8 @@ async def prioritise_run(
     cleared = await conn.fetch(_CLEAR_STEPS, run_id)
     done = Prioritised(run_id, **await _counts(conn, _JOBS_OF_RUN, priority.rank, run_id))
     if is_new or cleared or done.jobs:
-        deed = Deed(
-            Action.RUN_PRIORITY,
+        deed = AuditEntry(
+            AuditAction.RUN_PRIORITY,
             workspace_id,
             names.run_subject(run_id),
             ordinal=await _moment(conn),
@@ -94,11 +94,13 @@ async def prioritise_run(
             value=priority,
             jobs=done.jobs,
         )
-        await _follow_up(conn, act, deed)
+        await _follow_up(conn, audit, deed)
     return done
 
 
-async def prioritise_step(conn: Connection, step: StepOfRun, priority: Priority, act: Act) -> Prioritised:
+async def prioritise_step(
+    conn: Connection, step: StepRef, priority: Priority, audit: AuditContext
+) -> Prioritised:
     """Gives a step and its jobs that have not ended, or are to come, a priority. Repeatable.
 
     Raises:
@@ -115,8 +117,8 @@ async def prioritise_step(conn: Connection, step: StepOfRun, priority: Priority,
     is_new = await conn.fetchval(_SET_STEP, run_id, step_id, priority.rank) is not None
     done = Prioritised(run_id, **await _counts(conn, _JOBS_OF_STEP, priority.rank, run_id, step_id))
     if is_new or done.jobs:
-        deed = Deed(
-            Action.STEP_PRIORITY,
+        deed = AuditEntry(
+            AuditAction.STEP_PRIORITY,
             step.workspace_id,
             step.subject,
             ordinal=await _moment(conn),
@@ -125,12 +127,12 @@ async def prioritise_step(conn: Connection, step: StepOfRun, priority: Priority,
             value=priority,
             jobs=done.jobs,
         )
-        await _follow_up(conn, act, deed)
+        await _follow_up(conn, audit, deed)
     return done
 
 
 async def prioritise_job(
-    conn: Connection, workspace_id: UUID, job_id: UUID, priority: Priority, act: Act
+    conn: Connection, workspace_id: UUID, job_id: UUID, priority: Priority, audit: AuditContext
 ) -> Prioritised:
     """Gives a job that has not ended a priority.
 
@@ -144,8 +146,8 @@ async def prioritise_job(
     if not done.jobs:
         await _live_job(conn, workspace_id, job_id)  # it may have ended while we waited for its row
         return done
-    deed = Deed(
-        Action.JOB_PRIORITY,
+    deed = AuditEntry(
+        AuditAction.JOB_PRIORITY,
         workspace_id,
         names.job_subject(job_id),
         ordinal=await _moment(conn),
@@ -153,7 +155,7 @@ async def prioritise_job(
         job_id=job_id,
         value=priority,
     )
-    await _follow_up(conn, act, deed)
+    await _follow_up(conn, audit, deed)
     return done
 
 
@@ -184,7 +186,7 @@ async def _moment(conn: Connection) -> str:
     return str((await conn.fetchval(_NOW)).isoformat())
 
 
-async def _follow_up(conn: Connection, act: Act, deed: Deed) -> None:
+async def _follow_up(conn: Connection, audit: AuditContext, deed: AuditEntry) -> None:
     if deed.run_id is not None:
         await commands.nudge_runs(conn, [deed.run_id])
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)

@@ -20,7 +20,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, acted, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
@@ -151,7 +151,7 @@ async def rerun_job(
     conn: Connection,
     workspace_id: UUID,
     job_id: UUID,
-    act: Act,
+    audit: AuditContext,
     *,
     follow: bool = False,
     is_sending: bool = True,
@@ -174,7 +174,7 @@ async def rerun_job(
         raise NotFound("no such job", code="job.not_found")
     await conn.execute(_TAKE_FROM_SWEEP, job_id)  # or the job would be run again twice
     if step["status"] != StepStatus.RUNNING or run["closed_at"] is not None:
-        return await _rerun_apart(conn, run, job, act, follow=follow, is_sending=is_sending)
+        return await _rerun_apart(conn, run, job, audit, follow=follow, is_sending=is_sending)
     newest = await conn.fetchrow(_NEWEST, run["id"], job["step_id"], job["subject_id"], job["ordinal"])
     if newest is not None and newest["status"] not in JOBS.terminal:
         return Rerun(run["id"], newest["id"], is_new=False)
@@ -182,11 +182,11 @@ async def rerun_job(
     generation = newest["generation"] + 1 if newest is not None else 0
     await commands.nudge_runs(conn, [run["id"]])
     copies = await copy_jobs(conn, [job_id], Copying(run["id"], CAUSE, priority, generation))
-    return await _announce(conn, job, Rerun(run["id"], copies.get(job_id)), act)
+    return await _announce(conn, job, Rerun(run["id"], copies.get(job_id)), audit)
 
 
 async def rerun_run(
-    conn: Connection, workspace_id: UUID, run_id: UUID, act: Act, *, from_step: str | None = None
+    conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext, *, from_step: str | None = None
 ) -> Rerun:
     """Does a run once more as a new run, from a step on with all that needs it, or whole.
 
@@ -206,7 +206,7 @@ async def rerun_run(
         await _require_ended(conn, run_id, from_step)
         kept = {from_step, *definition.following(from_step)}
     narrowed = definition.only(kept)
-    made = await _write(conn, run, narrowed, act)
+    made = await _write(conn, run, narrowed, audit)
     jobs = 0
     for step in narrowed.steps:
         if not step.needs:
@@ -214,8 +214,8 @@ async def rerun_run(
             await admission.open_step(conn, made.run_id, step.step_id, scope_as_of)
             if jobs < ADMITTED_AT_ONCE:
                 jobs += (await admission.admit_chunk(conn, made.run_id, step.step_id)).jobs
-    deed = Deed(
-        Action.RUN_RERUN,
+    deed = AuditEntry(
+        AuditAction.RUN_RERUN,
         workspace_id,
         names.run_subject(run_id),
         ordinal=str(made.run_id),
@@ -223,7 +223,7 @@ async def rerun_run(
         step_id=from_step,
         value=str(made.run_id),
     )
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)
     return made
 
 
@@ -247,7 +247,7 @@ async def _require_ended(conn: Connection, run_id: UUID, step_id: str) -> None:
 
 
 async def _rerun_apart(
-    conn: Connection, run: Record, job: Record, act: Act, *, follow: bool, is_sending: bool
+    conn: Connection, run: Record, job: Record, audit: AuditContext, *, follow: bool, is_sending: bool
 ) -> Rerun:
     """A new run with the job's step and only that job in it."""
     definition = await read_definition(conn, run["workspace_id"], run["definition"])
@@ -255,15 +255,15 @@ async def _rerun_apart(
     narrowed = definition.only({job["step_id"], *behind})
     # A share of failures that many jobs may have is none for one.
     steps = tuple(replace(s, tolerance=None) if s.step_id == job["step_id"] else s for s in narrowed.steps)
-    made = await _write(conn, run, Definition(narrowed.name, steps), act, is_sending=is_sending)
+    made = await _write(conn, run, Definition(narrowed.name, steps), audit, is_sending=is_sending)
     await admission.open_step(conn, made.run_id, job["step_id"])
     await conn.execute(_ADMITTED, made.run_id, job["step_id"])
     copies = await copy_jobs(conn, [job["id"]], Copying(made.run_id, CAUSE, run["priority"]))
-    return await _announce(conn, job, replace(made, job_id=copies.get(job["id"])), act)
+    return await _announce(conn, job, replace(made, job_id=copies.get(job["id"])), audit)
 
 
 async def _write(
-    conn: Connection, run: Record, definition: Definition, act: Act, *, is_sending: bool = True
+    conn: Connection, run: Record, definition: Definition, audit: AuditContext, *, is_sending: bool = True
 ) -> Rerun:
     if not await conn.fetchval(_HAS_TARGETS, run["id"]):
         raise Conflict("the targets of the run are gone", code="run.no_target")
@@ -275,7 +275,7 @@ async def _write(
         name=run["name"],
         priority=list(Priority)[run["priority"]],
         kind=run["kind"],
-        created_by=act.name,
+        created_by=audit.name,
         project_id=run["project_id"],
     )
     run_id = await write_run(conn, start, is_sending=is_sending)
@@ -284,12 +284,12 @@ async def _write(
     return Rerun(run_id, started=start)
 
 
-async def _announce(conn: Connection, job: Record, made: Rerun, act: Act) -> Rerun:
+async def _announce(conn: Connection, job: Record, made: Rerun, audit: AuditContext) -> Rerun:
     if made.job_id is None:  # the job was deleted in between
         raise NotFound("no such job", code="job.not_found")
     due_at = await conn.fetchval("SELECT due_at FROM jobs WHERE id = $1", made.job_id)
-    deed = Deed(
-        Action.JOB_RERUN,
+    deed = AuditEntry(
+        AuditAction.JOB_RERUN,
         job["workspace_id"],
         names.job_subject(job["id"]),
         ordinal=str(made.job_id),
@@ -297,14 +297,15 @@ async def _announce(conn: Connection, job: Record, made: Rerun, act: Act) -> Rer
         job_id=job["id"],
         value=str(made.job_id),
     )
-    retried = _retried(job, made.job_id, due_at.isoformat(), act)
+    retried = _retried(job, made.job_id, due_at.isoformat(), audit)
     await outbox.insert(
-        conn, [lifecycle_events.created(made.job_id, made.run_id, job), retried, acted(act, deed)]
+        conn,
+        [lifecycle_events.created(made.job_id, made.run_id, job), retried, build_audit_event(audit, deed)],
     )
     return made
 
 
-def _retried(job: Record, retry_job_id: UUID, due_at: str, act: Act) -> Envelope:
+def _retried(job: Record, retry_job_id: UUID, due_at: str, audit: AuditContext) -> Envelope:
     payload = JobRetried(
         job_id=job["id"],
         run_id=job["run_id"],
@@ -322,7 +323,7 @@ def _retried(job: Record, retry_job_id: UUID, due_at: str, act: Act) -> Envelope
         workspace_id=job["workspace_id"],
         subject=names.job_subject(job["id"]),
         ordinal=f"{CAUSE}/{retry_job_id}",
-        actor=act.actor,
+        actor=audit.actor,
     )
 
 
@@ -395,7 +396,7 @@ RETURNING workspace_id, name, kind, hops
 """
 
 
-async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: Act) -> Rerun:
+async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> Rerun:
     """Merges the kept result of a failed job anew, in one transaction of the caller.
 
     Raises:
@@ -410,7 +411,7 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: A
     _require_mergeable(kept)
     if not await conn.fetchval(_KEEP, workspace_id, kept["result_id"]):
         raise Conflict("its result is gone: run the job again", code="job.result_gone")
-    made = await rerun_job(conn, workspace_id, job_id, act, is_sending=False)
+    made = await rerun_job(conn, workspace_id, job_id, audit, is_sending=False)
     if not made.is_new or made.job_id is None:
         raise Conflict("a re-run of the job has not ended", code="job.rerun_open")
     dispatch_id = await conn.fetchval(_DISPATCH, made.job_id)
@@ -421,7 +422,7 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, act: A
         # Adopted like a run that lost its workflow: then what it has in progress is settled first.
         row = await conn.fetchrow(_START, made.run_id)
         await outbox.insert(conn, [run_started(made.run_id, row)] if row is not None else [])
-    await record_audit(conn, act, _deed(workspace_id, job_id, made))
+    await record_audit(conn, audit, _deed(workspace_id, job_id, made))
     return made
 
 
@@ -432,9 +433,9 @@ def _require_mergeable(kept: Record) -> None:
         raise Conflict("its result is merged anew already, by a later job", code="job.remerged")
 
 
-def _deed(workspace_id: UUID, job_id: UUID, made: Rerun) -> Deed:
-    return Deed(
-        Action.JOB_REMERGE,
+def _deed(workspace_id: UUID, job_id: UUID, made: Rerun) -> AuditEntry:
+    return AuditEntry(
+        AuditAction.JOB_REMERGE,
         workspace_id,
         names.job_subject(job_id),
         ordinal=str(made.job_id),

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency, locks
@@ -297,7 +297,7 @@ async def start_of(conn: Connection, request: RunRequest) -> StartRun:
     )
 
 
-async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Act) -> RunStatus:
+async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> RunStatus:
     """Lifts the pause of an open run and writes the command that starts its workflow; returns its status.
 
     Harmless when it is not paused and its workflow runs: the start is then a no-op.
@@ -315,9 +315,9 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, act: Ac
         raise NotFound("no such run", code="run.not_found")
     if status in RUNS.terminal:
         raise Conflict(f"the run is {status} already", code="run.closed")
-    await pauses.lift_of_run(conn, workspace_id, run_id, act)
+    await pauses.lift_of_run(conn, workspace_id, run_id, audit)
     command_id = await write_start(conn, workspace_id, run_id)
     subject = names.run_subject(run_id)
-    deed = Deed(Action.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)
-    await record_audit(conn, act, deed)
+    deed = AuditEntry(AuditAction.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)
+    await record_audit(conn, audit, deed)
     return RunStatus(status)

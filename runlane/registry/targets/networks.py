@@ -14,7 +14,7 @@ from uuid import UUID
 from sqlalchemy import Text, cast, select
 from sqlalchemy.dialects.postgresql import ARRAY
 
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.names import check_given_name
@@ -131,7 +131,7 @@ _NOWHERE: Final = "SELECT allowed_networks::text[] FROM workspaces WHERE id = $1
 
 
 async def create_network(
-    conn: Connection, workspace_id: UUID, name: str, cidrs: Sequence[str], act: Act
+    conn: Connection, workspace_id: UUID, name: str, cidrs: Sequence[str], audit: AuditContext
 ) -> dict[str, object]:
     """Makes a network.
 
@@ -144,14 +144,14 @@ async def create_network(
     await locks.lock(conn, f"networks/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_NETWORKS:
         raise Conflict(f"a workspace has at most {MAX_NETWORKS} networks", code="network.too_many")
-    row = await conn.fetchrow(_INSERT, workspace_id, name, parsed, act.name)
+    row = await conn.fetchrow(_INSERT, workspace_id, name, parsed, audit.name)
     if row is None:
         raise _duplicate()
-    return await _done(conn, row, act, Action.NETWORK_CREATE)
+    return await _done(conn, row, audit, AuditAction.NETWORK_CREATE)
 
 
 async def edit_network(
-    conn: Connection, workspace_id: UUID, network_id: UUID, edit: NetworkEdit, act: Act
+    conn: Connection, workspace_id: UUID, network_id: UUID, edit: NetworkEdit, audit: AuditContext
 ) -> dict[str, object]:
     """Renames a network or gives it other CIDRs, which count for what is claimed from then on.
 
@@ -172,11 +172,11 @@ async def edit_network(
     if await conn.fetchval(_IS_TAKEN, workspace_id, name, network_id):
         raise _duplicate()
     (edited,) = await conn.fetch(_EDIT, workspace_id, network_id, name, cidrs)
-    return await _done(conn, edited, act, Action.NETWORK)
+    return await _done(conn, edited, audit, AuditAction.NETWORK)
 
 
 async def delete_network(
-    conn: Connection, workspace_id: UUID, network_id: UUID, act: Act
+    conn: Connection, workspace_id: UUID, network_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Deletes a network that nothing refers to. What was found in it stays.
 
@@ -190,7 +190,7 @@ async def delete_network(
         raise Conflict(f"it is used by: {', '.join(users[:5])}", code="network.in_use")
     for statement in _LET_GO:
         await conn.execute(statement, workspace_id, network_id)
-    answer = await _done(conn, row, act, Action.NETWORK_DELETE)
+    answer = await _done(conn, row, audit, AuditAction.NETWORK_DELETE)
     await conn.execute(_DELETE, workspace_id, network_id)
     return answer
 
@@ -264,10 +264,10 @@ async def _hold(conn: Connection, workspace_id: UUID, network_id: UUID) -> Recor
     return row
 
 
-async def _done(conn: Connection, row: Record, act: Act, action: Action) -> dict[str, object]:
+async def _done(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> dict[str, object]:
     subject = names.network_subject(row["id"])
-    deed = Deed(action, row["workspace_id"], subject, ordinal=str(row["version"]), value=row["name"])
-    await record_audit(conn, act, deed)
+    deed = AuditEntry(action, row["workspace_id"], subject, ordinal=str(row["version"]), value=row["name"])
+    await record_audit(conn, audit, deed)
     return dict(row)
 
 

@@ -23,7 +23,7 @@ import asyncpg
 from sqlalchemy import select
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act, Action, Deed, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import commands, query
@@ -73,7 +73,7 @@ SELECT count(*)::int AS changed, coalesce(max(tags), 0) AS most FROM changed
 _MOMENT: Final = "SELECT clock_timestamp()"
 
 
-async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, act: Act) -> int:
+async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, audit: AuditContext) -> int:
     """Gives tags to targets and takes others from them; answers how many changed. Repeatable.
 
     Raises:
@@ -98,8 +98,10 @@ async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, act: Act)
         moment = await conn.fetchval(_MOMENT)
         value = " ".join([*(f"+{tag}" for tag in add), *(f"-{tag}" for tag in remove)])
         subject = names.workspace_subject(workspace_id)
-        deed = Deed(Action.TARGETS_TAG, workspace_id, subject, ordinal=moment.isoformat(), value=value)
-        await record_audit(conn, act, deed)
+        deed = AuditEntry(
+            AuditAction.TARGETS_TAG, workspace_id, subject, ordinal=moment.isoformat(), value=value
+        )
+        await record_audit(conn, audit, deed)
     return int(done["changed"])
 
 
@@ -211,7 +213,7 @@ _MOVE_JOBS: Final = "UPDATE jobs SET network_id = $2, dispatch_id = NULL WHERE i
 
 
 async def move_target(
-    conn: Connection, workspace_id: UUID, target_id: UUID, network: str | None, act: Act
+    conn: Connection, workspace_id: UUID, target_id: UUID, network: str | None, audit: AuditContext
 ) -> dict[str, object]:
     """Puts a target into the network of this name or id, or into none. Repeated, it changes nothing.
 
@@ -240,15 +242,15 @@ async def move_target(
     moved = await _move(conn, target_id, reach)
     await conn.execute(_MOVE_JOBS, [job["id"] for job in jobs], reach.network_id)
     await commands.nudge_runs(conn, runs)
-    deed = Deed(
-        Action.TARGET_NETWORK,
+    deed = AuditEntry(
+        AuditAction.TARGET_NETWORK,
         workspace_id,
         names.target_subject(target_id),
         ordinal=moved["progressed_at"].isoformat(),
         value=str(reach.network_id) if reach.network_id else None,
         jobs=len(jobs),
     )
-    await record_audit(conn, act, deed)
+    await record_audit(conn, audit, deed)
     return dict(moved)
 
 

@@ -7,7 +7,7 @@ from uuid import UUID
 import httpx2
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.registry.automation.firings import fire_now
 from runlane.registry.automation.schedule_spec import FireOutcome
@@ -118,7 +118,7 @@ async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
     async with pool.acquire() as cancelling, pool.acquire() as firing, firing.transaction():
         async with cancelling.transaction():
             await cancelling.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run_id)
-            fire = asyncio.create_task(fire_now(firing, workspace_id, UUID(schedule), Act()))
+            fire = asyncio.create_task(fire_now(firing, workspace_id, UUID(schedule), AuditContext()))
             await until(lambda: pool.fetchval("SELECT pg_blocking_pids($1)", firing.get_server_pid()))
             await cancel_run(cancelling, workspace_id, run_id)
         fired = await fire

@@ -10,7 +10,7 @@ from temporalio.testing import ActivityEnvironment
 
 from activities.results import EndedBatch, ResultActivities, SettleInput
 from lanes.tasks.triggers import start_triggered
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.bus.checkpoints import read_bus
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -210,7 +210,7 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
         entry = {"event": "asset.discovered", "tools": tools}
         definition = parse_definition({"name": name, "on": [entry], "jobs": STEP})
         async with pool.acquire() as conn, conn.transaction():
-            await save_definition(conn, workspace_id, definition, Act())
+            await save_definition(conn, workspace_id, definition, AuditContext())
     host = await enrol(pool, workspace_id)
     (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
     found = Done(records=[{"name": "app.a.test"}, {"name": "www.a.test"}])

@@ -12,7 +12,7 @@ from lanes.consumer import redrive
 from lanes.consumer.reader import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bus import dead_letters
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.bus.dead_letters import Failure, GivenUp, Letters
 from runlane.bus.stream import LaneReader, Letter
 from runlane.core import names
@@ -33,7 +33,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
-ACT = Act(Actor("key-1", "api_key"), "ops", "fixed")
+ACT = AuditContext(Actor("key-1", "api_key"), "ops", "fixed")
 
 
 @pytest.fixture(autouse=True)

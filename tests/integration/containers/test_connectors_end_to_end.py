@@ -13,7 +13,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.connectors import NewConnector, add_connector
@@ -56,7 +56,9 @@ async def start(
 ) -> UUID:
     """Adds a connector to the workspace and starts a run of it over one target."""
     async with full_deployment.pool.acquire() as conn, conn.transaction():
-        await add_connector(conn, NewConnector(full_deployment.workspace_id, manifest), Act(name="me"))
+        await add_connector(
+            conn, NewConnector(full_deployment.workspace_id, manifest), AuditContext(name="me")
+        )
         step = {"run": manifest.slug, "config": dict(config or {})}
         definition = await read_definition(
             conn, full_deployment.workspace_id, {"name": "t", "jobs": {"only": step}}

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from asyncpg.connection import LoggedQuery
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Connection, Pool
@@ -39,14 +39,16 @@ def manifest(**changes: object) -> Manifest:
 async def add(pool: Pool, workspace_id: UUID | None, **changes: object) -> str:
     """Adds a connector; returns the id of its tool."""
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_connector(conn, NewConnector(workspace_id, manifest(**changes)), Act(name="me"))
+        row = await add_connector(
+            conn, NewConnector(workspace_id, manifest(**changes)), AuditContext(name="me")
+        )
     return str(row["tool_id"])
 
 
 async def switch(pool: Pool, workspace_id: UUID | None, *, enabled: bool) -> bool:
     async with pool.acquire() as conn, conn.transaction():
         row = await switch_connector(
-            conn, workspace_id, "echo", Act(name="me", reason="broken"), enabled=enabled
+            conn, workspace_id, "echo", AuditContext(name="me", reason="broken"), enabled=enabled
         )
     return bool(row["is_changed"])
 
@@ -235,9 +237,11 @@ async def test_options_of_a_step_are_checked_by_the_manifest_wherever_they_are_g
             conn, workspace_id, {"name": "t", "jobs": {"a": {"run": "echo"}, "b": {"run": "noop"}}}
         )
         with pytest.raises(Invalid) as of_profile:
-            await save_profile(conn, NewProfile(workspace_id, "echo", "p", {"times": "x"}), Act())
+            await save_profile(conn, NewProfile(workspace_id, "echo", "p", {"times": "x"}), AuditContext())
         async with conn.transaction():
-            saved = await save_profile(conn, NewProfile(workspace_id, "echo", "p", {"times": 2}), Act())
+            saved = await save_profile(
+                conn, NewProfile(workspace_id, "echo", "p", {"times": 2}), AuditContext()
+            )
     with pytest.raises(Invalid) as of_run:
         graph.with_config({"a": {"times": 0}})
 

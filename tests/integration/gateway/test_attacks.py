@@ -15,7 +15,7 @@ from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice import v1 as api
 from temporalio.client import Client
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import open_pool
 from runlane.gateway import rate_limiter, worker_cache
@@ -277,7 +277,7 @@ class TestPresence:
             for is_first in (True, False):
                 async with deployment.pool.acquire() as conn, conn.transaction():
                     revoked = await revoke_worker(
-                        conn, deployment.workspace_id, worker_id, Act(reason="stolen")
+                        conn, deployment.workspace_id, worker_id, AuditContext(reason="stolen")
                     )
                 assert revoked is is_first
 

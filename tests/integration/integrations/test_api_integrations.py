@@ -14,7 +14,7 @@ from temporalio.worker import Worker
 
 from lanes.relays.commands import run_command_relay
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
@@ -301,7 +301,7 @@ async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
         found = []
         for _ in range(4):
             async with pool.acquire() as conn, conn.transaction():
-                found.append(await backfill(conn, ways.place(hook), past, Act()))
+                found.append(await backfill(conn, ways.place(hook), past, AuditContext()))
 
     assert [(each.deliveries, each.has_more) for each in found] == [
         (10, True), (10, True), (5, False), (0, False),

@@ -12,7 +12,7 @@ from httpx2 import AsyncClient
 from standardwebhooks import Webhook
 
 from activities.deliveries import DeliveryActivities, Outbound
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import Severity
 from runlane.integrations import sender as integration_sender
@@ -65,7 +65,7 @@ async def test_a_disabled_endpoint_has_noted_what_it_missed(ways: DeliveryWorld,
     hook = await ways.connect(NOWHERE)
     await ways.hear(cancelled(ways.workspace_id))
     async with pool.acquire() as conn, conn.transaction():
-        await integration_service.disable(conn, ways.place(hook), Act())
+        await integration_service.disable(conn, ways.place(hook), AuditContext())
 
     await ways.hear(cancelled(ways.workspace_id))
 
@@ -169,7 +169,7 @@ async def test_five_days_of_failures_disable_and_enabling_probes_with_one(
         assert (disabled["status"], disabled["disabled_reason"]) == ("disabled", "failing")
 
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.enable(conn, ways.place(hook), Act())
+            await integration_service.enable(conn, ways.place(hook), AuditContext())
         await ways.hear(*(cancelled(ways.workspace_id) for _ in range(3)))
         assert len((await ways.take(hook)).deliveries) == 1
         await ways.let_time_pass(hook)
@@ -236,7 +236,7 @@ async def test_endpoint_disconnected_between_gets_nothing_and_keeps_no_secret(
         hook = await ways.connect(served.url)
         await ways.hear(cancelled(ways.workspace_id))
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.disconnect(conn, ways.place(hook), Act())
+            await integration_service.disconnect(conn, ways.place(hook), AuditContext())
         await ways.hear(cancelled(ways.workspace_id))
         assert await ways.deliver(hook) == 0
 

@@ -4,7 +4,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events.payloads import FindingSeverity
 from runlane.integrations import service as integration_service
@@ -92,7 +92,7 @@ async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
     hook, other = await ways.connect(NOWHERE), await ways.connect(NOWHERE)
     past = Past(await pool.fetchval("SELECT now() - interval '1 hour'"))
     async with pool.acquire() as conn, conn.transaction():
-        await backfill(conn, ways.place(hook), past, Act())
+        await backfill(conn, ways.place(hook), past, AuditContext())
 
     await ways.hear(*old, cancelled(ways.workspace_id, run_id))  # the lane had not come to them
 
@@ -111,7 +111,7 @@ async def test_what_comes_after_an_endpoint_was_switched_off_and_on_is_in_a_dige
         for act in (integration_service.disable, integration_service.enable):
             await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(10)))
             async with ways.pool.acquire() as conn, conn.transaction():
-                await act(conn, ways.place(hook), Act())
+                await act(conn, ways.place(hook), AuditContext())
         await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(7)))
         await ways.let_time_pass(hook)
         await ways.deliver(hook)

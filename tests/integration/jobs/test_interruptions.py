@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from lanes.tasks.blackouts import interrupt_all
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.registry.policies.blackout_windows import Once, Policy
 from runlane.registry.policies.blackouts import NewWindow, add_window, remove_window
 from tests.support.scanner.worker_harness import World
@@ -29,13 +29,13 @@ async def test_job_that_a_window_gave_back_leaves_its_worker_and_runs_again_afte
         when = Once(now - timedelta(hours=1), now + timedelta(days=1))
         async with full_deployment.pool.acquire() as conn, conn.transaction():
             wanted = NewWindow(full_deployment.workspace_id, when, target, policy=Policy.CANCEL)
-            window = await add_window(conn, wanted, Act(name="me"))
+            window = await add_window(conn, wanted, AuditContext(name="me"))
 
         given_back = await interrupt_all(full_deployment.pool)
         # the other one goes on in its attempt until somebody ends it; the first is held meanwhile
         held = await full_deployment.statuses(run_id)
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            await remove_window(conn, full_deployment.workspace_id, UUID(str(window["id"])), Act())
+            await remove_window(conn, full_deployment.workspace_id, UUID(str(window["id"])), AuditContext())
         await until(lambda: full_deployment.has_status(run_id, "completed", 1))
         going_on = await full_deployment.statuses(run_id)
         attempts = await full_deployment.attempts(run_id)

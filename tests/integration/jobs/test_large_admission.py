@@ -13,7 +13,7 @@ import asyncpg
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
@@ -97,7 +97,7 @@ async def completes(step_id: str, job: ClaimedJob) -> Done:
 async def pause(run_harness: RunWorld, run_id: UUID) -> None:
     """Pauses a run, as a request does."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        await pauses.pause(conn, pauses.NewPause(run_harness.workspace_id, run_id=run_id), Act())
+        await pauses.pause(conn, pauses.NewPause(run_harness.workspace_id, run_id=run_id), AuditContext())
 
 
 async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
@@ -214,7 +214,7 @@ async def test_paused_run_is_admitted_and_begins_nothing_until_it_is_resumed(
         await run_harness.until("SELECT admitted_at IS NOT NULL FROM run_steps WHERE run_id = $1", run_id)
         paused = await run_harness.count_jobs(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            await resume_run(conn, run_harness.workspace_id, run_id, Act())
+            await resume_run(conn, run_harness.workspace_id, run_id, AuditContext())
         await run_harness.relay()
         status = await run_harness.end_of(run_id)
 

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.fleet.presence import disconnect_if_gone, open_stream
@@ -168,7 +168,7 @@ async def test_re_route_waits_for_no_cancel_that_waits_for_its_jobs(
         await conn.fetch(HOLD, run.run_id)  # where a cancel is before it locks the jobs
         async with asyncio.timeout(WAIT_S):
             moved = (await world.ask()).dispatches
-        cancelled = await cancel_run(conn, workspace_id, run.run_id, Act())
+        cancelled = await cancel_run(conn, workspace_id, run.run_id, AuditContext())
 
     assert [each.task_queue for each in moved] == [SHARED, SHARED]
     assert cancelled.jobs == 2

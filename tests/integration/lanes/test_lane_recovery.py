@@ -12,7 +12,7 @@ from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedLoop
 from lanes.relays.outbox import Relay
 from runlane.bus import checkpoints, stream
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.events import Lane, Severity
@@ -45,7 +45,7 @@ WRITTEN = {
 async def _lanes_and_a_recipient(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), Act())
+        await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
         for sink in SINKS:
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
 

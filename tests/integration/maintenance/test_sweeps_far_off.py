@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.maintenance.model import Part, Report
 from runlane.registry.policies.blackout_windows import Once
@@ -53,7 +53,7 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
     held = await dispatched_run(pool, workspace_id)
     window = NewWindow(workspace_id, Once(now - timedelta(hours=1), now + timedelta(hours=9)))
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, window, Act())
+        await add_window(conn, window, AuditContext())
         await hold_dispatched(conn, workspace_id, held.dispatches[0])
     await pool.execute("UPDATE job_histories SET nudged_at = NULL")
 

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from activities.results import EndedBatch, SettleInput
-from runlane.bus.audit import Act, StepOfRun
+from runlane.bus.audit import AuditContext, StepRef
 from runlane.core.errors import Conflict
 from runlane.maintenance.model import Part, Report
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, Ending
@@ -97,7 +97,7 @@ async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
 
     async def merged() -> None:
         async with idle_harness.pool.acquire() as conn, conn.transaction():
-            await remerge_job(conn, idle_harness.workspace_id, job_id, Act())
+            await remerge_job(conn, idle_harness.workspace_id, job_id, AuditContext())
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run.run_id)
@@ -125,7 +125,7 @@ async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
         if step_id is None:
             await cancel_run(conn, idle_harness.workspace_id, run.run_id)
         else:
-            await cancel_step(conn, StepOfRun(idle_harness.workspace_id, run.run_id, step_id))
+            await cancel_step(conn, StepRef(idle_harness.workspace_id, run.run_id, step_id))
 
     report = await sweeps.sweep(Part.FAILED_MERGES)
 

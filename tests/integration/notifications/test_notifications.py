@@ -11,7 +11,7 @@ from redis.asyncio import Redis
 
 from lanes.consumer import reader
 from lanes.sinks.notifications import NotificationSink
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Pool
@@ -276,7 +276,7 @@ async def test_what_is_muted_is_told_to_nobody_until_the_mute_is_over(
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
         wanted = NewMute(workspace_id, Mute(type="job"), timedelta(hours=1))
-        await rules.mute(conn, wanted, Act())
+        await rules.mute(conn, wanted, AuditContext())
 
     await tell(pool, [failed(workspace_id)])
     assert await inbox(pool, "ann") == []
@@ -339,4 +339,4 @@ async def test_what_is_alike_is_found_by_its_index_among_many_that_are_not(
 
 async def save(pool: Pool, wanted: NewRule) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        await rules.save_rule(conn, wanted, Act())
+        await rules.save_rule(conn, wanted, AuditContext())

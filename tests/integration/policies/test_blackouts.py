@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from lanes.tasks.blackouts import interrupt_all
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs import preemption
@@ -29,7 +29,9 @@ OPEN = Once(NOW - timedelta(hours=1), NOW.replace(microsecond=0) + timedelta(day
 
 async def add(pool: Pool, workspace_id: UUID, target_id: UUID | None = None, when: Once = OPEN) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_window(conn, NewWindow(workspace_id, when, target_id), Act(name="me", reason="sale"))
+        row = await add_window(
+            conn, NewWindow(workspace_id, when, target_id), AuditContext(name="me", reason="sale")
+        )
     return UUID(str(row["id"]))
 
 
@@ -66,7 +68,7 @@ async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, 
     assert (reason, why.text) == (text, text)
 
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, window_id, Act())
+        await remove_window(conn, workspace_id, window_id, AuditContext())
     again = await look(pool, workspace_id, run, 1_000_002)
 
     assert sum(batch.size for batch in again.dispatches) == 2
@@ -107,12 +109,12 @@ async def test_window_of_a_group_or_tag_holds_what_is_in_it_and_frees_it(
             group=None if about == "tag" else "shops",
             tag="shop" if about == "tag" else None,
         )
-        row = await add_window(conn, wanted, Act(name="me"))
+        row = await add_window(conn, wanted, AuditContext(name="me"))
 
     answer = await host.claim(run.dispatches[0], "key", 10)
     held = await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL")
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), Act())
+        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
     again = await look(pool, workspace_id, run, 1_000_001)
 
     assert [job.spec["host"] for job in answer.jobs] == ["b.test"]
@@ -131,11 +133,11 @@ async def test_window_of_an_internal_network_holds_what_is_in_it_and_frees_it(
         workspace_id,
     )
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_window(conn, NewWindow(workspace_id, OPEN, network="site"), Act())
+        row = await add_window(conn, NewWindow(workspace_id, OPEN, network="site"), AuditContext())
         await hold_dispatched(conn, workspace_id, run.dispatches[0])
     held = await pool.fetch("SELECT network_id IS NOT NULL FROM jobs WHERE due_at = $1", OPEN.ends_at)
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), Act())
+        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
 
     assert [tuple(each) for each in held] == [(True,)]
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE due_at > clock_timestamp()") == 0
@@ -150,7 +152,7 @@ async def test_job_that_is_put_off_while_its_window_is_removed_is_due_at_once(
 
     async def remove() -> None:
         async with pool.acquire() as conn, conn.transaction():
-            await remove_window(conn, workspace_id, window_id, Act())
+            await remove_window(conn, workspace_id, window_id, AuditContext())
 
     async with pool.acquire() as conn, conn.transaction():
         await hold_dispatched(conn, workspace_id, run.dispatches[0])
@@ -181,12 +183,12 @@ async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed
     async with pool.acquire() as conn, conn.transaction():
         group_id = UUID(str((await create_group(conn, workspace_id, "shops", []))["id"]))
         await add_members(conn, workspace_id, group_id, members)
-        row = await add_window(conn, NewWindow(workspace_id, OPEN, group="shops"), Act())
+        row = await add_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
         await hold_dispatched(conn, workspace_id, run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
         await remove_members(conn, workspace_id, group_id, members)
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), Act())
+        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
     again = await look(pool, workspace_id, run, 1_000_001)
 
     assert sum(batch.size for batch in again.dispatches) == 2
@@ -204,7 +206,7 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
     await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
     async with pool.acquire() as conn, conn.transaction():
         wanted = NewWindow(workspace_id, OPEN, tag="shop", policy=Policy.CANCEL)
-        await add_window(conn, wanted, Act(name="me"))
+        await add_window(conn, wanted, AuditContext(name="me"))
 
     given_back = [await interrupt_all(pool), await interrupt_all(pool)]
     late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], Done())]))
@@ -241,8 +243,10 @@ async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_
     for dispatch in run.dispatches:
         await host.claim(dispatch, f"key-{dispatch}", 10)
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, NewWindow(workspace_id, OPEN, policy=Policy.CANCEL), Act())
-        await add_window(conn, NewWindow(workspace_id, OPEN, tag="shop", policy=Policy.CANCEL), Act())
+        await add_window(conn, NewWindow(workspace_id, OPEN, policy=Policy.CANCEL), AuditContext())
+        await add_window(
+            conn, NewWindow(workspace_id, OPEN, tag="shop", policy=Policy.CANCEL), AuditContext()
+        )
 
     # a batch that one program does is given back as a whole, so that a chunk may be larger than was asked for
     assert await interrupt_all(pool) == 4
@@ -259,7 +263,7 @@ async def test_only_an_open_window_that_cancels_interrupts(
     later = Once(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
     when = OPEN if policy is Policy.FINISH else later
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, NewWindow(workspace_id, when, policy=policy), Act())
+        await add_window(conn, NewWindow(workspace_id, when, policy=policy), AuditContext())
 
     assert await interrupt_all(pool) == 0
     assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"

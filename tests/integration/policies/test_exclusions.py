@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
@@ -28,7 +28,7 @@ EVENTS = "SELECT type FROM outbox WHERE type LIKE 'job.%' ORDER BY 1"
 async def exclude(pool: Pool, wanted: NewExclusion) -> int:
     """Adds an exclusion and says how many jobs it ended."""
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_exclusion(conn, wanted, Act(name="me", reason="production"))
+        row = await add_exclusion(conn, wanted, AuditContext(name="me", reason="production"))
     return int(str(row["jobs"]))
 
 

@@ -6,7 +6,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.registry.jobs.finalization import Ending
 from runlane.registry.policies.concurrency import uses_of
@@ -183,7 +183,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_the_one_that_held_the
     await waiting.ask()
 
     async with pool.acquire() as conn, conn.transaction():
-        await cancel_run(conn, workspace_id, greedy.run_id, Act())
+        await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
     await greedy.settle([held], Ending.CANCELLED)
 
     called = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
@@ -206,7 +206,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_a_cancel_has_yet_to_r
     await waiting.ask()
 
     async with pool.acquire() as conn, conn.transaction():
-        await cancel_run(conn, workspace_id, greedy.run_id, Act())
+        await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
     await greedy.settle(held, Ending.CANCELLED)
 
     assert await pool.fetchval(

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from lanes.sinks.projects import ProjectsSink
 from lanes.tasks.project_membership import evaluate
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -130,7 +130,7 @@ async def write(pool: Pool, workspace_id: UUID, seen: Seen) -> UUID:
 async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[Rule]) -> UUID:
     """Makes a project."""
     async with pool.acquire() as conn, conn.transaction():
-        made = await create_project(conn, workspace_id, name, rules, Act())
+        made = await create_project(conn, workspace_id, name, rules, AuditContext())
     return UUID(str(made["id"]))
 
 
@@ -201,7 +201,7 @@ async def test_membership_is_what_the_model_says_and_events_balance(
 
     first = next(iter(projects))
     async with pool.acquire() as conn, conn.transaction():
-        await edit_project(conn, workspace_id, first, ProjectEdit(1, rules=changed), Act())
+        await edit_project(conn, workspace_id, first, ProjectEdit(1, rules=changed), AuditContext())
     projects[first] = changed
     await evaluate_all(pool)
     await check()
@@ -230,7 +230,9 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
         for version in range(1, 11):
             rule = Rule(RuleKind.DOMAIN, "b.test" if version % 2 else "a.test")
             async with pool.acquire() as conn, conn.transaction():
-                await edit_project(conn, workspace_id, project_id, ProjectEdit(version, rules=[rule]), Act())
+                await edit_project(
+                    conn, workspace_id, project_id, ProjectEdit(version, rules=[rule]), AuditContext()
+                )
             await asyncio.gather(evaluate(pool), evaluate(pool))
 
     await asyncio.gather(discover(), change(), evaluate_all(pool))
@@ -239,7 +241,7 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
     rows = await pool.fetch("SELECT id FROM assets WHERE value = 'x.a.test'")
     assert await inside(pool, project_id) == {row["id"] for row in rows}
     async with pool.acquire() as conn, conn.transaction():
-        await delete_project(conn, workspace_id, project_id, Act())
+        await delete_project(conn, workspace_id, project_id, AuditContext())
     await evaluate_all(pool)
     await take_in(pool, workspace_id, found)
     assert await inside(pool, project_id) == set()

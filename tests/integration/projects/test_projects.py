@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from lanes.sinks.projects import ProjectsSink
 from lanes.tasks.project_membership import evaluate
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import BusEvent, Envelope
 from runlane.projects import membership
@@ -305,7 +305,7 @@ async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_othe
     matched = await pool.fetch("SELECT data FROM outbox WHERE type = 'project.trigger.matched'")
     assert [(each["data"]["cause"], each["data"]["name"]) for each in matched] == [(event, "shop")]
     async with pool.acquire() as conn, conn.transaction():
-        await cancel_run(conn, caller.workspace_id, row["id"], Act())
+        await cancel_run(conn, caller.workspace_id, row["id"], AuditContext())
     assert await told(pool, "project.run.") == [("project.run.failed", "shop")]
     again = await caller.http.post(f"/v1/runs/{row['id']}/rerun")
     assert again.status_code == 202, again.text

@@ -11,7 +11,7 @@ import pytest
 from activities.job_events import events_of
 from lanes.tasks.bulk_operations import carry_on, run_operations
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool
 from runlane.events import Actor
@@ -67,9 +67,9 @@ async def as_owner(database: Database, sql: str) -> None:
 
 async def begin(pool: Pool, workspace_id: UUID, which: Which) -> dict[str, object]:
     """Begins a cancel, as a request does."""
-    act = Act(Actor("key", "api_key"), "ops", "wrong scope")
+    audit = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
     async with pool.acquire() as conn, conn.transaction():
-        return await begin_cancel(conn, workspace_id, which, act)
+        return await begin_cancel(conn, workspace_id, which, audit)
 
 
 @pytest.mark.slow
@@ -187,8 +187,8 @@ async def test_aborted_operation_leaves_the_rest(
     operation_id = UUID(str(begun["id"]))
 
     async with pool.acquire() as conn, conn.transaction():
-        first = await abort(conn, workspace_id, operation_id, Act())
-        again = await abort(conn, workspace_id, operation_id, Act())
+        first = await abort(conn, workspace_id, operation_id, AuditContext())
+        again = await abort(conn, workspace_id, operation_id, AuditContext())
 
     assert first == again
     told = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'jobs.cancel.abort'"
@@ -199,7 +199,7 @@ async def test_aborted_operation_leaves_the_rest(
     await carry_on(pool, asyncio.Event())
     with pytest.raises(Conflict) as late:
         async with pool.acquire() as conn:
-            await abort(conn, workspace_id, UUID(str(done["id"])), Act())
+            await abort(conn, workspace_id, UUID(str(done["id"])), AuditContext())
     assert late.value.code == "operation.finished"
 
 

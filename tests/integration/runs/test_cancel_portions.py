@@ -10,7 +10,7 @@ import pytest
 from activities.job_events import events_of
 from lanes.tasks.bulk_operations import carry_on
 from runlane.bus import outbox
-from runlane.bus.audit import Act, StepOfRun
+from runlane.bus.audit import AuditContext, StepRef
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
@@ -32,7 +32,7 @@ from tests.support.scanner.scan_host import enrol
 pytestmark = pytest.mark.integration
 
 CHUNK: Final = 2
-ACT: Final = Act(Actor("key", "api_key"), "ops", "wrong scope")
+ACT: Final = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
 TOLD: Final = """
 SELECT count(*), count(DISTINCT subject), bool_and(attributes ->> 'cause' = $1),
        bool_and(attributes ->> 'actorid' = 'key'), bool_and(data ->> 'reason' = 'wrong scope')
@@ -138,7 +138,7 @@ async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL WHERE dispatch_id = $1", run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepOfRun(workspace_id, run.run_id, "only"), ACT)
+        done = await cancel_step(conn, StepRef(workspace_id, run.run_id, "only"), ACT)
 
     batches = await dispatch(pool, workspace_id, run.run_id)
     answers = [await host.claim(each, f"late/{each}", 1) for each in run.dispatches]
@@ -206,7 +206,7 @@ async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID)
 
     with pytest.raises(Conflict) as refusal:
         async with pool.acquire() as conn, conn.transaction():
-            await abort(conn, workspace_id, operation_id, Act())
+            await abort(conn, workspace_id, operation_id, AuditContext())
 
     assert refusal.value.code == "operation.final"
     await carry_on_to_the_end(pool)
@@ -217,7 +217,7 @@ async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harne
     run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
     await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # nobody serves it
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepOfRun(run_harness.workspace_id, run_id, "a"), ACT)
+        done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), ACT)
     await run_harness.relay()
     await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
     is_open = await run_harness.value("SELECT closed_at IS NULL FROM job_histories")

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.commands import nudge, nudge_unheld
 from runlane.db.connection import Connection, Pool
@@ -162,7 +162,7 @@ async def test_end_of_a_worker_locks_runs_in_one_order_whether_they_wait_for_it_
     async def end() -> bool:
         async with pool.acquire() as conn, conn.transaction():
             if ends == "revoked":
-                return await revoke_worker(conn, workspace_id, host.worker_id, Act(reason="stolen"))
+                return await revoke_worker(conn, workspace_id, host.worker_id, AuditContext(reason="stolen"))
             return await disconnect_if_gone(conn, host.worker_id, host.incarnation)
 
     async with pool.acquire() as conn, conn.transaction():

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from temporalio.api.enums.v1 import EventType
 
-from runlane.bus.audit import Act, StepOfRun
+from runlane.bus.audit import AuditContext, StepRef
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.dispatch import PAUSED, PAUSED_LOOK_S
 from runlane.registry.lifecycle.states import Outcome, Priority
@@ -23,7 +23,7 @@ from workflows.dispatcher import Limits
 
 pytestmark = pytest.mark.integration
 
-ACT = Act(name="ops", reason="because")
+ACT = AuditContext(name="ops", reason="because")
 DISPATCHED = "SELECT count(*) = $2 FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL"
 
 
@@ -61,7 +61,7 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
         run_id = await run_harness.start(graph(a=[], b=["a"], side=[]), count=2)
         await gate.entered()
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            done = await cancel_step(conn, StepOfRun(run_harness.workspace_id, run_id, "a"), ACT)
+            done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), ACT)
         await run_harness.relay()
         await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
         gate.open()

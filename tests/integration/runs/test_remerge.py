@@ -4,7 +4,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
@@ -15,7 +15,7 @@ from tests.support.scanner.scan_host import Done
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-ACT = Act(name="ops", reason="the constraint is gone")
+ACT = AuditContext(name="ops", reason="the constraint is gone")
 FAILED = "SELECT id FROM jobs WHERE status = 'failed' AND reason = 'merge' ORDER BY id LIMIT 1"
 
 

@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import WorkflowFailureError
 
 from activities.results import EndedBatch, ResultActivities, SettleInput
-from runlane.bus.audit import Act, StepOfRun
+from runlane.bus.audit import AuditContext, StepRef
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.jobs.admission import admit_chunk
@@ -164,9 +164,9 @@ async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_h
             await load(conn, run_id, FIRST)
             await admit_chunk(conn, run_id, "a")
             prioritised = await prioritise_step(
-                conn, StepOfRun(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, Act()
+                conn, StepRef(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
             )
-            cancelled = await cancel_step(conn, StepOfRun(idle_harness.workspace_id, run_id, "a"))
+            cancelled = await cancel_step(conn, StepRef(idle_harness.workspace_id, run_id, "a"))
 
     assert (prioritised.jobs, cancelled.jobs) == (2, 2)
 

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from runlane.bus import outbox
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope
@@ -73,7 +73,9 @@ async def test_reason_of_a_cancel_is_masked_in_every_event(pool: Pool, workspace
     started = await begin(pool, workspace_id, steps=1, targets=1)
 
     async with pool.acquire() as conn, conn.transaction():
-        await cancel_run(conn, workspace_id, started.run_id, Act(reason="leaked: sk-live-0123456789"))
+        await cancel_run(
+            conn, workspace_id, started.run_id, AuditContext(reason="leaked: sk-live-0123456789")
+        )
 
     reasons = await pool.fetch("SELECT data ->> 'reason' FROM outbox WHERE type LIKE '%.cancelled'")
     assert [row[0] for row in reasons] == ["leaked: ***", "leaked: ***"]

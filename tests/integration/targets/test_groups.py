@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import httpx2
 import pytest
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.registry.automation.schedules import NewSchedule, create_schedule
@@ -257,7 +257,7 @@ async def test_group_is_not_deleted_while_a_schedule_or_window_about_it_is_made(
     waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
 
     async with pool.acquire() as conn, conn.transaction():
-        await create_schedule(conn, wanted, Act())
+        await create_schedule(conn, wanted, AuditContext())
         deleting = asyncio.create_task(caller.http.delete(f"/v1/target-groups/{shops}"))
         await until(lambda: is_done_or(deleting, pool, waits))
     async with pool.acquire() as conn, conn.transaction():

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.bus.metrics import render_metrics
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool, open_pool, workspace_transaction
@@ -26,7 +26,7 @@ from tests.support.work.work_queue_harness import OTHER, Queue, another_workspac
 
 pytestmark = pytest.mark.integration
 
-PERSON = Act(Actor("key/1", "api_key"), "Ann", "not wanted: password=hunter2hunter2")
+PERSON = AuditContext(Actor("key/1", "api_key"), "Ann", "not wanted: password=hunter2hunter2")
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ async def test_act_on_everything_must_be_asked_for_by_something(queue: Queue, po
     async with pool.acquire() as conn:
         for act in (cancel, retry_many):
             with pytest.raises(Invalid) as refused:
-                await act(conn, queue.workspace_id, Which(), Act())
+                await act(conn, queue.workspace_id, Which(), AuditContext())
             assert refused.value.code == "filter.empty"
 
 

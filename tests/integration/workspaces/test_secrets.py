@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from temporalio.client import Client
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Unavailable
@@ -35,7 +35,7 @@ WITH_SECRET = {"run": "noop", "config": {"headers": {"Authorization": {"secret_r
 async def set_secret(pool: Pool, settings: Settings, workspace_id: UUID, value: str = VALUE) -> None:
     wanted = secrets.NewSecret(workspace_id, "site", value)
     async with pool.acquire() as conn, conn.transaction():
-        await secrets.set_secret(conn, wanted, Keyring.of(settings.secret_key_texts), Act())
+        await secrets.set_secret(conn, wanted, Keyring.of(settings.secret_key_texts), AuditContext())
 
 
 async def everything_written(pool: Pool) -> str:
@@ -185,7 +185,7 @@ async def test_job_whose_secret_was_removed_fails_at_its_claim_and_nothing_runs(
     host = await enrol(pool, workspace_id)
     dispatch_id = await dispatched(pool, workspace_id)
     async with pool.acquire() as conn, conn.transaction():
-        await secrets.remove_secret(conn, workspace_id, "site", Act())
+        await secrets.remove_secret(conn, workspace_id, "site", AuditContext())
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
     async with pool.acquire() as conn, conn.transaction():

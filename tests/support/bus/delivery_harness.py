@@ -12,7 +12,7 @@ from temporalio.testing import ActivityEnvironment
 
 from activities.deliveries import PLACES, DeliveryActivities, DeliveryTurn, Outbound
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
@@ -101,7 +101,7 @@ class DeliveryWorld:
 
     async def _connect(self, wanted: NewIntegration) -> UUID:
         async with self.pool.acquire() as conn, conn.transaction():
-            row = await integration_service.connect(conn, wanted, self.keyring, Act())
+            row = await integration_service.connect(conn, wanted, self.keyring, AuditContext())
         return UUID(str(row["id"]))
 
     async def hear(self, *events: Envelope) -> None:

@@ -17,7 +17,7 @@ from temporalio.worker import Worker
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from lanes.relays.commands import relay_once
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.commands import nudge, write_start
 from runlane.db.connection import Pool
@@ -163,7 +163,7 @@ class RunWorld:
     async def cancel(self, run_id: UUID) -> CancelResult:
         """Cancels a run in its rows and tells its workflows to look."""
         async with self.pool.acquire() as conn, conn.transaction():
-            cancelled = await cancel_run(conn, self.workspace_id, run_id, Act(reason="enough"))
+            cancelled = await cancel_run(conn, self.workspace_id, run_id, AuditContext(reason="enough"))
         await self.relay()
         return cancelled
 

@@ -12,7 +12,7 @@ from itertools import permutations
 from typing import Any, Final, Generic, TypeVar
 from uuid import UUID
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.work.admin import cancel, retry_many
 from runlane.work.claims import MOST, claim
@@ -72,11 +72,11 @@ def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
         "claim": Word(lambda conn: claim(conn, Offer(worker, {"general": MOST}, LEASES)), is_claimed),
         "recover": Word(lambda conn: claim(conn, Offer(worker, {"general": 0}, LEASES)), is_recovered),
         "cancel": Word(
-            lambda conn: cancel(conn, home, which, Act()),
+            lambda conn: cancel(conn, home, which, AuditContext()),
             lambda model, ids, _: bool(ids) == model.cancel(about.id),
         ),
         "retry": Word(
-            lambda conn: retry_many(conn, home, which, Act()),
+            lambda conn: retry_many(conn, home, which, AuditContext()),
             lambda model, ids, _: bool(ids) == model.retry(about.id),
         ),
         "archive": Word(

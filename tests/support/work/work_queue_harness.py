@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from runlane.bus.audit import Act
+from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
 from runlane.work.admin import cancel, retry
 from runlane.work.claims import claim
@@ -87,11 +87,11 @@ class Queue:
 
     async def cancel(self, *ids: UUID) -> list[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await cancel(conn, self.workspace_id, Which(ids=ids), Act())
+            return await cancel(conn, self.workspace_id, Which(ids=ids), AuditContext())
 
     async def retry(self, item_id: UUID) -> None:
         async with self.pool.acquire() as conn, conn.transaction():
-            await retry(conn, self.workspace_id, item_id, Act())
+            await retry(conn, self.workspace_id, item_id, AuditContext())
 
     async def archive(self, days: int = 0, limit: int = 1_000) -> int:
         async with self.pool.acquire() as conn, conn.transaction():

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from runlane.bus.audit import Act, Action, Deed, acted
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
 from runlane.core.errors import UnknownEvent
 from runlane.events import (
     EVENT_CATALOG,
@@ -181,11 +181,18 @@ def test_a_field_that_may_be_null_must_still_be_given() -> None:
 
 def test_acts_on_rules_and_things_have_names_of_their_own_and_those_on_runs_do_not() -> None:
     workspace = uuid4()
-    names_of = {action: acted(Act(), Deed(action, workspace, f"thing/{uuid4()}")).type for action in Action}
-    paused = acted(Act(), Deed(Action.PAUSE, workspace, f"pause/{uuid4()}", run_id=uuid4()))
+    names_of = {
+        action: build_audit_event(AuditContext(), AuditEntry(action, workspace, f"thing/{uuid4()}")).type
+        for action in AuditAction
+    }
+    paused = build_audit_event(
+        AuditContext(), AuditEntry(AuditAction.PAUSE, workspace, f"pause/{uuid4()}", run_id=uuid4())
+    )
 
-    assert names_of[Action.LIMIT] == names_of[Action.PAUSE] == "workspace.config.updated"
-    assert names_of[Action.WORKER_DRAIN] == "worker.command.executed"
-    assert names_of[Action.DEFINITION_CREATE] == "workflow.created"
-    assert names_of[Action.JOB_RERUN] == names_of[Action.RUN_CANCEL] == paused.type == "operator.acted"
+    assert names_of[AuditAction.LIMIT] == names_of[AuditAction.PAUSE] == "workspace.config.updated"
+    assert names_of[AuditAction.WORKER_DRAIN] == "worker.command.executed"
+    assert names_of[AuditAction.DEFINITION_CREATE] == "workflow.created"
+    assert (
+        names_of[AuditAction.JOB_RERUN] == names_of[AuditAction.RUN_CANCEL] == paused.type == "operator.acted"
+    )
     assert set(names_of.values()) <= AUDIT_ACTIONS | OWN_AUDIT_ACTIONS
