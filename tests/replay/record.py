@@ -23,7 +23,7 @@ from runlane.db.migrate import seed_tools, upgrade
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.replay.shapes import SHAPES, Execution, Shape
+from tests.replay.scenarios import SHAPES, Execution, Shape
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import RunWorld
 from workflows.registration import WORKFLOWS

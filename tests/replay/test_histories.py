@@ -12,7 +12,7 @@ from temporalio import workflow
 
 from tests.replay.nondeterministic_workflows import HastyRunWorkflow
 from tests.replay.record import IDENTITY, MANIFEST, digest_of
-from tests.replay.shapes import SHAPES
+from tests.replay.scenarios import SHAPES
 from tests.support.histories import STORED, replay, type_of
 from workflows.registration import WORKFLOWS
 from workflows.shard import StepShard

@@ -25,7 +25,8 @@ from runlane.events.payloads import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.jobs.staging import Delivery, StagedMember, stage
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
-from runlane.registry.lifecycle.states import CLAIM_CAP, JOBS, UNCLAIMED_DELAY, JobVerb, Outcome
+from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
+from runlane.registry.lifecycle.states import CLAIM_CAP, JOBS, JobVerb, Outcome
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import Room
 from runlane.tools import Toolset

@@ -28,13 +28,13 @@ from runlane.db import commands
 from runlane.db.connection import Connection, Record
 from runlane.events import scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
+from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
     FREE,
     JOBS,
     MAX_FREE_ATTEMPTS,
     MAX_LOSSES,
     QUARANTINED,
-    UNCLAIMED_DELAY,
     JobStatus,
     JobVerb,
     Outcome,

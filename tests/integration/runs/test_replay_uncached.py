@@ -13,7 +13,7 @@ from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.replay.shapes import SHAPES, Shape
+from tests.replay.scenarios import SHAPES, Shape
 from tests.support.databases import Database
 from tests.support.registry.run_harness import RunWorld
 

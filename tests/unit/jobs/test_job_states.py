@@ -8,6 +8,7 @@ import pytest
 
 from runlane.core.errors import ImpossibleTransition
 from runlane.core.state_machine import Machine
+from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 from runlane.registry.lifecycle.states import (
     JOBS,
     MAX_FAILURES,
@@ -21,8 +22,6 @@ from runlane.registry.lifecycle.states import (
     Outcome,
     Priority,
     judge,
-    release_delay,
-    retry_delay,
 )
 from runlane.work.states import WORK_ITEMS
 

@@ -18,7 +18,7 @@ from runlane.storage import Storage, StorageConfig
 from tests.replay.description import describe
 from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
-from tests.replay.shapes import SHAPES, Shape
+from tests.replay.scenarios import SHAPES, Shape
 from tests.support.databases import Database
 from tests.support.histories import STORED, history_of, replay, type_of
 from workflows.shard import StepShard
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 
 WHAT_TO_DO: Final = (
     "No stored history has this shape. If the change is meant, it stands behind `workflow.patched`: give the "
-    "shape another name in tests/replay/shapes.py, keep its earlier history, and run ./dev record-histories."
+    "shape another name in tests/replay/scenarios.py, keep its earlier history, and run ./dev record-histories."
 )
 
 
