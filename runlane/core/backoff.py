@@ -1,23 +1,23 @@
-"""When a loop goes on after a failure: growing pauses, and a sleep that an event ends."""
+"""Exponential back-off with jitter, and an interruptible sleep."""
 
 import asyncio
 import random
 from datetime import timedelta
 
 MOST_DOUBLINGS = 16
-"""Beyond these any limit has long been reached."""
+"""Caps the exponent so that the multiplication cannot overflow."""
 
 
 def growing(failures: int, first: timedelta, most: timedelta) -> timedelta:
-    """Pause after the n-th failure: `first`, doubled with each further one, at most `most`."""
+    """Return the delay after the n-th failure (n >= 1): `initial * 2 ** (n - 1)`, capped at `maximum`."""
     doublings: int = min(failures - 1, MOST_DOUBLINGS)
     return min(first * (1 << doublings), most)
 
 
 class Backoff:
-    """Growing pauses: `first`, doubled with each failure up to `most`, times a random factor from `spread`.
+    """Exponential delays from `initial` to `maximum`, multiplied by a random factor in the `jitter` range.
 
-    The spread keeps those apart who failed at the same moment.
+    Jitter keeps callers that failed together from retrying together.
     """
 
     def __init__(self, first: timedelta, most: timedelta, spread: tuple[float, float] = (0.8, 1.2)) -> None:
@@ -27,18 +27,19 @@ class Backoff:
         self._failures = 0
 
     def next(self) -> timedelta:
-        """Counts a failure and returns how long to pause."""
+        """Count a failure and return the delay before the next attempt."""
         self._failures += 1
-        return growing(self._failures, self._first, self._most) * random.uniform(*self._spread)  # noqa: S311  # no secret hangs on it
+        factor = random.uniform(*self._spread)  # noqa: S311  # Not used for security.
+        return growing(self._failures, self._first, self._most) * factor
 
     def reset(self) -> None:
-        """Forgets past failures."""
+        """Start again from the initial delay."""
         self._failures = 0
 
 
 async def pause(duration: timedelta, *events: asyncio.Event) -> bool:
-    """Sleeps, but not longer than until one of the events; returns whether one came."""
-    if len(events) == 1:  # no task is needed for that, and some are woken by each of thousands of notices
+    """Sleep for `duration` or until one of the events is set. Return whether an event ended the sleep."""
+    if len(events) == 1:  # Avoid creating a task: some callers are woken thousands of times per second.
         return await _pause_until(duration, events[0])
     waiters = [asyncio.ensure_future(event.wait()) for event in events]
     try:

@@ -1,7 +1,7 @@
-"""The keys that secrets are encrypted with: the first one for what is new, all of them for what is there.
+"""Encryption of stored secrets with rotatable keys.
 
-A key is a text that an operator keeps; what encrypts is derived from it, and so is its id. AES-GCM binds each
-secret to its workspace and name: a row that was copied to another place cannot be read there.
+Each AES-GCM key and its id are derived from a passphrase that the operator provides. The secret's context
+(its workspace and name) is authenticated, so a ciphertext copied to another row cannot be decrypted.
 """
 
 import os
@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from runlane.core.errors import Defect, Invalid, Unavailable
 
 MIN_KEY: Final = 32
-"""Characters of a key."""
 
 _NONCE_BYTES: Final = 12
 _KEY_BYTES: Final = 32
@@ -26,7 +25,7 @@ _ID_BYTES: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """A secret as it is stored."""
+    """The stored form of a secret."""
 
     key_id: str
     nonce: bytes
@@ -35,57 +34,60 @@ class Sealed:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """Keys by their id, the newest first; without any, nothing can be sealed or opened."""
+    """Keys by id, newest first. The newest key encrypts; every key can decrypt."""
 
     _keys: dict[str, AESGCM] = field(default_factory=dict, repr=False)
 
     @classmethod
     def of(cls, texts: Sequence[str]) -> Self:
-        """Makes a ring of keys, the newest first.
+        """Derive a keyring from passphrases, newest first.
 
         Raises:
-            Invalid: one is too short (`settings.secret_keys`).
+            Invalid: A passphrase is too short (`settings.secret_keys`).
         """
         if any(len(text) < MIN_KEY for text in texts):
-            detail = f"each of RUNLANE_SECRET_KEYS needs at least {MIN_KEY} characters"
+            detail = f"Every key in RUNLANE_SECRET_KEYS must have at least {MIN_KEY} characters."
             raise Invalid(detail, code="settings.secret_keys")
         return cls({_derive(text, _ID_BYTES, b"id").hex(): AESGCM(_key(text)) for text in texts})
 
     @property
     def newest(self) -> str:
-        """Id of the key that encrypts what is new.
+        """The id of the key that encrypts new values.
 
         Raises:
-            Unavailable: there is none (`secret.no_key`).
+            Unavailable: The keyring is empty (`secret.no_key`).
         """
         if not self._keys:
-            raise Unavailable("RUNLANE_SECRET_KEYS is not set", code="secret.no_key")
+            raise Unavailable(
+                "RUNLANE_SECRET_KEYS is not set. Set it to store or read secrets.", code="secret.no_key"
+            )
         return next(iter(self._keys))
 
     def seal(self, value: str, place: str) -> Sealed:
-        """Encrypts a value with the newest key, for this place alone.
+        """Encrypt a value with the newest key and bind it to `context`.
 
         Raises:
-            Unavailable: there is no key (`secret.no_key`).
+            Unavailable: The keyring is empty (`secret.no_key`).
         """
         key_id, nonce = self.newest, os.urandom(_NONCE_BYTES)
         return Sealed(key_id, nonce, self._keys[key_id].encrypt(nonce, value.encode(), place.encode()))
 
     def open(self, sealed: Sealed, place: str) -> str:
-        """Decrypts what was sealed for this place.
+        """Decrypt a value that was encrypted with the same `context`.
 
         Raises:
-            Unavailable: its key is not on the ring (`secret.no_key`).
-            Defect: it was changed, or sealed for another place (`secret.broken`).
+            Unavailable: Its key is not in the keyring (`secret.no_key`).
+            Defect: It was modified or belongs to another context (`secret.broken`).
         """
         key = self._keys.get(sealed.key_id)
         if key is None:
-            detail = f"the key {sealed.key_id} is not among RUNLANE_SECRET_KEYS"
+            detail = f"Encryption key {sealed.key_id} is missing. Add it back to RUNLANE_SECRET_KEYS."
             raise Unavailable(detail, code="secret.no_key")
         try:
             return key.decrypt(sealed.nonce, sealed.ciphertext, place.encode()).decode()
         except InvalidTag as error:
-            raise Defect("a secret is not what was stored there", code="secret.broken") from error
+            detail = "A stored secret failed its integrity check. Set the secret again."
+            raise Defect(detail, code="secret.broken") from error
 
 
 def _key(text: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Documents that people write, as YAML or JSON: read without surprises and within bounds."""
+"""Strict, size-limited parsing of user-written YAML and JSON documents."""
 
 import re
 from collections.abc import Mapping
@@ -8,11 +8,11 @@ import yaml
 
 
 class Unreadable(ValueError):
-    """The text is no such document; the message says why."""
+    """The text is not an acceptable YAML or JSON object."""
 
 
 class _StrictLoader(yaml.CSafeLoader):
-    """YAML without surprises: `on` is a text, and so is a date; a key appears once."""
+    """A YAML loader that reads `on`, `no` and dates as strings and rejects duplicate keys."""
 
 
 def _mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[object, object]:
@@ -35,27 +35,27 @@ _StrictLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _m
 
 
 def load_document(source: bytes | str, what: str, max_bytes: int) -> Mapping[str, object]:
-    """The object that a text describes; `what` names it in messages.
+    """Parse a YAML or JSON object. `label` names the document in error messages.
 
     Raises:
-        Unreadable: it is too large, neither YAML nor JSON, uses aliases, or is no object.
+        DocumentError: The text is too large, is malformed, uses YAML aliases or is not an object.
     """
     if len(source) > max_bytes:
-        raise Unreadable(f"{what} is at most {max_bytes} bytes")
+        raise Unreadable(f"The size of {what} must be at most {max_bytes} bytes, but is {len(source)}.")
     try:
         text = source.decode() if isinstance(source, bytes) else source
         document = orjson.loads(text) if text.lstrip().startswith("{") else _load_yaml(text)
-    except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # a key may be a list
-        raise Unreadable(f"it cannot be read: {str(error)[:300]}") from error
+    except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # TypeError: a list as a key
+        raise Unreadable(f"The document cannot be read as YAML or JSON: {str(error)[:300]}") from error
     if not isinstance(document, dict):
-        raise Unreadable("an object is required")
+        raise Unreadable("The document must be an object with keys and values.")
     return document
 
 
 def _load_yaml(text: str) -> object:
     for event in yaml.parse(text, Loader=yaml.CSafeLoader):
-        if isinstance(event, yaml.AliasEvent):  # a few lines of them stand for gigabytes
+        if isinstance(event, yaml.AliasEvent):  # Nested aliases can expand a few lines to gigabytes.
             raise yaml.YAMLError("aliases are not allowed")
     document = yaml.load(text, Loader=_StrictLoader)  # noqa: S506  # a CSafeLoader
-    # YAML has sets, bytes and keys that are no text: what is read goes on as JSON
+    # Normalize to JSON: YAML also allows sets, bytes and non-string keys.
     return orjson.loads(orjson.dumps(document, option=orjson.OPT_NON_STR_KEYS))

@@ -1,30 +1,14 @@
-"""Every error that Runlane raises, in one tree.
+"""Runlane's exception hierarchy, with the error code and HTTP status of each class.
 
-```
-RunlaneError
-├── Refused             the caller is at fault; never retried; HTTP 4xx
-│   ├── Invalid         422  the request says something that cannot be
-│   ├── Unauthenticated 401  no credential, or one that is not valid
-│   ├── Forbidden       403  a valid credential without the right
-│   ├── NotFound        404  not there, or in another workspace (the answer is the same)
-│   ├── Conflict        409  the state of the thing forbids it now
-│   ├── Stale           412  the thing was changed since it was read
-│   ├── TooLarge        413  more bytes than the route takes
-│   └── Unconditional   428  a change that must say what it was made from
-├── Unavailable         503  a server we need does not answer; the same call may go through later
-└── Defect              500  our bug: an impossible transition, an unknown event
-    ├── ImpossibleTransition
-    └── UnknownEvent
-```
-
-A lost race is a return value, never an error: see `runlane.registry.lifecycle.states`.
+`Refused` and its subclasses are caller errors and are never retried. `Unavailable` is retryable. `Defect` is
+a bug in Runlane. Losing a race is reported by a return value, never by an exception.
 """
 
 from typing import ClassVar
 
 
 class RunlaneError(Exception):
-    """Base of the tree. `code` is stable and meant for programs, `detail` for people."""
+    """Base class of all errors. `code` is stable and machine-readable; `detail` is the message for users."""
 
     default_code: ClassVar[str] = "internal"
     status: ClassVar[int] = 500
@@ -38,14 +22,14 @@ class RunlaneError(Exception):
 
 
 class Refused(RunlaneError):
-    """The request was refused; sending it again unchanged gives the same answer."""
+    """The request was rejected, and repeating it unchanged will fail again."""
 
     default_code = "refused"
     status = 400
 
 
 class Invalid(Refused):
-    """The request is well-formed but says something that cannot be. `fields` maps a path to its fault."""
+    """The request failed validation. `fields` maps each invalid field's path to a message."""
 
     default_code = "invalid"
     status = 422
@@ -59,35 +43,35 @@ class Unauthenticated(Refused):
 
 
 class Forbidden(Refused):
-    """The credential is valid but does not carry the scope."""
+    """The credential is valid but lacks the required scope."""
 
     default_code = "forbidden"
     status = 403
 
 
 class NotFound(Refused):
-    """There is no such thing in this workspace."""
+    """The resource does not exist. A resource in another workspace is reported the same way."""
 
     default_code = "not_found"
     status = 404
 
 
 class Conflict(Refused):
-    """The thing exists and its state forbids the request."""
+    """The resource's current state does not allow the request."""
 
     default_code = "conflict"
     status = 409
 
 
 class Stale(Refused):
-    """The thing was changed since the caller read it."""
+    """The resource has changed since the caller read it."""
 
     default_code = "etag.stale"
     status = 412
 
 
 class Unconditional(Refused):
-    """The change must say which state of the thing it was made from."""
+    """The update does not specify the version it is based on."""
 
     default_code = "etag.required"
     status = 428
@@ -101,7 +85,7 @@ class TooLarge(Refused):
 
 
 class Unavailable(RunlaneError):
-    """A server that we need does not answer now."""
+    """A required service is temporarily unavailable."""
 
     default_code = "unavailable"
     status = 503
@@ -109,18 +93,18 @@ class Unavailable(RunlaneError):
 
 
 class Defect(RunlaneError):
-    """A bug of ours; someone must look."""
+    """A bug in Runlane."""
 
     default_code = "defect"
 
 
 class ImpossibleTransition(Defect):
-    """A state machine was asked for a move that its table does not have."""
+    """A state machine does not define the requested transition."""
 
     default_code = "defect.transition"
 
 
 class UnknownEvent(Defect):
-    """A producer named an event that the catalog does not declare, or one that is reserved."""
+    """A producer emitted an event type that is reserved or missing from the catalog."""
 
     default_code = "defect.unknown_event"

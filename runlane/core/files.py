@@ -1,14 +1,13 @@
-"""Files for their owner's eyes only: credentials, passwords, results that wait to be delivered."""
+"""Atomic writes of owner-only files, such as credentials and undelivered results."""
 
 import os
 from pathlib import Path
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replaces a file in one step, mode 0600, with its folders if need be.
+    """Atomically replace a file with mode 0600, creating its parent directories.
 
-    A reader, and a process that is killed here, leaves or finds the old file or the new one. One writer at a
-    time for each file.
+    Readers see the old or the new content, even if the writer is killed. Not safe for concurrent writers.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f".{path.name}.draft")

@@ -1,12 +1,8 @@
-"""What of a JSON value comes back from PostgreSQL as it was, by every reader of ours. Pure.
+"""Validation and sanitization of untrusted JSON before it is stored in PostgreSQL.
 
-`runlane.core.json_values` mends what is outside of these bounds; what somebody asks for is refused.
-
-The one gate for foreign JSON: after it, a value fits JSON, PostgreSQL `jsonb`/`text` and memory.
-
-Tools report what hostile hosts told them: NUL and lone surrogates (which PostgreSQL refuses), NaN, integers
-of a million digits, thousands of levels of nesting, megabytes in a title. One such value must cost its own
-record a few characters, never the result of the scan.
+User input is checked with `find_unstorable` and rejected. Tool output is repaired with `sanitize_json`
+instead: hostile hosts can send NUL, lone surrogates, NaN, huge integers or deep nesting, and one such value
+must not fail a whole scan result.
 """
 
 import math
@@ -15,40 +11,51 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+JsonValue: TypeAlias = "bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None"
+
+MAX_STRING_BYTES: Final = 64 * 1024
+MAX_KEY_BYTES: Final = 1024
+_MAX_INT_BITS: Final = 4096  # str() takes quadratic time and raises above 4,300 digits.
+
+MAX_ITEMS: Final = 10_000
+"""Maximum number of elements in one list or object."""
+
+MAX_TOTAL_BYTES: Final = 4 * 1024 * 1024
+"""Maximum size of one value, counted as its UTF-8 bytes plus one per node."""
 MAX_DEPTH: Final = 16
-"""Levels of lists and objects."""
+"""Maximum nesting of lists and objects."""
 
 UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
-"""Characters that PostgreSQL refuses: NUL, and half of a surrogate pair."""
+"""Characters that PostgreSQL rejects: NUL and lone surrogates."""
 
 
 def is_unstorable(text: str) -> bool:
-    """Whether a text has characters that PostgreSQL refuses."""
+    """Return whether the text contains characters that PostgreSQL rejects."""
     return UNSTORABLE.search(text) is not None
 
 
 def has_64_bits(value: int) -> bool:
-    """Whether a whole number is read back as such; of greater ones some readers make floats, some nothing."""
+    """Return whether an integer fits in 64 bits. Some JSON parsers round or reject larger ones."""
     return -(2**63) <= value < 2**63
 
 
 def find_losses(value: object, depth: int = MAX_DEPTH, path: str = "") -> Iterator[tuple[str, str]]:
-    """What of a JSON value would not come back as it is: where, and why."""
+    """Yield `(dotted path, message)` for each part of a value that would not survive storage unchanged."""
     match value:
         case bool() | None:
             return
         case str() if is_unstorable(value):
-            yield path, "a text holds a NUL or half a surrogate pair"
+            yield path, "Text must not contain NUL or a lone surrogate."
         case int() if not has_64_bits(value):
-            yield path, "a number needs more than 64 bits"
+            yield path, "Integers must fit in 64 bits."
         case float() if not math.isfinite(value):
-            yield path, "a number is not finite"
+            yield path, "Numbers must be finite."
         case dict() | list() | tuple() if not depth:
-            yield path, f"nested deeper than {MAX_DEPTH}"
+            yield path, f"Values must not be nested deeper than {MAX_DEPTH} levels."
         case dict():
             for key, each in value.items():
                 if isinstance(key, str) and is_unstorable(key):
-                    yield path, "a name holds a NUL or half a surrogate pair"
+                    yield path, "Keys must not contain NUL or a lone surrogate."
                 else:
                     yield from find_losses(each, depth - 1, f"{path}.{key}" if path else str(key))
         case list() | tuple():
@@ -56,29 +63,12 @@ def find_losses(value: object, depth: int = MAX_DEPTH, path: str = "") -> Iterat
                 yield from find_losses(each, depth - 1, f"{path}.{place}" if path else str(place))
 
 
-JsonValue: TypeAlias = "bool | int | float | str | list[JsonValue] | dict[str, JsonValue] | None"
-
-MAX_STRING_BYTES: Final = 64 * 1024
-"""UTF-8 bytes of one string."""
-
-MAX_KEY_BYTES: Final = 1024
-"""UTF-8 bytes of one object key."""
-
-MAX_ITEMS: Final = 10_000
-"""Elements of one list or object; the rest is dropped."""
-
-MAX_TOTAL_BYTES: Final = 4 * 1024 * 1024
-"""Budget of one value: a byte per UTF-8 byte and one more per node. What comes after is dropped."""
-
-_MAX_INT_BITS: Final = 4096  # str() of much longer ones is quadratic, and refused above 4,300 digits
-
-
 @dataclass(slots=True)
 class _Budget:
     left: int
 
     def take(self, size: int) -> bool:
-        """Charges `size` if that much is left."""
+        """Subtract `size` if enough is left, and return whether it was."""
         if size > self.left:
             return False
         self.left -= size
@@ -86,16 +76,16 @@ class _Budget:
 
 
 def clean(value: object) -> JsonValue:
-    """A storable copy of any JSON value. Never raises, never changes its argument, idempotent.
+    """Return a storable copy of any value. Idempotent, and never raises.
 
-    NUL and lone surrogates become U+FFFD, non-finite numbers null, integers beyond 64 bit text; depth,
-    strings, lists and the whole are cut to the limits of this module. What is no JSON value becomes null.
+    NUL and lone surrogates become U+FFFD, integers beyond 64 bits become strings, and non-finite numbers and
+    non-JSON values become null. Anything beyond this module's size and depth limits is truncated.
     """
     return _clean(value, MAX_DEPTH, _Budget(MAX_TOTAL_BYTES))
 
 
 def clean_text(text: str, max_bytes: int = MAX_STRING_BYTES) -> str:
-    """`text` without unstorable characters, cut to `max_bytes` of UTF-8 at a character's border."""
+    """Replace unstorable characters and truncate to `max_bytes` of UTF-8 on a character boundary."""
     storable = UNSTORABLE.sub("\ufffd", text[:max_bytes])
     encoded = storable.encode()
     if len(encoded) <= max_bytes:
@@ -151,7 +141,7 @@ def _clean_object(values: dict[object, object], depth: int, budget: _Budget) -> 
         if len(kept) >= MAX_ITEMS:
             break
         name = clean_text(key if isinstance(key, str) else str(type(key).__name__), MAX_KEY_BYTES)
-        # one more byte than the name: its value must at least be able to be null
+        # The extra byte reserves space for at least a null value.
         if name in kept or not budget.take(len(name.encode()) + 1):
             continue
         kept[name] = _clean(value, depth, budget)

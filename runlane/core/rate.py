@@ -1,7 +1,7 @@
-"""Rates: how many packets or requests a second, divided among jobs, and how one job keeps to its share. Pure.
+"""Allocation of rate limits (packets or requests per second) among jobs, and pacing within a job.
 
-A rate is divided into few large shares: a job that is given little for long runs into its time limit, and
-what is sent altogether is the same.
+A limit is split into a few large shares. Many small shares would give the same total throughput but make jobs
+run into their timeouts.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from typing import Final
 
 USEFUL_PER_S: Final = 50
-"""More than this is of no use to most jobs: a rate that allows it goes to several at once."""
+"""A rate that is enough for most jobs. Higher limits are split among several jobs."""
 
 MOST_SHARES: Final = 16
-"""Jobs that share one rate at once, at most."""
+"""Maximum number of jobs that share one limit at a time."""
 
 MAX_RATE: Final = 1_000_000
-"""Largest rate; more is as good as none."""
+"""The highest configurable limit, per second."""
 
 PACED: Final = frozenset(
     {
@@ -23,50 +23,50 @@ PACED: Final = frozenset(
         *("naabu", "httpx", "nuclei", "katana", "nmap"),
     }
 )
-"""Tools that keep to a share."""
+"""Tools that can be limited to a share."""
 
 SILENT: Final = frozenset({"subfinder", "noop"})
-"""Tools that send nothing to what they are about and need no share. Any other is refused under a rate."""
+"""Tools that send nothing to their target. Tools in neither set cannot run under a rate limit."""
 
 
 @dataclass(slots=True)
 class Rate:
-    """One rate, and what is given out of it."""
+    """A rate limit and the part of it that is already allocated."""
 
     per_second: int
     used: int = 0
 
     @property
     def left(self) -> int:
-        """What may still be given."""
+        """The unallocated rate, per second."""
         return max(0, self.per_second - self.used)
 
     def share(self, need: int = 1) -> int:
-        """What the next job would be given by it alone; 0: the job has to wait.
+        """Return the share that this limit allows the next job, or 0 if the job must wait.
 
-        Never less than it needs, unless the whole rate is less.
+        The share is at least `min_share`, unless the whole limit is lower.
         """
         share = min(self.left, max(USEFUL_PER_S, -(-self.per_second // MOST_SHARES), need))
         return share if share >= min(need, self.per_second) else 0
 
 
 class Division:
-    """What is given out, by the things that have a rate, to jobs that all need so much a second."""
+    """An allocator of shares from several limits, for jobs that each need `min_share` per second."""
 
     def __init__(self, rates: Mapping[Hashable, Rate], need: int = 1) -> None:
         self._rates = rates
         self._need = need
 
     def covers(self, keys: Sequence[Hashable]) -> bool:
-        """Whether one of these has a rate."""
+        """Return whether any of the keys has a limit."""
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
-        """What a job about these would be given now; None: as much as it likes, 0: it has to wait."""
+        """Return the share available to a job with these keys: None if unlimited, 0 if it must wait."""
         return min((self._rates[key].share(self._need) for key in keys if key in self._rates), default=None)
 
     def give(self, keys: Sequence[Hashable]) -> int | None:
-        """The same, and gives it."""
+        """Compute a job's `share` and subtract it from every limit that applies."""
         share = self.share(keys)
         for key in keys:
             if share and key in self._rates:
@@ -74,19 +74,19 @@ class Division:
         return share
 
     def full(self) -> list[Hashable]:
-        """What leaves no job enough."""
+        """Return the keys whose limits cannot fit another job."""
         return [key for key, rate in self._rates.items() if rate.share(self._need) == 0]
 
 
 class Spacing:
-    """Moments of one job's packets or requests, evenly apart; it saves nothing up for a burst."""
+    """A scheduler that spaces a job's packets or requests evenly and never allows a burst."""
 
     def __init__(self, per_second: float) -> None:
         self._apart_s = 1.0 / per_second
         self._next = float("-inf")
 
     def wait_s(self, now: float) -> float:
-        """How long the next one has to wait; it is taken to happen then."""
+        """Reserve the next send time and return the seconds until then."""
         at = max(now, self._next)
         self._next = at + self._apart_s
         return at - now

@@ -1,6 +1,6 @@
-"""References to secrets in options: `{secret_ref: name}` stands where the value would. Pure.
+"""Secret references in tool options: `{secret_ref: name}` in place of a value.
 
-The value takes its place on the host that runs the job, and nowhere before.
+References are resolved only on the host that runs the job.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ MAX_SECRET_NAME: Final = 100
 
 
 def is_reference(value: object) -> bool:
-    """Whether a value refers to a secret, and is nothing else."""
+    """Return whether the value is a secret reference with no other keys."""
     if not isinstance(value, Mapping) or value.keys() != {REFERENCE}:
         return False
     name = value[REFERENCE]
@@ -19,7 +19,7 @@ def is_reference(value: object) -> bool:
 
 
 def names_in(value: object) -> frozenset[str]:
-    """Names of the secrets that options refer to, at whatever depth."""
+    """Return the names of all secrets referenced at any depth."""
     found: set[str] = set()
     left = [value]
     while left:
@@ -35,9 +35,9 @@ def names_in(value: object) -> frozenset[str]:
 
 
 def resolved(value: object, secrets: Mapping[str, str]) -> object:
-    """A copy of options with the values of secrets; a reference to one that is not there stays.
+    """Return a copy with each reference replaced by its secret. Unknown references are left in place.
 
-    Options are JSON that was read, so their depth is bounded.
+    The recursion is bounded because options come from parsed JSON.
     """
     if isinstance(value, Mapping):
         if is_reference(value):

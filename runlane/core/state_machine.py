@@ -1,4 +1,4 @@
-"""Closed state machines: what may happen in which state, and where it leads. Pure."""
+"""Table-driven state machines."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ VerbT = TypeVar("VerbT", bound=StrEnum)
 
 @dataclass(frozen=True, slots=True)
 class Machine(Generic[StatusT, VerbT]):
-    """A closed state machine: what may happen in which state, and where it leads."""
+    """A transition table that maps a status and a verb to the next status."""
 
     name: str
     initial: StatusT
@@ -21,20 +21,20 @@ class Machine(Generic[StatusT, VerbT]):
     transitions: Mapping[tuple[StatusT, VerbT], StatusT]
 
     def advance(self, status: StatusT, verb: VerbT) -> StatusT:
-        """State after `verb`.
+        """Return the status that follows `verb`.
 
         Raises:
-            ImpossibleTransition: the table has no such move.
+            ImpossibleTransition: The verb is not allowed in this status.
         """
         try:
             return self.transitions[status, verb]
         except KeyError as error:
-            raise ImpossibleTransition(f"{self.name}: no {verb} from {status}") from error
+            raise ImpossibleTransition(f"Cannot {verb} a {self.name} with status {status}.") from error
 
     def sources_of(self, verb: VerbT) -> tuple[StatusT, ...]:
-        """States from which `verb` is possible, in declaration order: the guard of a conditional write."""
+        """Return the statuses that allow `verb`, in declaration order, for guarding conditional writes."""
         return tuple(status for status, v in self.transitions if v is verb)
 
     def target_of(self, verb: VerbT) -> StatusT:
-        """The one state to which `verb` leads (each verb has one: asserted by a test)."""
+        """Return the status that `verb` leads to. A test checks that each verb has exactly one."""
         return next(target for (_, v), target in self.transitions.items() if v is verb)

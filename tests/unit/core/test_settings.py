@@ -1,4 +1,4 @@
-"""Settings that have a second variable, under the name of the document."""
+"""Settings that also accept the variable name used by the specification."""
 
 import os
 import subprocess
@@ -23,7 +23,7 @@ Load = Callable[..., Settings]
 
 @pytest.fixture
 def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
-    """Reads settings from these variables, and from files of that name in the secrets folder."""
+    """Return a function that loads settings from the given variables and secret files."""
     for name in (ATTEMPTS, ATTEMPTS_ALIAS, TIMEOUT, TIMEOUT_ALIAS):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("RUNLANE_SECRETS_DIR", str(tmp_path))
@@ -38,11 +38,11 @@ def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     return read
 
 
-def test_work_is_tried_three_times_unless_an_operator_says_otherwise(load: Load) -> None:
+def test_work_items_get_three_attempts_by_default(load: Load) -> None:
     assert load().work_limits.max_attempts == MAX_ATTEMPTS == 3
 
 
-def test_names_of_the_document_are_read(load: Load) -> None:
+def test_aliases_are_read(load: Load) -> None:
     settings = load(**{ATTEMPTS_ALIAS: "5", TIMEOUT_ALIAS: "900"})
 
     assert settings.work_limits == Limits(max_attempts=5, timeout=timedelta(minutes=15))
@@ -50,16 +50,16 @@ def test_names_of_the_document_are_read(load: Load) -> None:
     assert set(ALIASES.values()) == {ATTEMPTS_ALIAS, TIMEOUT_ALIAS}
 
 
-def test_our_name_wins_and_the_contradiction_is_said_to_doctor_too(load: Load) -> None:
+def test_conflicting_alias_is_ignored_with_a_doctor_warning(load: Load) -> None:
     settings = load(**{TIMEOUT: "60", TIMEOUT_ALIAS: "900"})
 
-    said = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
+    warning = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
     assert settings.work_limits.timeout == timedelta(minutes=1)
-    assert alias_conflicts(settings) == [said]
-    assert [check.detail for check in check_machine(settings) if check.level is Level.WARN][-1] == said
+    assert alias_conflicts(settings) == [warning]
+    assert [check.detail for check in check_machine(settings) if check.level is Level.WARN][-1] == warning
 
 
-def test_our_name_wins_from_a_file_as_well(load: Load) -> None:
+def test_secret_file_takes_precedence_over_alias(load: Load) -> None:
     settings = load({ATTEMPTS: "4"}, **{ATTEMPTS_ALIAS: "9"})
 
     assert settings.work_max_attempts == 4
@@ -67,34 +67,34 @@ def test_our_name_wins_from_a_file_as_well(load: Load) -> None:
 
 
 @pytest.mark.parametrize("same", ["60", "60.0", " 60 ", ""])
-def test_the_same_said_twice_is_no_contradiction(load: Load, same: str) -> None:
+def test_alias_with_an_equal_value_is_not_a_conflict(load: Load, same: str) -> None:
     assert alias_conflicts(load(**{TIMEOUT: "60", TIMEOUT_ALIAS: same})) == []
 
 
-def test_empty_variable_of_the_document_is_as_none(load: Load) -> None:
+def test_empty_alias_is_ignored(load: Load) -> None:
     assert load(**{ATTEMPTS_ALIAS: ""}).work_max_attempts == MAX_ATTEMPTS
 
 
 @pytest.mark.parametrize("value", ["0", "21", "many", "2.5"])
-def test_number_of_attempts_that_cannot_be_is_refused_under_either_name(load: Load, value: str) -> None:
+def test_invalid_max_attempts_is_rejected_under_either_name(load: Load, value: str) -> None:
     for name in (ATTEMPTS_ALIAS, ATTEMPTS):
         with pytest.raises(ValidationError, match="work_max_attempts"):
             load(**{name: value})
 
 
 @pytest.mark.parametrize("value", ["0", "-5", "nan", "inf", "604801"])
-def test_limit_of_time_that_cannot_be_is_refused(load: Load, value: str) -> None:
+def test_invalid_timeout_is_rejected(load: Load, value: str) -> None:
     with pytest.raises(ValidationError, match="work_item_timeout_s"):
         load(**{TIMEOUT: value})
 
 
-def test_names_of_the_document_are_no_unknown_variables() -> None:
+def test_aliases_are_not_reported_as_unknown_variables() -> None:
     assert unknown_variables({ATTEMPTS: "3", TIMEOUT_ALIAS: "9", "RUNLANE_WORK_TIMEOUT": "9"}) == [
         "RUNLANE_WORK_TIMEOUT"
     ]
 
 
-def test_each_process_says_at_its_start_what_contradicts_its_settings(tmp_path: Path) -> None:
+def test_process_warns_about_alias_conflicts_at_startup(tmp_path: Path) -> None:
     start = "from runlane.cli.commands.processes import _load; _load()"
     environment = {TIMEOUT: "60", TIMEOUT_ALIAS: "900", "PATH": os.environ["PATH"]}
 

@@ -1,11 +1,11 @@
-"""Files for their owner's eyes only."""
+"""Atomic writes of owner-only files."""
 
 from pathlib import Path
 
 from runlane.core.files import write_private
 
 
-def test_written_file_is_whole_and_its_owners_alone(tmp_path: Path) -> None:
+def test_write_replaces_the_file_with_mode_0600(tmp_path: Path) -> None:
     path = tmp_path / "new" / "secret.json"
 
     write_private(path, b"first")
@@ -13,10 +13,10 @@ def test_written_file_is_whole_and_its_owners_alone(tmp_path: Path) -> None:
 
     assert path.read_bytes() == b"second"
     assert path.stat().st_mode & 0o777 == 0o600
-    assert [each.name for each in path.parent.iterdir()] == ["secret.json"]
+    assert [entry.name for entry in path.parent.iterdir()] == ["secret.json"]
 
 
-def test_draft_that_a_killed_writer_left_is_no_obstacle(tmp_path: Path) -> None:
+def test_leftover_temporary_file_is_overwritten(tmp_path: Path) -> None:
     (tmp_path / ".secret.json.draft").write_bytes(b"half of something much lon")
 
     write_private(tmp_path / "secret.json", b"whole")

@@ -1,4 +1,4 @@
-"""Keys of secrets: what one sealed only it opens, at its place."""
+"""Encryption of secrets and key rotation."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from runlane.core.errors import Defect, Invalid, Unavailable
 OLD, NEW = "old " * 10, "new " * 10
 
 
-def test_value_is_opened_by_the_key_that_sealed_it_whatever_came_after() -> None:
+def test_old_values_stay_readable_after_key_rotation() -> None:
     sealed = Keyring.of([OLD]).seal("hunter2!", "here")
 
     both = Keyring.of([NEW, OLD])
@@ -18,7 +18,7 @@ def test_value_is_opened_by_the_key_that_sealed_it_whatever_came_after() -> None
     assert both.seal("x", "here").key_id == both.newest == Keyring.of([NEW]).newest
 
 
-def test_same_value_looks_different_each_time_and_nothing_of_it_shows() -> None:
+def test_encryption_is_randomized_and_hides_the_plaintext() -> None:
     ring = Keyring.of([OLD])
 
     first, second = ring.seal("hunter2!", "here"), ring.seal("hunter2!", "here")
@@ -30,22 +30,22 @@ def test_same_value_looks_different_each_time_and_nothing_of_it_shows() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sealed", "place"),
+    ("tamper", "place"),
     [
         (lambda it: it, "elsewhere"),
         (lambda it: Sealed(it.key_id, it.nonce, it.ciphertext[:-1] + b"x"), "here"),
         (lambda it: Sealed(it.key_id, b"x" * 12, it.ciphertext), "here"),
     ],
 )
-def test_value_that_was_moved_or_changed_is_not_opened(sealed: object, place: str) -> None:
+def test_moved_or_modified_ciphertext_is_rejected(tamper: object, place: str) -> None:
     ring = Keyring.of([OLD])
-    changed = sealed(ring.seal("hunter2!", "here"))  # type: ignore[operator]  # a function of the case
+    changed = tamper(ring.seal("hunter2!", "here"))  # type: ignore[operator]  # parametrized
 
-    with pytest.raises(Defect, match="not what was stored"):
+    with pytest.raises(Defect, match="failed its integrity check"):
         ring.open(changed, place)
 
 
-def test_missing_keys_are_the_operators_to_bring_back_and_short_ones_are_refused() -> None:
+def test_missing_or_short_keys_raise_errors() -> None:
     sealed = Keyring.of([OLD]).seal("hunter2!", "here")
 
     for ring in (Keyring(), Keyring.of([NEW])):
