@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from fastapi import Header
 
-from runlane.core.errors import Stale, Unconditional
+from runlane.core.errors import PreconditionRequired, Stale
 
 _TAG: Final = re.compile(r'"(\d{1,9})"\Z')
 
@@ -31,7 +31,7 @@ def version_in(if_match: str | None) -> int:
         Stale: `etag.stale`, it says something that no version of ours is.
     """
     if if_match is None:
-        raise Unconditional("say If-Match with the ETag of what you read")
+        raise PreconditionRequired("say If-Match with the ETag of what you read")
     tag = _TAG.match(if_match)
     if tag is None:
         raise Stale("If-Match is no ETag of this thing")

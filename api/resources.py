@@ -72,7 +72,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         Invalid: the pepper is too short, or a key of secrets is; a package of kinds of work cannot be used.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
-    keyring = Keyring.of(settings.secret_key_texts)
+    keyring = Keyring.from_passphrases(settings.secret_key_texts)
     registry = load_registry()
     async with AsyncExitStack() as stack:
         api_pool = await open_pool(

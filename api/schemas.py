@@ -7,7 +7,7 @@ from uuid import UUID
 from fastapi import Query
 from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field, StringConstraints
 
-from runlane.core.json_values import find_losses
+from runlane.core.json_values import find_unstorable
 
 ItemT = TypeVar("ItemT")
 
@@ -20,7 +20,7 @@ def _printable(value: str) -> str:
 
 def _storable(value: object) -> object:
     """Refuses what JSON can say and PostgreSQL cannot keep."""
-    for path, loss in find_losses(value):
+    for path, loss in find_unstorable(value):
         raise ValueError(f"{path}: {loss}" if path else loss)
     return value
 

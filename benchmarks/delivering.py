@@ -96,7 +96,10 @@ async def measure(platform: Platform, pool: Pool) -> Delivering:
 
 async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_dead: bool) -> list[float]:
     """How late each delivery to an endpoint that answers was (ms)."""
-    keyring, workspace_id = Keyring.of(platform.settings.secret_key_texts), platform.workspace_id
+    keyring, workspace_id = (
+        Keyring.from_passphrases(platform.settings.secret_key_texts),
+        platform.workspace_id,
+    )
     receivers.arrived.clear()
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""

@@ -30,7 +30,7 @@ _PREFIX = "RUNLANE_"
 
 LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_PG_BIN", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
-    | {names.WORK_MARK}
+    | {names.HANDLER_MARKER_ENV}
 )
 """Variables that the embedded stack, the launcher or the CLI read directly; they are not settings."""
 

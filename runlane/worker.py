@@ -152,7 +152,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
     pool = await connect_database(settings, "runlane-deliveries")
     reach = Reach.of(**settings.reach)
     async with open_client(reach, settings.outbound_ca_file) as outside:
-        outbound = Outbound(outside, transports(reach), Keyring.of(settings.secret_key_texts))
+        outbound = Outbound(outside, transports(reach), Keyring.from_passphrases(settings.secret_key_texts))
         worker = Worker(
             client,
             task_queue=names.DELIVERY_QUEUE,

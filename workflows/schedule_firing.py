@@ -36,7 +36,7 @@ class FireInput:
     due_at: datetime | None = None
 
 
-@workflow.defn(name=names.SCHEDULE_FIRE_WORKFLOW)
+@workflow.defn(name=names.SCHEDULE_FIRING_WORKFLOW)
 class ScheduleFire:
     """Does one fire."""
 

@@ -90,7 +90,7 @@ def schedule_of(plan: Plan, timing: Timing) -> Schedule:
         action=ScheduleActionStartWorkflow(
             ScheduleFire.run,
             FireInput(str(plan.schedule_id)),
-            id=names.fire_workflow_id(plan.schedule_id),
+            id=names.firing_workflow_id(plan.schedule_id),
             task_queue=names.CORE_QUEUE,
             static_summary="fire of a schedule",
             typed_search_attributes=TypedSearchAttributes(

@@ -74,7 +74,7 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
     """
     await client.start_workflow(
         DeliverWorkflow.run,
-        DeliverInput(str(names.integration_of(workflow_id))),
+        DeliverInput(str(names.parse_integration_id(workflow_id))),
         id=workflow_id,
         task_queue=names.CORE_QUEUE,
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
@@ -96,7 +96,7 @@ async def ask_for_pump(client: Client, lane: str, queue: str) -> None:
         id=names.work_lane_workflow_id(lane),
         task_queue=names.CORE_QUEUE,
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
-        start_signal=names.PUMP_SIGNAL,
+        start_signal=names.POLL_SIGNAL,
         start_signal_args=[queue],
         static_summary=f"work items of the lane {lane}",
     )

@@ -74,7 +74,7 @@ class WorkLane:
                 lambda: bool(self._to_begin()) or self._has_to_go_on() or not self._pumps
             )
 
-    @workflow.signal(name=names.PUMP_SIGNAL)
+    @workflow.signal(name=names.POLL_SIGNAL)
     def call(self, queue: str) -> None:
         """Asks for a pump on a worker."""
         self._called[queue] = None

@@ -22,7 +22,7 @@ from api.integrations.schemas import (
 )
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
-from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.integrations import replay
 from runlane.integrations import service as integration_service
 from runlane.integrations.model import Kind
@@ -79,7 +79,7 @@ async def get_integration(
 
 @router.patch(
     "/integrations/{integration_id}",
-    responses=problems(NotFound, Conflict, Stale, Unconditional),
+    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
 async def update_integration(
     access: WriteIntegrations,

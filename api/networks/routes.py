@@ -10,7 +10,7 @@ from api.etags import IfMatch, etag, version_in
 from api.networks.schemas import EditedNetwork, Network, NewNetwork
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery
-from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.registry.targets import networks
 
 router = APIRouter(tags=["networks"])
@@ -43,7 +43,7 @@ async def get_network(access: ReadTargets, network_id: NetworkId, response: Resp
 
 @router.patch(
     "/networks/{network_id}",
-    responses=problems(NotFound, Conflict, Stale, Unconditional),
+    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
 async def update_network(
     access: WriteWorkers,

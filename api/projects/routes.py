@@ -10,7 +10,7 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.projects.schemas import EditedProject, NewProject, Project, ProjectAsset, ProjectDetail, ProjectRule
 from api.schemas import PageOf, ReasonQuery
-from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.projects import service as project_service
 from runlane.projects.model import Rule
 
@@ -45,7 +45,7 @@ async def get_project(access: ReadTargets, project_id: ProjectId, response: Resp
 
 @router.patch(
     "/projects/{project_id}",
-    responses=problems(NotFound, Conflict, Stale, Unconditional),
+    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
 async def update_project(
     access: WriteTargets,

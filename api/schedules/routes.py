@@ -10,7 +10,7 @@ from api.etags import IfMatch, etag, version_in
 from api.problems import problems
 from api.schedules.schemas import EditedSchedule, Fire, NewSchedule, Schedule
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
-from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.db.idempotency import Answer, once
 from runlane.registry.automation import firings, schedules
 
@@ -60,7 +60,7 @@ async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Resp
 
 @router.patch(
     "/schedules/{schedule_id}",
-    responses=problems(NotFound, Conflict, Stale, Unconditional),
+    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
 async def update_schedule(
     access: WriteRuns,

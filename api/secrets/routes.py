@@ -53,4 +53,4 @@ async def reencrypt_secrets(access: ForPlatform, opened: AppResources) -> Secret
     """Encrypts every secret that has an older key with the newest one. Needs a platform key; repeatable."""
     rotated = await workspace_secrets.rotate(access.conn, opened.keyring)
     rotated += await secrets.rotate(access.conn, opened.keyring)
-    return SecretsRotated(key_id=opened.keyring.newest, rotated=rotated)
+    return SecretsRotated(key_id=opened.keyring.newest_key_id, rotated=rotated)

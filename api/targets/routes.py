@@ -30,7 +30,7 @@ from api.targets.schemas import (
     TargetsImported,
 )
 from runlane.core import names
-from runlane.core.errors import Conflict, NotFound, Stale, Unconditional
+from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.events import EVENT_CATALOG
 from runlane.registry.targets import groups
 from runlane.registry.targets import service as target_service
@@ -126,7 +126,7 @@ async def get_target_group(access: ReadTargets, group_id: GroupId, response: Res
 
 @router.patch(
     "/target-groups/{group_id}",
-    responses=problems(NotFound, Conflict, Stale, Unconditional),
+    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
 @emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE))
 async def update_target_group(

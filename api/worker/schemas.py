@@ -8,7 +8,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, model_validator
 
-from runlane.core.json_values import clean, clean_text
+from runlane.core.json_values import clean_text, sanitize_json
 from runlane.events import scrub_text
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
@@ -120,7 +120,7 @@ class MemberBody(_Body):
     @property
     def staged(self) -> staging.StagedMember:
         """As the database function knows it, with everything of outside origin cleaned."""
-        coverage = clean(self.coverage)
+        coverage = sanitize_json(self.coverage)
         return staging.StagedMember(
             job_id=self.job_id,
             attempt=self.attempt,

@@ -201,7 +201,7 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry) -> Envelope:
         leaf = EVENT_CATALOG.operator.acted
         payload = leaf.payload(run_id=entry.run_id, step_id=entry.step_id, job_id=entry.job_id, **fields)
     else:
-        payload = leaf.payload(resource_id=names.id_in(entry.subject), **fields)
+        payload = leaf.payload(resource_id=names.parse_subject_id(entry.subject), **fields)
     return envelope(
         leaf,
         payload,

@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import TypeVar
 
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.states import (
     JOBS,
     MAX_FAILURES,
@@ -39,7 +39,7 @@ def render_states() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _machine(machine: Machine[StatusT, VerbT]) -> str:
+def _machine(machine: StateMachine[StatusT, VerbT]) -> str:
     arrows = [f"    {source} --> {target} : {verb}" for (source, verb), target in machine.transitions.items()]
     ends = [f"    {status} --> [*]" for status in type(machine.initial) if status in machine.terminal]
     diagram = "\n".join(

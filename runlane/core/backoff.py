@@ -4,14 +4,14 @@ import asyncio
 import random
 from datetime import timedelta
 
-MOST_DOUBLINGS = 16
+MAX_DOUBLINGS = 16
 """Caps the exponent so that the multiplication cannot overflow."""
 
 
-def growing(failures: int, first: timedelta, most: timedelta) -> timedelta:
+def exponential_delay(failures: int, initial: timedelta, maximum: timedelta) -> timedelta:
     """Return the delay after the n-th failure (n >= 1): `initial * 2 ** (n - 1)`, capped at `maximum`."""
-    doublings: int = min(failures - 1, MOST_DOUBLINGS)
-    return min(first * (1 << doublings), most)
+    doublings: int = min(failures - 1, MAX_DOUBLINGS)
+    return min(initial * (1 << doublings), maximum)
 
 
 class Backoff:
@@ -20,17 +20,19 @@ class Backoff:
     Jitter keeps callers that failed together from retrying together.
     """
 
-    def __init__(self, first: timedelta, most: timedelta, spread: tuple[float, float] = (0.8, 1.2)) -> None:
-        self._first = first
-        self._most = most
-        self._spread = spread
+    def __init__(
+        self, initial: timedelta, maximum: timedelta, jitter: tuple[float, float] = (0.8, 1.2)
+    ) -> None:
+        self._initial = initial
+        self._maximum = maximum
+        self._jitter = jitter
         self._failures = 0
 
     def next(self) -> timedelta:
         """Count a failure and return the delay before the next attempt."""
         self._failures += 1
-        factor = random.uniform(*self._spread)  # noqa: S311  # Not used for security.
-        return growing(self._failures, self._first, self._most) * factor
+        factor = random.uniform(*self._jitter)  # noqa: S311  # Not used for security.
+        return exponential_delay(self._failures, self._initial, self._maximum) * factor
 
     def reset(self) -> None:
         """Start again from the initial delay."""

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from runlane.core.errors import Defect, Invalid, Unavailable
 
-MIN_KEY: Final = 32
+MIN_KEY_LENGTH: Final = 32
 
 _NONCE_BYTES: Final = 12
 _KEY_BYTES: Final = 32
@@ -24,7 +24,7 @@ _ID_BYTES: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class EncryptedValue:
     """The stored form of a secret."""
 
     key_id: str
@@ -39,19 +39,19 @@ class Keyring:
     _keys: dict[str, AESGCM] = field(default_factory=dict, repr=False)
 
     @classmethod
-    def of(cls, texts: Sequence[str]) -> Self:
+    def from_passphrases(cls, passphrases: Sequence[str]) -> Self:
         """Derive a keyring from passphrases, newest first.
 
         Raises:
             Invalid: A passphrase is too short (`settings.secret_keys`).
         """
-        if any(len(text) < MIN_KEY for text in texts):
-            detail = f"Every key in RUNLANE_SECRET_KEYS must have at least {MIN_KEY} characters."
+        if any(len(text) < MIN_KEY_LENGTH for text in passphrases):
+            detail = f"Every key in RUNLANE_SECRET_KEYS must have at least {MIN_KEY_LENGTH} characters."
             raise Invalid(detail, code="settings.secret_keys")
-        return cls({_derive(text, _ID_BYTES, b"id").hex(): AESGCM(_key(text)) for text in texts})
+        return cls({_derive(text, _ID_BYTES, b"id").hex(): AESGCM(_derive_key(text)) for text in passphrases})
 
     @property
-    def newest(self) -> str:
+    def newest_key_id(self) -> str:
         """The id of the key that encrypts new values.
 
         Raises:
@@ -63,34 +63,36 @@ class Keyring:
             )
         return next(iter(self._keys))
 
-    def seal(self, value: str, place: str) -> Sealed:
+    def encrypt(self, value: str, context: str) -> EncryptedValue:
         """Encrypt a value with the newest key and bind it to `context`.
 
         Raises:
             Unavailable: The keyring is empty (`secret.no_key`).
         """
-        key_id, nonce = self.newest, os.urandom(_NONCE_BYTES)
-        return Sealed(key_id, nonce, self._keys[key_id].encrypt(nonce, value.encode(), place.encode()))
+        key_id, nonce = self.newest_key_id, os.urandom(_NONCE_BYTES)
+        return EncryptedValue(
+            key_id, nonce, self._keys[key_id].encrypt(nonce, value.encode(), context.encode())
+        )
 
-    def open(self, sealed: Sealed, place: str) -> str:
+    def decrypt(self, encrypted: EncryptedValue, context: str) -> str:
         """Decrypt a value that was encrypted with the same `context`.
 
         Raises:
             Unavailable: Its key is not in the keyring (`secret.no_key`).
             Defect: It was modified or belongs to another context (`secret.broken`).
         """
-        key = self._keys.get(sealed.key_id)
+        key = self._keys.get(encrypted.key_id)
         if key is None:
-            detail = f"Encryption key {sealed.key_id} is missing. Add it back to RUNLANE_SECRET_KEYS."
+            detail = f"Encryption key {encrypted.key_id} is missing. Add it back to RUNLANE_SECRET_KEYS."
             raise Unavailable(detail, code="secret.no_key")
         try:
-            return key.decrypt(sealed.nonce, sealed.ciphertext, place.encode()).decode()
+            return key.decrypt(encrypted.nonce, encrypted.ciphertext, context.encode()).decode()
         except InvalidTag as error:
             detail = "A stored secret failed its integrity check. Set the secret again."
             raise Defect(detail, code="secret.broken") from error
 
 
-def _key(text: str) -> bytes:
+def _derive_key(text: str) -> bytes:
     return _derive(text, _KEY_BYTES, b"key")
 
 

@@ -7,7 +7,7 @@ import orjson
 import yaml
 
 
-class Unreadable(ValueError):
+class DocumentError(ValueError):
     """The text is not an acceptable YAML or JSON object."""
 
 
@@ -15,7 +15,7 @@ class _StrictLoader(yaml.CSafeLoader):
     """A YAML loader that reads `on`, `no` and dates as strings and rejects duplicate keys."""
 
 
-def _mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[object, object]:
+def _construct_mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[object, object]:
     pairs = [
         (loader.construct_object(key), loader.construct_object(value, deep=True)) for key, value in node.value
     ]
@@ -25,30 +25,30 @@ def _mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[object, obje
     return result
 
 
-_SURPRISES = {"tag:yaml.org,2002:bool", "tag:yaml.org,2002:timestamp"}
+_DISABLED_TAGS = {"tag:yaml.org,2002:bool", "tag:yaml.org,2002:timestamp"}
 _StrictLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in rules if tag not in _SURPRISES]
+    first: [(tag, pattern) for tag, pattern in rules if tag not in _DISABLED_TAGS]
     for first, rules in yaml.CSafeLoader.yaml_implicit_resolvers.items()
 }
 _StrictLoader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"(?:true|false)\Z"), list("tf"))
-_StrictLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _mapping)
+_StrictLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_mapping)
 
 
-def load_document(source: bytes | str, what: str, max_bytes: int) -> Mapping[str, object]:
+def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[str, object]:
     """Parse a YAML or JSON object. `label` names the document in error messages.
 
     Raises:
         DocumentError: The text is too large, is malformed, uses YAML aliases or is not an object.
     """
     if len(source) > max_bytes:
-        raise Unreadable(f"The size of {what} must be at most {max_bytes} bytes, but is {len(source)}.")
+        raise DocumentError(f"The size of {label} must be at most {max_bytes} bytes, but is {len(source)}.")
     try:
         text = source.decode() if isinstance(source, bytes) else source
         document = orjson.loads(text) if text.lstrip().startswith("{") else _load_yaml(text)
     except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # TypeError: a list as a key
-        raise Unreadable(f"The document cannot be read as YAML or JSON: {str(error)[:300]}") from error
+        raise DocumentError(f"The document cannot be read as YAML or JSON: {str(error)[:300]}") from error
     if not isinstance(document, dict):
-        raise Unreadable("The document must be an object with keys and values.")
+        raise DocumentError("The document must be an object with keys and values.")
     return document
 
 

@@ -70,7 +70,7 @@ class Stale(Refused):
     status = 412
 
 
-class Unconditional(Refused):
+class PreconditionRequired(Refused):
     """The update does not specify the version it is based on."""
 
     default_code = "etag.required"

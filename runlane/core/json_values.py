@@ -34,33 +34,33 @@ def is_unstorable(text: str) -> bool:
     return UNSTORABLE.search(text) is not None
 
 
-def has_64_bits(value: int) -> bool:
+def fits_int64(value: int) -> bool:
     """Return whether an integer fits in 64 bits. Some JSON parsers round or reject larger ones."""
     return -(2**63) <= value < 2**63
 
 
-def find_losses(value: object, depth: int = MAX_DEPTH, path: str = "") -> Iterator[tuple[str, str]]:
+def find_unstorable(value: object, depth: int = MAX_DEPTH, path: str = "") -> Iterator[tuple[str, str]]:
     """Yield `(dotted path, message)` for each part of a value that would not survive storage unchanged."""
     match value:
         case bool() | None:
             return
         case str() if is_unstorable(value):
             yield path, "Text must not contain NUL or a lone surrogate."
-        case int() if not has_64_bits(value):
+        case int() if not fits_int64(value):
             yield path, "Integers must fit in 64 bits."
         case float() if not math.isfinite(value):
             yield path, "Numbers must be finite."
         case dict() | list() | tuple() if not depth:
             yield path, f"Values must not be nested deeper than {MAX_DEPTH} levels."
         case dict():
-            for key, each in value.items():
+            for key, element in value.items():
                 if isinstance(key, str) and is_unstorable(key):
                     yield path, "Keys must not contain NUL or a lone surrogate."
                 else:
-                    yield from find_losses(each, depth - 1, f"{path}.{key}" if path else str(key))
+                    yield from find_unstorable(element, depth - 1, f"{path}.{key}" if path else str(key))
         case list() | tuple():
-            for place, each in enumerate(value):
-                yield from find_losses(each, depth - 1, f"{path}.{place}" if path else str(place))
+            for index, element in enumerate(value):
+                yield from find_unstorable(element, depth - 1, f"{path}.{index}" if path else str(index))
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class _Budget:
         return True
 
 
-def clean(value: object) -> JsonValue:
+def sanitize_json(value: object) -> JsonValue:
     """Return a storable copy of any value. Idempotent, and never raises.
 
     NUL and lone surrogates become U+FFFD, integers beyond 64 bits become strings, and non-finite numbers and
@@ -113,7 +113,7 @@ def _clean(value: object, depth: int, budget: _Budget) -> JsonValue:
 
 
 def _clean_integer(value: int, budget: _Budget) -> JsonValue:
-    if has_64_bits(value):
+    if fits_int64(value):
         return int(value)
     if value.bit_length() <= _MAX_INT_BITS:
         return _clean_string(str(value), budget)
@@ -127,22 +127,22 @@ def _clean_string(value: str, budget: _Budget) -> str:
 
 
 def _clean_list(values: list[object] | tuple[object, ...], depth: int, budget: _Budget) -> JsonValue:
-    kept: list[JsonValue] = []
+    result: list[JsonValue] = []
     for value in values[:MAX_ITEMS]:
         if not budget.left:
             break
-        kept.append(_clean(value, depth, budget))
-    return kept
+        result.append(_clean(value, depth, budget))
+    return result
 
 
 def _clean_object(values: dict[object, object], depth: int, budget: _Budget) -> JsonValue:
-    kept: dict[str, JsonValue] = {}
+    result: dict[str, JsonValue] = {}
     for key, value in values.items():
-        if len(kept) >= MAX_ITEMS:
+        if len(result) >= MAX_ITEMS:
             break
         name = clean_text(key if isinstance(key, str) else str(type(key).__name__), MAX_KEY_BYTES)
         # The extra byte reserves space for at least a null value.
-        if name in kept or not budget.take(len(name.encode()) + 1):
+        if name in result or not budget.take(len(name.encode()) + 1):
             continue
-        kept[name] = _clean(value, depth, budget)
-    return kept
+        result[name] = _clean(value, depth, budget)
+    return result

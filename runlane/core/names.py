@@ -24,12 +24,12 @@ DELIVERY_QUEUE: Final = "deliveries"
 RUN_WORKFLOW: Final = "RunWorkflow"
 STEP_SHARD_WORKFLOW: Final = "StepShard"
 SWEEP_WORKFLOW: Final = "Sweep"
-SCHEDULE_FIRE_WORKFLOW: Final = "ScheduleFire"
+SCHEDULE_FIRING_WORKFLOW: Final = "ScheduleFire"
 DELIVER_WORKFLOW: Final = "Deliver"
 WORK_LANE_WORKFLOW: Final = "WorkLane"
 RUN_BATCH_ACTIVITY: Final = "run_batch"
 NUDGE_SIGNAL: Final = "nudge"
-PUMP_SIGNAL: Final = "pump"
+POLL_SIGNAL: Final = "pump"
 """Asks a work lane to start polling on a worker. The argument is the worker's task queue."""
 
 # Redis
@@ -100,13 +100,13 @@ DELIVER_PREFIX: Final = "deliver/"
 
 WORK_ID_PREFIX: Final = "work_item:"
 """Optional prefix of a work item id in requests. Logs include it; responses do not."""
-WORK_MARK: Final = "RUNLANE_HANDLERS"
+HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
 """Environment variable that identifies a handler process and its descendants."""
 
 _EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1")
 
 
-def check_given_name(name: str) -> None:
+def validate_resource_name(name: str) -> None:
     """Reject a resource name that could be mistaken for an id, or for the CLI's `@last` and `@file`.
 
     Raises:
@@ -155,12 +155,12 @@ def schedule_id(schedule_id: UUID) -> str:
     return f"{SCHEDULE_PREFIX}{schedule_id}"
 
 
-def schedule_of(temporal_id: str) -> UUID:
+def parse_schedule_id(temporal_id: str) -> UUID:
     """Extract the schedule's UUID from its Temporal id."""
     return UUID(temporal_id.removeprefix(SCHEDULE_PREFIX))
 
 
-def fire_workflow_id(schedule_id: UUID) -> str:
+def firing_workflow_id(schedule_id: UUID) -> str:
     """Return the workflow id prefix of a schedule's firings. Temporal appends the nominal time."""
     return f"{SCHEDULE_PREFIX}{schedule_id}/fire"
 
@@ -219,12 +219,12 @@ def step_subject(run_id: UUID, step_id: str) -> str:
     return f"{RUN_PREFIX}{run_id}/{step_id}"
 
 
-def id_in(subject: str) -> UUID:
+def parse_subject_id(subject: str) -> UUID:
     """Extract the id from a subject of the form `kind/id`."""
     return UUID(subject.rpartition("/")[2])
 
 
-def integration_of(workflow_id: str) -> UUID:
+def parse_integration_id(workflow_id: str) -> UUID:
     """Extract the integration's id from the id of its delivery workflow."""
     return UUID(workflow_id.removeprefix(DELIVER_PREFIX))
 

@@ -8,16 +8,16 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-USEFUL_PER_S: Final = 50
+DEFAULT_SHARE_PER_S: Final = 50
 """A rate that is enough for most jobs. Higher limits are split among several jobs."""
 
-MOST_SHARES: Final = 16
+MAX_SHARES: Final = 16
 """Maximum number of jobs that share one limit at a time."""
 
 MAX_RATE: Final = 1_000_000
 """The highest configurable limit, per second."""
 
-PACED: Final = frozenset(
+RATE_LIMITED_TOOLS: Final = frozenset(
     {
         *("dnsprobe", "portprobe", "webprobe", "webcrawl", "webcheck"),
         *("naabu", "httpx", "nuclei", "katana", "nmap"),
@@ -25,37 +25,37 @@ PACED: Final = frozenset(
 )
 """Tools that can be limited to a share."""
 
-SILENT: Final = frozenset({"subfinder", "noop"})
+PASSIVE_TOOLS: Final = frozenset({"subfinder", "noop"})
 """Tools that send nothing to their target. Tools in neither set cannot run under a rate limit."""
 
 
 @dataclass(slots=True)
-class Rate:
+class RateBudget:
     """A rate limit and the part of it that is already allocated."""
 
     per_second: int
     used: int = 0
 
     @property
-    def left(self) -> int:
+    def remaining(self) -> int:
         """The unallocated rate, per second."""
         return max(0, self.per_second - self.used)
 
-    def share(self, need: int = 1) -> int:
+    def share(self, min_share: int = 1) -> int:
         """Return the share that this limit allows the next job, or 0 if the job must wait.
 
         The share is at least `min_share`, unless the whole limit is lower.
         """
-        share = min(self.left, max(USEFUL_PER_S, -(-self.per_second // MOST_SHARES), need))
-        return share if share >= min(need, self.per_second) else 0
+        share = min(self.remaining, max(DEFAULT_SHARE_PER_S, -(-self.per_second // MAX_SHARES), min_share))
+        return share if share >= min(min_share, self.per_second) else 0
 
 
-class Division:
+class RateAllocator:
     """An allocator of shares from several limits, for jobs that each need `min_share` per second."""
 
-    def __init__(self, rates: Mapping[Hashable, Rate], need: int = 1) -> None:
+    def __init__(self, rates: Mapping[Hashable, RateBudget], min_share: int = 1) -> None:
         self._rates = rates
-        self._need = need
+        self._min_share = min_share
 
     def covers(self, keys: Sequence[Hashable]) -> bool:
         """Return whether any of the keys has a limit."""
@@ -63,9 +63,11 @@ class Division:
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
         """Return the share available to a job with these keys: None if unlimited, 0 if it must wait."""
-        return min((self._rates[key].share(self._need) for key in keys if key in self._rates), default=None)
+        return min(
+            (self._rates[key].share(self._min_share) for key in keys if key in self._rates), default=None
+        )
 
-    def give(self, keys: Sequence[Hashable]) -> int | None:
+    def allocate(self, keys: Sequence[Hashable]) -> int | None:
         """Compute a job's `share` and subtract it from every limit that applies."""
         share = self.share(keys)
         for key in keys:
@@ -73,20 +75,20 @@ class Division:
                 self._rates[key].used += share
         return share
 
-    def full(self) -> list[Hashable]:
+    def exhausted_keys(self) -> list[Hashable]:
         """Return the keys whose limits cannot fit another job."""
-        return [key for key, rate in self._rates.items() if rate.share(self._need) == 0]
+        return [key for key, rate in self._rates.items() if rate.share(self._min_share) == 0]
 
 
-class Spacing:
+class RequestSpacer:
     """A scheduler that spaces a job's packets or requests evenly and never allows a burst."""
 
     def __init__(self, per_second: float) -> None:
-        self._apart_s = 1.0 / per_second
+        self._interval_s = 1.0 / per_second
         self._next = float("-inf")
 
     def wait_s(self, now: float) -> float:
         """Reserve the next send time and return the seconds until then."""
         at = max(now, self._next)
-        self._next = at + self._apart_s
+        self._next = at + self._interval_s
         return at - now

@@ -18,23 +18,23 @@ def is_reference(value: object) -> bool:
     return isinstance(name, str) and 1 <= len(name) <= MAX_SECRET_NAME
 
 
-def names_in(value: object) -> frozenset[str]:
+def find_secret_names(value: object) -> frozenset[str]:
     """Return the names of all secrets referenced at any depth."""
     found: set[str] = set()
-    left = [value]
-    while left:
-        each = left.pop()
-        if isinstance(each, Mapping):
-            if is_reference(each):
-                found.add(str(each[REFERENCE]))
+    stack = [value]
+    while stack:
+        element = stack.pop()
+        if isinstance(element, Mapping):
+            if is_reference(element):
+                found.add(str(element[REFERENCE]))
             else:
-                left += each.values()
-        elif isinstance(each, list):
-            left += each
+                stack += element.values()
+        elif isinstance(element, list):
+            stack += element
     return frozenset(found)
 
 
-def resolved(value: object, secrets: Mapping[str, str]) -> object:
+def resolve_references(value: object, secrets: Mapping[str, str]) -> object:
     """Return a copy with each reference replaced by its secret. Unknown references are left in place.
 
     The recursion is bounded because options come from parsed JSON.
@@ -42,7 +42,7 @@ def resolved(value: object, secrets: Mapping[str, str]) -> object:
     if isinstance(value, Mapping):
         if is_reference(value):
             return secrets.get(str(value[REFERENCE]), value)
-        return {key: resolved(each, secrets) for key, each in value.items()}
+        return {key: resolve_references(element, secrets) for key, element in value.items()}
     if isinstance(value, list):
-        return [resolved(each, secrets) for each in value]
+        return [resolve_references(element, secrets) for element in value]
     return value

@@ -12,7 +12,7 @@ VerbT = TypeVar("VerbT", bound=StrEnum)
 
 
 @dataclass(frozen=True, slots=True)
-class Machine(Generic[StatusT, VerbT]):
+class StateMachine(Generic[StatusT, VerbT]):
     """A transition table that maps a status and a verb to the next status."""
 
     name: str
@@ -31,10 +31,10 @@ class Machine(Generic[StatusT, VerbT]):
         except KeyError as error:
             raise ImpossibleTransition(f"Cannot {verb} a {self.name} with status {status}.") from error
 
-    def sources_of(self, verb: VerbT) -> tuple[StatusT, ...]:
+    def source_statuses(self, verb: VerbT) -> tuple[StatusT, ...]:
         """Return the statuses that allow `verb`, in declaration order, for guarding conditional writes."""
         return tuple(status for status, v in self.transitions if v is verb)
 
-    def target_of(self, verb: VerbT) -> StatusT:
+    def target_status(self, verb: VerbT) -> StatusT:
         """Return the status that `verb` leads to. A test checks that each verb has exactly one."""
         return next(target for (_, v), target in self.transitions.items() if v is verb)

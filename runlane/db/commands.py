@@ -196,7 +196,7 @@ def _command(row: Record) -> Command:
     if row["run_id"] is not None:
         run = OpenRun(row["run_id"], workspace_id, row["summary"], row["run_kind"])
     kind, workflow_id = CommandKind(row["kind"]), row["workflow_id"]
-    schedule_id = names.schedule_of(workflow_id) if kind is CommandKind.SCHEDULE else None
+    schedule_id = names.parse_schedule_id(workflow_id) if kind is CommandKind.SCHEDULE else None
     return Command(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
 
 

@@ -3,15 +3,15 @@ from typing import TypeVar
 
 from sqlalchemy import FromClause
 
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.db.query import Condition, inline
 
 StatusT = TypeVar("StatusT", bound=StrEnum)
 VerbT = TypeVar("VerbT", bound=StrEnum)
 
 
-def source_statuses_sql(machine: Machine[StatusT, VerbT], verb: VerbT) -> str:
-    return ", ".join(f"'{status}'" for status in machine.sources_of(verb))
+def source_statuses_sql(machine: StateMachine[StatusT, VerbT], verb: VerbT) -> str:
+    return ", ".join(f"'{status}'" for status in machine.source_statuses(verb))
 
 
 def status_in(table: FromClause, *statuses: StrEnum) -> Condition:

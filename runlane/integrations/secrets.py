@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.core.crypto import Keyring, Sealed
+from runlane.core.crypto import EncryptedValue, Keyring
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Record
 
@@ -129,7 +129,7 @@ async def open_secrets(conn: Connection, place: Place, keyring: Keyring) -> Open
         Defect: `secret.broken`.
     """
     rows = await conn.fetch(_READ, place.integration_id)
-    found = {row["name"]: keyring.open(_sealed(row), str(place)) for row in rows}
+    found = {row["name"]: keyring.decrypt(_sealed(row), str(place)) for row in rows}
     signing = [found.pop(row["name"]) for row in rows if row["name"].startswith(SIGNING)]
     return Opened(found, tuple(signing))
 
@@ -153,10 +153,10 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
         Defect: `secret.broken`.
     """
     total = 0
-    while rows := await conn.fetch(_OLD, keyring.newest, ROTATED_AT_ONCE):
+    while rows := await conn.fetch(_OLD, keyring.newest_key_id, ROTATED_AT_ONCE):
         places = [str(Place(row["workspace_id"], row["integration_id"])) for row in rows]
         renewed = [
-            keyring.seal(keyring.open(_sealed(row), place), place)
+            keyring.encrypt(keyring.decrypt(_sealed(row), place), place)
             for row, place in zip(rows, places, strict=True)
         ]
         of, called = [row["integration_id"] for row in rows], [row["name"] for row in rows]
@@ -166,13 +166,13 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
 
 
 async def _put(conn: Connection, place: Place, secrets: Mapping[str, str], keyring: Keyring) -> None:
-    sealed = [keyring.seal(value, str(place)) for value in secrets.values()]
+    sealed = [keyring.encrypt(value, str(place)) for value in secrets.values()]
     await conn.execute(_PUT, place.workspace_id, place.integration_id, list(secrets), *_columns(sealed))
 
 
-def _columns(sealed: Sequence[Sealed]) -> tuple[list[str], list[bytes], list[bytes]]:
+def _columns(sealed: Sequence[EncryptedValue]) -> tuple[list[str], list[bytes], list[bytes]]:
     return [s.key_id for s in sealed], [s.nonce for s in sealed], [s.ciphertext for s in sealed]
 
 
-def _sealed(row: Record) -> Sealed:
-    return Sealed(row["key_id"], row["nonce"], row["ciphertext"])
+def _sealed(row: Record) -> EncryptedValue:
+    return EncryptedValue(row["key_id"], row["nonce"], row["ciphertext"])

@@ -11,7 +11,7 @@ from uuid import UUID
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
@@ -158,7 +158,7 @@ async def save_rule(conn: Connection, wanted: NewRule, audit: AuditContext) -> M
         Conflict: `notification.too_many_rules`.
     """
     workspace_id = wanted.workspace_id
-    check_given_name(wanted.name)
+    validate_resource_name(wanted.name)
     _check_types(wanted.types)
     if wanted.target_id and wanted.group is not None:
         detail = "a rule is about one target, one group, or all of the workspace"

@@ -10,7 +10,7 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from runlane.core.rate import Spacing
+from runlane.core.rate import RequestSpacer
 from runlane.probes.job import BadInput, Options, ProbeTarget, Refused
 from runlane.probes.resolver import Resolver
 from runlane.tools.addresses import is_allowed, parse_address
@@ -28,7 +28,7 @@ class Egress:
         self._is_bound = options.is_bound
         self._denied = options.denied
         self._resolver = Resolver(options.resolver)
-        self._spacing = Spacing(options.rate_per_s) if options.rate_per_s else None
+        self._spacing = RequestSpacer(options.rate_per_s) if options.rate_per_s else None
 
     async def address_of(self, target: ProbeTarget) -> str | None:
         """Where to connect for a target: its address if known, else the first that its host resolves to.

@@ -16,7 +16,7 @@ from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import check_version
@@ -105,7 +105,7 @@ async def create_project(
         Invalid: `name.ambiguous`; `project.rules`, with everything that is wrong with them.
         Conflict: `project.duplicate`, the name is taken; `project.too_many`.
     """
-    check_given_name(name)
+    validate_resource_name(name)
     kept = await _checked(conn, workspace_id, rules)
     await locks.lock(conn, f"projects/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_PROJECTS:
@@ -131,7 +131,7 @@ async def edit_project(
     row = await _hold(conn, workspace_id, project_id)
     check_version("project", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
-    check_given_name(name)
+    validate_resource_name(name)
     await locks.lock(conn, f"projects/{workspace_id}")
     await _check_name(conn, workspace_id, name, project_id)
     (row,) = await conn.fetch(_RENAME, workspace_id, project_id, name)

@@ -14,7 +14,7 @@ from temporalio import activity
 
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
-from runlane.core.secret_refs import resolved
+from runlane.core.secret_refs import resolve_references
 from runlane.protocol import Claimed, Member
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
@@ -207,7 +207,9 @@ class BatchWork:
         return BatchSpec(
             tool=tool,
             jobs=claimed.jobs,
-            options={name: resolved(value, claimed.secrets) for name, value in claimed.options.items()},
+            options={
+                name: resolve_references(value, claimed.secrets) for name, value in claimed.options.items()
+            },
             told=claimed.options,
             mark=f"{self._host.worker_id}/{self._batch.dispatch_id}",
             limits=self._host.limits,

@@ -208,7 +208,7 @@ def new_backoff(most: timedelta = _BACKOFF_MOST) -> Backoff:
 
     Spread widely: a fleet of workers loses its API at the same moment.
     """
-    return Backoff(_BACKOFF_FIRST, most, spread=(0.5, 1.0))
+    return Backoff(_BACKOFF_FIRST, most, jitter=(0.5, 1.0))
 
 
 async def _body(answer: httpx2.Response) -> bytes:

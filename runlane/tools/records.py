@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
-from runlane.core.json_values import JsonValue, clean, clean_text
+from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalise_host
 from runlane.tools.urls import MalformedUrl, Url, parse_url
 
@@ -63,7 +63,7 @@ class Fields:
         Raises:
             MalformedRecord: it is not.
         """
-        cleaned = clean(raw)
+        cleaned = sanitize_json(raw)
         if not isinstance(cleaned, dict):
             raise MalformedRecord("a record is an object")
         return cls(cleaned)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from runlane.core.backoff import growing
+from runlane.core.backoff import exponential_delay
 from runlane.core.errors import RunlaneError
 
 BASE_DELAY: Final = timedelta(seconds=10)
@@ -83,7 +83,7 @@ def backoff(failures: int, seed: str, at_least: timedelta = timedelta(0)) -> tim
 
     The same `seed` gives the same pause; the id of the item keeps those apart that failed together.
     """
-    pause = growing(failures, BASE_DELAY, MAX_DELAY) * random.Random(seed).uniform(*_SPREAD)  # noqa: S311  # no secret
+    pause = exponential_delay(failures, BASE_DELAY, MAX_DELAY) * random.Random(seed).uniform(*_SPREAD)  # noqa: S311  # no secret
     return max(pause, min(at_least, MAX_ASKED_DELAY))
 
 

@@ -15,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
-from runlane.core.json_values import clean
+from runlane.core.json_values import sanitize_json
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.events import scrub_text
 from runlane.work.states import WorkStatus
@@ -35,7 +35,7 @@ def encode_provenance(value: Mapping[str, object]) -> str:
     Raises:
         Invalid: `work.provenance`, it is too large.
     """
-    text = encode_json(clean(dict(value)))
+    text = encode_json(sanitize_json(dict(value)))
     if len(text.encode()) > MAX_PROVENANCE_BYTES:
         fault = f"has more than {MAX_PROVENANCE_BYTES} bytes"
         raise Invalid(f"provenance {fault}", code="work.provenance", fields={"provenance": fault})
@@ -46,20 +46,20 @@ def encode_progress(value: Mapping[str, object] | None) -> str | None:
     """JSON text of what a handler says of its progress; what is too large says nothing."""
     if value is None:
         return None
-    text = encode_json(clean(dict(value)))
+    text = encode_json(sanitize_json(dict(value)))
     return text if len(text.encode()) <= MAX_PROGRESS_BYTES else None
 
 
 def clean_error(error: str) -> str:
     """The error as it is kept: what looks like a credential masked, cut, storable. Never empty."""
-    text = clean(scrub_text(error)[:MAX_ERROR_CHARS])
+    text = sanitize_json(scrub_text(error)[:MAX_ERROR_CHARS])
     return str(text) or "no word"
 
 
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
     """The amounts that are numbers and can be added up for a long time."""
     return {
-        str(clean(str(name)))[:_MAX_AMOUNT_NAME]: amount
+        str(sanitize_json(str(name)))[:_MAX_AMOUNT_NAME]: amount
         for name, amount in list(usage.items())[:_MAX_AMOUNTS]
         if isinstance(amount, int | float) and abs(amount) < _MOST  # NaN is below nothing
     }

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from pydantic import ValidationError
 
 from runlane.core.errors import Invalid
-from runlane.core.json_values import find_losses
+from runlane.core.json_values import find_unstorable
 from runlane.work.effects import Checked
 from runlane.work.handlers import Handler, PayloadT
 from runlane.work.kinds import DOCUMENTED, Kind
@@ -131,7 +131,7 @@ def _as_json(name: str, payload: Payload | Mapping[str, object]) -> str:
     try:
         if isinstance(payload, Payload):
             payload = payload.model_dump(mode="json", exclude_unset=True)
-        if losses := dict(islice(find_losses(payload), MAX_FAULTS)):
+        if losses := dict(islice(find_unstorable(payload), MAX_FAULTS)):
             raise _misfit(name, {path[:_MAX_PATH]: loss for path, loss in losses.items()})
         text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         size = len(text.encode())

@@ -9,7 +9,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Final
 
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 
 
 class WorkStatus(StrEnum):
@@ -38,7 +38,7 @@ class WorkVerb(StrEnum):
     CANCEL = "cancel"
 
 
-WORK_ITEMS: Final = Machine(
+WORK_ITEMS: Final = StateMachine(
     name="work item",
     initial=WorkStatus.PENDING,
     terminal=frozenset({WorkStatus.DONE, WorkStatus.CANCELLED}),

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.crypto import Keyring, Sealed
+from runlane.core.crypto import EncryptedValue, Keyring
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
@@ -83,7 +83,7 @@ async def set_secret(
     await locks.lock(conn, f"secrets/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id, wanted.name) >= MAX_SECRETS:
         raise Conflict(f"a workspace has at most {MAX_SECRETS} secrets", code="secret.too_many")
-    sealed = keyring.seal(wanted.value, _place(wanted.workspace_id, wanted.name))
+    sealed = keyring.encrypt(wanted.value, _place(wanted.workspace_id, wanted.name))
     (row,) = await conn.fetch(
         _SET, wanted.workspace_id, wanted.name, sealed.key_id, sealed.nonce, sealed.ciphertext
     )
@@ -119,7 +119,7 @@ async def reveal(conn: Connection, keyring: Keyring, workspace_id: UUID, wanted:
         Defect: `secret.broken`.
     """
     rows = await conn.fetch(_SEALED, workspace_id, sorted(wanted))
-    values = {row["name"]: keyring.open(_sealed(row), _place(workspace_id, row["name"])) for row in rows}
+    values = {row["name"]: keyring.decrypt(_sealed(row), _place(workspace_id, row["name"])) for row in rows}
     return Revealed(values, sorted(frozenset(wanted) - values.keys()))
 
 
@@ -133,7 +133,7 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
         Defect: `secret.broken`.
     """
     total, after = 0, UUID(int=0)
-    while rows := await conn.fetch(_OLD, keyring.newest, after, ROTATED_AT_ONCE):
+    while rows := await conn.fetch(_OLD, keyring.newest_key_id, after, ROTATED_AT_ONCE):
         await _seal_anew(conn, keyring, rows)
         total, after = total + len(rows), rows[-1]["id"]
     return total
@@ -142,7 +142,7 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
 async def _seal_anew(conn: Connection, keyring: Keyring, rows: Sequence[Record]) -> None:
     places = [_place(row["workspace_id"], row["name"]) for row in rows]
     renewed = [
-        keyring.seal(keyring.open(_sealed(row), place), place)
+        keyring.encrypt(keyring.decrypt(_sealed(row), place), place)
         for row, place in zip(rows, places, strict=True)
     ]
     await conn.execute(
@@ -158,8 +158,8 @@ def _place(workspace_id: UUID, name: str) -> str:
     return f"{workspace_id}/{name}"
 
 
-def _sealed(row: Record) -> Sealed:
-    return Sealed(row["key_id"], row["nonce"], row["ciphertext"])
+def _sealed(row: Record) -> EncryptedValue:
+    return EncryptedValue(row["key_id"], row["nonce"], row["ciphertext"])
 
 
 async def _say(

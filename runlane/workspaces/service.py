@@ -8,7 +8,7 @@ from uuid import UUID
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import commands, locks
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, envelope
@@ -28,7 +28,7 @@ async def create_workspace(conn: Connection, name: str, networks: Sequence[str] 
     if not 1 <= len(name) <= 200 or not name.isprintable():
         detail = "a name has 1 to 200 printable characters"
         raise Invalid(detail, code="workspace.name", fields={"name": detail})
-    check_given_name(name)
+    validate_resource_name(name)
     cidrs = _parse(networks)
     # One maker of a name at a time: there is no unique index that would say no to the second.
     await locks.lock(conn, f"workspace/{name}")

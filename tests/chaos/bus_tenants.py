@@ -113,7 +113,7 @@ async def _furnish(
         events=listens_to,
         signing_key=new_key(),
     )
-    keyring = Keyring.of(platform.settings.secret_key_texts)
+    keyring = Keyring.from_passphrases(platform.settings.secret_key_texts)
     connected = await integration_service.connect(conn, wanted, keyring, AuditContext())
     await project_service.create_project(
         conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], AuditContext()

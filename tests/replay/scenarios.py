@@ -309,7 +309,7 @@ async def _handed_over(world: RunWorld) -> Played:
             WorkLaneInput(lane, most=1),
             id=names.work_lane_workflow_id(lane),
             task_queue=names.CORE_QUEUE,
-            start_signal=names.PUMP_SIGNAL,
+            start_signal=names.POLL_SIGNAL,
             start_signal_args=[queue],
         )
 

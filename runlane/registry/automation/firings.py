@@ -182,7 +182,7 @@ async def fire_now(
     if schedule is None:
         raise NotFound("no such schedule", code="schedule.not_found")
     due_at = await conn.fetchval("SELECT clock_timestamp()")
-    workflow_id = f"{names.fire_workflow_id(schedule_id)}-{due_at.isoformat()}"
+    workflow_id = f"{names.firing_workflow_id(schedule_id)}-{due_at.isoformat()}"
     asked = Fire(schedule_id, due_at, workflow_id, audit.name or "somebody")
     fired = await _decide(conn, schedule, timing_of(schedule["spec"], schedule_id), asked)
     row = await _record(conn, schedule, asked, fired)

@@ -17,7 +17,7 @@ from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.commands import write_schedule
 from runlane.db.connection import Connection, Record
@@ -132,7 +132,7 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, audit: AuditCon
         Conflict: `schedule.duplicate`, the name is taken; `schedule.too_many`.
     """
     now = await conn.fetchval(_NOW)
-    check_given_name(wanted.name)
+    validate_resource_name(wanted.name)
     run = await _checked(conn, wanted, now)
     await locks.lock(conn, f"schedules/{wanted.workspace_id}")
     if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_SCHEDULES:
@@ -172,7 +172,7 @@ async def edit_schedule(
     wanted = NewSchedule(
         workspace_id, edit.name or row["name"], {**row["run"], **edit.run}, {**row["spec"], **edit.spec}
     )
-    check_given_name(wanted.name)
+    validate_resource_name(wanted.name)
     run = await _checked(conn, wanted, now)
     await locks.lock(conn, f"schedules/{workspace_id}")
     if await conn.fetchval(_IS_TAKEN, workspace_id, wanted.name, schedule_id):

@@ -26,7 +26,7 @@ from pydantic import (
     model_validator,
 )
 
-from runlane.core.documents import Unreadable, load_document
+from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
@@ -437,7 +437,7 @@ def load_definition(source: bytes | str | Mapping[str, object]) -> Mapping[str, 
         return source
     try:
         return load_document(source, "a definition", MAX_SOURCE_BYTES)
-    except Unreadable as error:
+    except DocumentError as error:
         raise Invalid(f"The definition is not valid: {error}", code="definition.invalid") from error
 
 

@@ -16,7 +16,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.core.secret_refs import names_in
+from runlane.core.secret_refs import find_secret_names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -189,7 +189,7 @@ async def require_secrets(conn: Connection, workspace_id: UUID, definition: Defi
     Raises:
         Invalid: `secret.unknown`, with every step that refers to one that is not.
     """
-    wanted = {step.step_id: names_in(step.config) for step in definition.steps}
+    wanted = {step.step_id: find_secret_names(step.config) for step in definition.steps}
     if not (every := frozenset().union(*wanted.values())):
         return
     known = {row["name"] for row in await conn.fetch(_NAMES, workspace_id, sorted(every))}

@@ -11,7 +11,7 @@ from sqlalchemy import select
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -127,7 +127,7 @@ async def save_definition(
         Invalid: `name.ambiguous`, `config_profile.unknown`.
         Conflict: `definition.builtin`, the name is one of ours; `definition.too_many`.
     """
-    check_given_name(definition.name)
+    validate_resource_name(definition.name)
     await with_profiles(conn, workspace_id, definition)
     if definition.name in BUILTIN:
         raise Conflict("a built-in definition has this name", code="definition.builtin")

@@ -92,7 +92,7 @@ class Admitted:
 
 _OPEN = f"""
 UPDATE run_steps
-SET status = '{STEPS.target_of(StepVerb.OPEN)}', opened_at = clock_timestamp(),
+SET status = '{STEPS.target_status(StepVerb.OPEN)}', opened_at = clock_timestamp(),
   scope_as_of = coalesce($3, clock_timestamp())
 WHERE run_id = $1 AND step_id = $2 AND {step_may(StepVerb.OPEN)}
 """

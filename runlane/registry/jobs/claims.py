@@ -17,7 +17,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import NotFound
-from runlane.core.secret_refs import names_in
+from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -127,7 +127,7 @@ WITH batch AS MATERIALIZED (
   FOR UPDATE OF j SKIP LOCKED
 ), claimed AS (
   UPDATE jobs
-  SET status = '{JOBS.target_of(JobVerb.CLAIM)}', attempt = attempt + 1, worker_id = $2,
+  SET status = '{JOBS.target_status(JobVerb.CLAIM)}', attempt = attempt + 1, worker_id = $2,
       picked_at = clock_timestamp()
   FROM eligible
   WHERE jobs.id = eligible.id
@@ -305,7 +305,7 @@ async def with_secrets(
         Unavailable: `secret.no_key`; the claim is undone, and the jobs wait uncharged.
         Defect: `secret.broken`.
     """
-    wanted = names_in(answer.options)
+    wanted = find_secret_names(answer.options)
     if not (wanted and answer.jobs):
         return answer
     workspace_id = await conn.fetchval(

@@ -72,7 +72,7 @@ WITH held AS (
   WHERE job_attempts.job_id = held.id AND job_attempts.attempt = held.attempt
 )
 UPDATE jobs
-SET status = '{JOBS.target_of(JobVerb.RELEASE)}', due_at = coalesce(held.due_at, clock_timestamp()),
+SET status = '{JOBS.target_status(JobVerb.RELEASE)}', due_at = coalesce(held.due_at, clock_timestamp()),
   dispatch_id = NULL, worker_id = NULL, picked_at = NULL
 FROM held
 WHERE jobs.id = held.id

@@ -4,17 +4,17 @@ from typing import Any, Final
 
 from sqlalchemy import FromClause
 
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.db.query import Condition
 from runlane.db.status_guards import source_statuses_sql, status_in
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, JobVerb, RunVerb, StepVerb
 
-_MACHINES: Final[dict[type, Machine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}
+_MACHINES: Final[dict[type, StateMachine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}
 
 
 def status_allows(table: FromClause, verb: JobVerb | StepVerb | RunVerb) -> Condition:
     """Build the Core condition that a job, step or run is in a status that allows `verb`."""
-    return status_in(table, *_MACHINES[type(verb)].sources_of(verb))
+    return status_in(table, *_MACHINES[type(verb)].source_statuses(verb))
 
 
 def job_may(verb: JobVerb, alias: str = "jobs") -> str:

@@ -1,7 +1,7 @@
 from datetime import timedelta
 from typing import Final
 
-from runlane.core.backoff import growing
+from runlane.core.backoff import exponential_delay
 
 UNCLAIMED_DELAY: Final = timedelta(seconds=5)
 """How long a job waits of which nobody took anything: its batch ended without a claim, or the claim was given
@@ -18,7 +18,7 @@ def retry_delay(failures: int, jitter: float) -> timedelta:
 
     `jitter` is drawn by the caller from [-1, 1].
     """
-    return growing(failures, _RETRY_BASE, _RETRY_CAP) * (1 + _JITTER * jitter)
+    return exponential_delay(failures, _RETRY_BASE, _RETRY_CAP) * (1 + _JITTER * jitter)
 
 
 def release_delay(free_attempts: int) -> timedelta:

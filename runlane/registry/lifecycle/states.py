@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Final
 
 from runlane.core.errors import ImpossibleTransition
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 
 
@@ -38,7 +38,7 @@ class JobVerb(StrEnum):
     RETRY = "retry"  # the tool failed and budget is left
 
 
-JOBS: Final = Machine(
+JOBS: Final = StateMachine(
     name="job",
     initial=JobStatus.PENDING,
     terminal=frozenset({JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.CANCELLED, JobStatus.SKIPPED}),
@@ -77,7 +77,7 @@ class StepVerb(StrEnum):
     CANCEL = "cancel"
 
 
-STEPS: Final = Machine(
+STEPS: Final = StateMachine(
     name="step",
     initial=StepStatus.WAITING,
     terminal=frozenset(
@@ -113,7 +113,7 @@ class RunVerb(StrEnum):
     CANCEL = "cancel"
 
 
-RUNS: Final = Machine(
+RUNS: Final = StateMachine(
     name="run",
     initial=RunStatus.ACCEPTED,
     terminal=frozenset({RunStatus.COMPLETED, RunStatus.FAILED, RunStatus.CANCELLED}),

@@ -50,7 +50,7 @@ WITH doomed AS (
   {lock}
 )
 UPDATE jobs
-SET status = '{JOBS.target_of(JobVerb.SKIP)}', completed_at = clock_timestamp(), reason = $2,
+SET status = '{JOBS.target_status(JobVerb.SKIP)}', completed_at = clock_timestamp(), reason = $2,
   dispatch_id = NULL
 FROM doomed
 WHERE jobs.id = doomed.id AND jobs.workspace_id = doomed.workspace_id

@@ -27,7 +27,7 @@ from uuid import UUID
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.rate import PACED, SILENT, Division, Rate
+from runlane.core.rate import PASSIVE_TOOLS, RATE_LIMITED_TOOLS, RateAllocator, RateBudget
 from runlane.db import commands, locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -68,7 +68,7 @@ async def require_time(conn: Connection, workspace_id: UUID, run_id: UUID, defin
 def _faults(definition: Definition, lowest: int) -> Iterator[tuple[str, str]]:
     for step in definition.steps:
         need = need_per_s(step.tool_id, step.config)
-        if step.tool_id in PACED and need > lowest:
+        if step.tool_id in RATE_LIMITED_TOOLS and need > lowest:
             yield f"jobs.{step.step_id}", _told(step, lowest, need)
 
 
@@ -290,7 +290,7 @@ UNPACED: Final = "rate_unsupported"
 
 def apply_in(workspace: str, tool: str) -> str:
     """SQL: whether rates count for jobs of a tool (expressions)."""
-    silent = ", ".join(f"'{each}'" for each in sorted(SILENT))
+    silent = ", ".join(f"'{each}'" for each in sorted(PASSIVE_TOOLS))
     return f"""({tool} NOT IN ({silent})
        AND EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace}))"""
 
@@ -378,7 +378,7 @@ class Room:
     """What the rates of a workspace leave, for a tool."""
 
     workspace_id: UUID
-    rates: dict[Hashable, Rate] = field(default_factory=dict)
+    rates: dict[Hashable, RateBudget] = field(default_factory=dict)
     of_each_target: int | None = None
     """Rate of the platform: for every target."""
     is_paced: bool = True
@@ -392,32 +392,34 @@ class Room:
         """What has a rate that covers a job."""
         target_id = job["target_id"]
         if self.of_each_target is not None and target_id is not None:
-            self.rates.setdefault(target_id, Rate(self.of_each_target))
+            self.rates.setdefault(target_id, RateBudget(self.of_each_target))
         return [target_id, job["network_id"], self.workspace_id]
 
     def reserve(self) -> None:
         """Leaves nothing to the step that asks of what another one has its turn at."""
         for key in self.turn.keys if self.turn is not None and self.turn.is_first else ():
             if self.of_each_target is not None and key != self.workspace_id:
-                self.rates.setdefault(key, Rate(self.of_each_target))
+                self.rates.setdefault(key, RateBudget(self.of_each_target))
             if key in self.rates:
                 self.rates[key].used = self.rates[key].per_second
 
     @property
-    def division(self) -> Division:
+    def division(self) -> RateAllocator:
         """What may be given out."""
-        return Division(self.rates, self.need)
+        return RateAllocator(self.rates, self.need)
 
     def closed(self) -> list[UUID]:
         """Targets and networks, or the workspace, of which no job may begin now."""
-        return [key for key in self.division.full() if isinstance(key, UUID)] if self.is_paced else []
+        return (
+            [key for key in self.division.exhausted_keys() if isinstance(key, UUID)] if self.is_paced else []
+        )
 
     def fitting(self, rows: Sequence[Record]) -> list[Record]:
         """Those of these jobs that may begin together, in their order."""
         if not self.is_paced:
             return list(rows)
         division = self.division
-        return [row for row in rows if division.give(self.keys_of(row)) != 0]
+        return [row for row in rows if division.allocate(self.keys_of(row)) != 0]
 
 
 async def room_of(
@@ -427,7 +429,7 @@ async def room_of(
 
     `step`: the run and the step whose jobs ask; it says how much they need.
     """
-    room = Room(workspace_id, is_paced=tool_id in PACED)
+    room = Room(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
         room.need = need_per_s(tool_id, await conn.fetchval(_CONFIG, *step))
         room.turn = await turn_of(conn, workspace_id, step)
@@ -436,7 +438,7 @@ async def room_of(
         if row["workspace_id"] is None:
             room.of_each_target = row["per_second"]
         else:
-            room.rates[row["target_id"] or row["network_id"] or workspace_id] = Rate(row["per_second"])
+            room.rates[row["target_id"] or row["network_id"] or workspace_id] = RateBudget(row["per_second"])
             targets += [row["target_id"]] if row["target_id"] else []
     for target_id in targets if room.of_each_target else ():
         rate = room.rates[target_id]
@@ -451,7 +453,7 @@ async def room_of(
         only = step if room.turn is not None and room.turn.step == step else (None, None)
         for row in await conn.fetch(_ASKING, workspace_id, *only):
             for _ in range(row["jobs"]):
-                if not division.give(room.keys_of(row)):
+                if not division.allocate(room.keys_of(row)):
                     break
     return room
 
@@ -483,7 +485,7 @@ async def share_out(
     for job_id, of in keys.items():
         if len(shares) == most:
             break
-        share = division.give(of)
+        share = division.allocate(of)
         if share == 0:
             held.append(job_id)
         else:
@@ -534,7 +536,7 @@ async def uses_of(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUs
         "SELECT EXISTS (SELECT FROM rates WHERE workspace_id = $1 OR workspace_id IS NULL)", workspace_id
     ):
         return {}
-    room = await room_of(conn, workspace_id, next(iter(PACED)), asking=False)
+    room = await room_of(conn, workspace_id, next(iter(RATE_LIMITED_TOOLS)), asking=False)
     closed = room.closed()
     said = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, closed)}
     return {

@@ -82,7 +82,7 @@ WITH doomed AS (
   {lock}
 )
 UPDATE jobs
-SET status = '{JOBS.target_of(JobVerb.CANCEL)}', completed_at = clock_timestamp(), reason = $1, cause = $2
+SET status = '{JOBS.target_status(JobVerb.CANCEL)}', completed_at = clock_timestamp(), reason = $1, cause = $2
 FROM doomed
 WHERE jobs.id = doomed.id
 RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, jobs.attempt,
@@ -109,12 +109,12 @@ WHERE job_id = ANY($1::uuid[]) AND ended_at IS NULL
 """
 
 _STEPS = f"""
-UPDATE run_steps SET status = '{STEPS.target_of(StepVerb.CANCEL)}', closed_at = clock_timestamp()
+UPDATE run_steps SET status = '{STEPS.target_status(StepVerb.CANCEL)}', closed_at = clock_timestamp()
 WHERE run_id = $1 AND {step_may(StepVerb.CANCEL)}
 """
 
 _CLOSE_STEP = f"""
-UPDATE run_steps SET status = '{STEPS.target_of(StepVerb.CANCEL)}', closed_at = clock_timestamp(),
+UPDATE run_steps SET status = '{STEPS.target_status(StepVerb.CANCEL)}', closed_at = clock_timestamp(),
   jobs_failed = (SELECT count(*) FROM jobs j
                  WHERE j.run_id = $1 AND j.step_id = $2 AND j.status = {FAILED} AND NOT {is_rerun("j")})
 WHERE run_id = $1 AND step_id = $2 AND {step_may(StepVerb.CANCEL)}
@@ -122,7 +122,7 @@ RETURNING jobs_total, jobs_failed
 """
 
 _CLOSE = f"""
-UPDATE job_histories SET status = '{RUNS.target_of(RunVerb.CANCEL)}', closed_at = clock_timestamp(),
+UPDATE job_histories SET status = '{RUNS.target_status(RunVerb.CANCEL)}', closed_at = clock_timestamp(),
   blocked_reason = NULL
 WHERE id = $1 AND {run_may(RunVerb.CANCEL)}
 """
@@ -162,7 +162,7 @@ async def cancel_run(
         Conflict: `run.closed`, it completed or failed before.
     """
     run = await _lock_run(conn, workspace_id, run_id)
-    if run["status"] == RUNS.target_of(RunVerb.CANCEL):
+    if run["status"] == RUNS.target_status(RunVerb.CANCEL):
         return CancelResult(run_id, 0)
     _require_open(run)
     await commands.nudge_runs(conn, [run_id])
@@ -197,10 +197,10 @@ async def cancel_step(conn: Connection, step: StepRef, audit: AuditContext = NOB
     found = await conn.fetchrow(_STEP, step.run_id, step.step_id)
     if found is None:
         raise NotFound("the run has no such step", code="step.not_found")
-    if found["status"] == STEPS.target_of(StepVerb.CANCEL):
+    if found["status"] == STEPS.target_status(StepVerb.CANCEL):
         return CancelResult(step.run_id, 0)
     _require_open(run)
-    if found["status"] not in STEPS.sources_of(StepVerb.CANCEL):
+    if found["status"] not in STEPS.source_statuses(StepVerb.CANCEL):
         raise Conflict(f"the step is {found['status']} already", code="step.closed")
     await commands.nudge_runs(conn, [step.run_id])
     wanted = _Wanted(AuditAction.STEP_CANCEL, CAUSE_STEP, audit, step.workspace_id, step.run_id, step.step_id)
@@ -228,7 +228,7 @@ async def cancel_job(
     job = await conn.fetchrow(_JOB, workspace_id, job_id)
     if job is None:
         raise NotFound("no such job", code="job.not_found")
-    cancelled = JOBS.target_of(JobVerb.CANCEL)
+    cancelled = JOBS.target_status(JobVerb.CANCEL)
     if job["status"] not in JOBS.terminal:
         await commands.nudge_runs(conn, [job["run_id"]])
         if await cancel_jobs(conn, workspace_id, [job_id], audit):

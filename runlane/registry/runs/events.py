@@ -64,8 +64,8 @@ FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
 """
 
-_SKIPPED: Final = f"'{JOBS.target_of(JobVerb.SKIP)}'"
-_CANCELLED: Final = f"'{JOBS.target_of(JobVerb.CANCEL)}'"
+_SKIPPED: Final = f"'{JOBS.target_status(JobVerb.SKIP)}'"
+_CANCELLED: Final = f"'{JOBS.target_status(JobVerb.CANCEL)}'"
 
 _ENDED: Final = f"""
 SELECT r.target_id, count(j.id)::int AS jobs,

@@ -363,7 +363,7 @@ RETURNING id
 """
 
 _BEAR: Final = f"""
-UPDATE jobs SET status = '{JOBS.target_of(JobVerb.CLAIM)}', attempt = 1, dispatch_id = $2,
+UPDATE jobs SET status = '{JOBS.target_status(JobVerb.CLAIM)}', attempt = 1, dispatch_id = $2,
   worker_id = a.worker_id, picked_at = clock_timestamp()
 FROM job_attempts a
 WHERE jobs.id = $1 AND a.job_id = $3 AND a.attempt = $4
@@ -390,7 +390,7 @@ WHERE r.id = $1 AND NOT EXISTS (
 """
 
 _START: Final = f"""
-UPDATE job_histories SET status = '{RUNS.target_of(RunVerb.START)}', started_at = clock_timestamp()
+UPDATE job_histories SET status = '{RUNS.target_status(RunVerb.START)}', started_at = clock_timestamp()
 WHERE id = $1
 RETURNING workspace_id, name, kind, hops
 """

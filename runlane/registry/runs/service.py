@@ -59,7 +59,7 @@ class RunRead:
 
 _START = f"""
 UPDATE job_histories
-SET status = '{RUNS.target_of(RunVerb.START)}', started_at = clock_timestamp(), nudged_at = NULL
+SET status = '{RUNS.target_status(RunVerb.START)}', started_at = clock_timestamp(), nudged_at = NULL
 WHERE id = $1 AND {run_may(RunVerb.START)}
 RETURNING workspace_id, name, kind, hops
 """
@@ -129,7 +129,7 @@ WHERE d.run_id = $1 AND d.workflow_id = $2 AND d.closed_at IS NULL
 _COUNTS = f"""
 SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,
        count(*) FILTER (WHERE status = {FAILED} AND NOT {is_rerun("j")}) AS failed,
-       count(*) FILTER (WHERE status = '{JOBS.target_of(JobVerb.CANCEL)}'
+       count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
                               AND cause IS DISTINCT FROM '{CAUSE_SCOPE}' AND NOT {is_rerun("j")}) AS cancelled
 FROM jobs j WHERE run_id = $1 AND step_id = $2
 """
@@ -148,13 +148,13 @@ WHERE run_id = $1 AND step_id = $2
 """
 
 _SKIP_STEPS = f"""
-UPDATE run_steps SET status = '{STEPS.target_of(StepVerb.SKIP)}', closed_at = clock_timestamp(),
+UPDATE run_steps SET status = '{STEPS.target_status(StepVerb.SKIP)}', closed_at = clock_timestamp(),
   jobs_failed = 0
 WHERE run_id = $1 AND step_id = ANY($2::text[]) AND {step_may(StepVerb.SKIP)}
 """
 
 _SKIP_JOBS = f"""
-UPDATE jobs SET status = '{JOBS.target_of(JobVerb.SKIP)}', completed_at = clock_timestamp(),
+UPDATE jobs SET status = '{JOBS.target_status(JobVerb.SKIP)}', completed_at = clock_timestamp(),
   reason = 'upstream_failed', dispatch_id = NULL
 WHERE run_id = $1 AND step_id = ANY($2::text[]) AND completed_at IS NULL AND {job_may(JobVerb.SKIP)}
 RETURNING id, workspace_id, step_id, tool_id, attempt
@@ -304,7 +304,7 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
 
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
     """Closes a run that has no live job; one that is closed already keeps its status."""
-    row = await conn.fetchrow(_CLOSE_RUN, run_id, RUNS.target_of(verb))
+    row = await conn.fetchrow(_CLOSE_RUN, run_id, RUNS.target_status(verb))
     if row is not None:
         leaves = EVENT_CATALOG.workflow.run
         ended = envelope(

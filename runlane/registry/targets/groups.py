@@ -14,7 +14,7 @@ from uuid import UUID
 from sqlalchemy import func, or_, select
 
 from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import check_version
@@ -131,7 +131,7 @@ async def create_group(
         Invalid: `name.ambiguous`, `targets.tags`.
         Conflict: `group.duplicate`, the name is taken; `group.too_many`.
     """
-    check_given_name(name)
+    validate_resource_name(name)
     rule = _rule(tags)
     await locks.lock(conn, f"groups/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_GROUPS:
@@ -156,7 +156,7 @@ async def edit_group(
     row = await _hold(conn, workspace_id, group_id)
     check_version("group", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
-    check_given_name(name)
+    validate_resource_name(name)
     rule = row["tags"] if edit.tags is None else _rule(edit.tags)
     await locks.lock(conn, f"groups/{workspace_id}")
     if await conn.fetchval(_IS_TAKEN, workspace_id, name, group_id):

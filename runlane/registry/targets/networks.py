@@ -17,7 +17,7 @@ from sqlalchemy.dialects.postgresql import ARRAY
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
-from runlane.core.names import check_given_name
+from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import check_version
@@ -139,7 +139,7 @@ async def create_network(
         Invalid: `name.ambiguous`, `network.cidr`, `network.cidrs`, `network.overlap`.
         Conflict: `network.duplicate`, the name is taken; `network.too_many`.
     """
-    check_given_name(name)
+    validate_resource_name(name)
     parsed = parse_cidrs(cidrs)
     await locks.lock(conn, f"networks/{workspace_id}")
     if await conn.fetchval(_COUNT, workspace_id) >= MAX_NETWORKS:
@@ -164,7 +164,7 @@ async def edit_network(
     row = await _hold(conn, workspace_id, network_id)
     check_version("network", current=row["version"], expected=edit.version)
     name = edit.name or row["name"]
-    check_given_name(name)
+    validate_resource_name(name)
     cidrs = row["cidrs"] if edit.cidrs is None else parse_cidrs(edit.cidrs)
     if outside := [each["value"] for each in await conn.fetch(_OUTSIDE, workspace_id, network_id, cidrs)]:
         raise Conflict(f"targets would be outside of it: {', '.join(outside)}", code="network.in_use")

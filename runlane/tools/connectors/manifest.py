@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, field_validator
 
-from runlane.core.documents import Unreadable, load_document
+from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.validation import StrictModel, to_invalid
 from runlane.tools import TOOLS, Category, FansOut, Shape, Tool, Toolset
@@ -240,7 +240,7 @@ def load_manifest(source: bytes | str) -> Mapping[str, object]:
     """
     try:
         return load_document(source, "a manifest", MAX_SOURCE_BYTES)
-    except Unreadable as error:
+    except DocumentError as error:
         fields = {"manifest": str(error)}
         raise Invalid("The manifest cannot be parsed.", code="connector.invalid", fields=fields) from error
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import orjson
 
-from runlane.core.json_values import clean
+from runlane.core.json_values import sanitize_json
 from runlane.tools.adapters.adapter import Conclusion, Ended, Raw, ToolJob
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import Options
@@ -89,5 +89,5 @@ def _sound(coverage: object) -> Mapping[str, object] | None:
 
 def _cleaned(said: dict[str, object]) -> Mapping[str, object]:
     """An object of a container, within the depth that is written and taken everywhere."""
-    cleaned = clean(said)
+    cleaned = sanitize_json(said)
     return cleaned if isinstance(cleaned, dict) else {}

@@ -224,7 +224,7 @@ def end_what_was_started() -> None:
     except ChildProcessError:
         return
     kill_descendants()  # one with an environment of its own has no mark
-    kill_marked(names.WORK_MARK, os.environ.get(names.WORK_MARK, ""))
+    kill_marked(names.HANDLER_MARKER_ENV, os.environ.get(names.HANDLER_MARKER_ENV, ""))
 
 
 def take_channel() -> Channel:

@@ -70,7 +70,7 @@ class Child(asyncio.SubprocessProtocol):
                 stderr=None,
                 start_new_session=True,
                 env={name: value for name, value in os.environ.items() if not name.startswith(_OURS)}
-                | {names.WORK_MARK: child.mark},
+                | {names.HANDLER_MARKER_ENV: child.mark},
             )
         except (OSError, RuntimeError) as error:  # no memory, no process, no thread that waits for it
             raise Unavailable("a process for handlers cannot be made", code="work.child") from error
@@ -129,7 +129,7 @@ class Child(asyncio.SubprocessProtocol):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
         await asyncio.wait({self._exited}, timeout=_DEATH_S)
-        kill_marked(names.WORK_MARK, self.mark)
+        kill_marked(names.HANDLER_MARKER_ENV, self.mark)
         code = self._transport.get_returncode()
         self._transport.close()
         if code is None:

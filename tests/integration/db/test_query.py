@@ -195,7 +195,7 @@ def test_statement_cache_is_bounded() -> None:
 def test_status_guards_have_no_parameters() -> None:
     for verb in JobVerb:
         (sql,) = query.to_sql(status_allows(samples, verb))
-        assert {status for status in JobStatus if f"'{status}'" in sql} == set(JOBS.sources_of(verb))
+        assert {status for status in JobStatus if f"'{status}'" in sql} == set(JOBS.source_statuses(verb))
 
 
 async def test_status_guard_uses_a_partial_index(conn: Connection) -> None:

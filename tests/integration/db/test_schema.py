@@ -6,7 +6,7 @@ from typing import Any, get_args
 import pytest
 
 from api.inventory import schemas as inventory_schemas
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
 from runlane.events.payloads import FindingSeverity
@@ -20,7 +20,11 @@ from runlane.work.states import ENDED, WorkStatus
 
 pytestmark = pytest.mark.integration
 
-TABLES: list[tuple[str, Machine[Any, Any]]] = [("jobs", JOBS), ("run_steps", STEPS), ("job_histories", RUNS)]
+TABLES: list[tuple[str, StateMachine[Any, Any]]] = [
+    ("jobs", JOBS),
+    ("run_steps", STEPS),
+    ("job_histories", RUNS),
+]
 
 
 async def checks(pool: Pool, table: str) -> list[str]:
@@ -37,7 +41,7 @@ def literals(definition: str) -> set[str]:
 
 @pytest.mark.parametrize(("table", "machine"), TABLES, ids=[name for name, _ in TABLES])
 async def test_check_constraints_list_the_states_of_the_machine(
-    pool: Pool, table: str, machine: Machine[Any, Any]
+    pool: Pool, table: str, machine: StateMachine[Any, Any]
 ) -> None:
     found = [literals(check) for check in await checks(pool, table)]
 

@@ -123,7 +123,7 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
     stored = await pool.fetch("SELECT string_agg(t::text, '') AS all FROM integrations t")
     assert SECRET not in stored[0]["all"]
     async with pool.acquire() as conn:
-        keyring = Keyring.of(api.settings.secret_key_texts)
+        keyring = Keyring.from_passphrases(api.settings.secret_key_texts)
         left = await open_secrets(conn, _place(caller, made), keyring)
     assert left.secrets == {}
     assert left.signing == (made["signing_key"],)
@@ -156,7 +156,7 @@ async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rota
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     made = await connected(caller)
-    place, keyring = _place(caller, made), Keyring.of(api.settings.secret_key_texts)
+    place, keyring = _place(caller, made), Keyring.from_passphrases(api.settings.secret_key_texts)
     path = f"{PATH}/{made['id']}/rotate"
     rotated = [(await caller.http.post(path)).json()["signing_key"] for _ in range(2)]
     edited = await caller.http.patch(
@@ -179,10 +179,10 @@ async def test_keys_of_secrets_are_rotated_for_integrations_too(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     made = await connected(caller)
-    newer = Keyring.of(["newer " * 8, *api.settings.secret_key_texts])
+    newer = Keyring.from_passphrases(["newer " * 8, *api.settings.secret_key_texts])
     async with pool.acquire() as conn, conn.transaction():
         rotated = [await secrets.rotate(conn, newer) for _ in range(2)]
-        opened = await open_secrets(conn, _place(caller, made), Keyring.of(["newer " * 8]))
+        opened = await open_secrets(conn, _place(caller, made), Keyring.from_passphrases(["newer " * 8]))
 
     assert rotated == [2, 0]
     assert opened.secrets == {"header.X-Token": SECRET}

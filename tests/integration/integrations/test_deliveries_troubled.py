@@ -172,7 +172,7 @@ async def test_a_lost_key_fails_attempts_with_its_name_and_leaves_the_endpoint_a
         await ways.let_time_pass(hook)
         await ways.deliver(hook)
 
-    assert "is not among RUNLANE_SECRET_KEYS" in error
+    assert "Add it back to RUNLANE_SECRET_KEYS" in error
     assert paused > 0.9 * LONGEST_BREAK
     assert (await ways.states(hook))[1] == "delivered/1/200"
     assert "integration.delivery.failed" in await ways.told()
@@ -190,7 +190,10 @@ async def test_a_secret_that_was_changed_in_the_database_fails_attempts_and_show
 
     assert not served.received
     error = await pool.fetchval("SELECT error FROM deliveries")
-    assert error == "its secrets cannot be read: a secret is not what was stored there"
+    assert (
+        error
+        == "its secrets cannot be read: A stored secret failed its integrity check. Set the secret again."
+    )
 
 
 async def test_nothing_that_is_kept_of_a_delivery_shows_the_address_of_its_endpoint(

@@ -60,7 +60,7 @@ class Lane:
             WorkLaneInput(self.name, most=2),
             id=names.work_lane_workflow_id(self.name),
             task_queue=names.CORE_QUEUE,
-            start_signal=names.PUMP_SIGNAL,
+            start_signal=names.POLL_SIGNAL,
             start_signal_args=[queue],
         )
 

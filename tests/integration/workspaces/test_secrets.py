@@ -35,7 +35,9 @@ WITH_SECRET = {"run": "noop", "config": {"headers": {"Authorization": {"secret_r
 async def set_secret(pool: Pool, settings: Settings, workspace_id: UUID, value: str = VALUE) -> None:
     wanted = secrets.NewSecret(workspace_id, "site", value)
     async with pool.acquire() as conn, conn.transaction():
-        await secrets.set_secret(conn, wanted, Keyring.of(settings.secret_key_texts), AuditContext())
+        await secrets.set_secret(
+            conn, wanted, Keyring.from_passphrases(settings.secret_key_texts), AuditContext()
+        )
 
 
 async def everything_written(pool: Pool) -> str:
@@ -159,7 +161,7 @@ async def test_claim_gives_the_value_to_a_worker_of_the_workspace_and_rows_keep_
     own = await enrol(pool, workspace_id)
     shared = await enrol(pool, workspace_id, is_shared=True)
     dispatch_id = await dispatched(pool, workspace_id)
-    keyring = Keyring.of(settings.secret_key_texts)
+    keyring = Keyring.from_passphrases(settings.secret_key_texts)
 
     answers = []
     for host in (shared, own, own):  # the same task asks twice
@@ -208,7 +210,9 @@ async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
     async with pool.acquire() as conn:
         with pytest.raises(Unavailable, match="RUNLANE_SECRET_KEYS"):
             async with conn.transaction():
-                await with_secrets(conn, Keyring.of(["other " * 8]), request, await claim(conn, request))
+                await with_secrets(
+                    conn, Keyring.from_passphrases(["other " * 8]), request, await claim(conn, request)
+                )
 
     assert await pool.fetchval("SELECT status || '/' || attempt FROM jobs") == "pending/0"
 
@@ -221,15 +225,17 @@ async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
     for each in (workspace_id, other):
         await set_secret(pool, settings, each)
     before = await pool.fetchval("SELECT DISTINCT key_id FROM secrets")
-    both = Keyring.of(["newer " * 8, *settings.secret_key_texts])
+    both = Keyring.from_passphrases(["newer " * 8, *settings.secret_key_texts])
 
     async with pool.acquire() as conn, conn.transaction():
         rotated = [await secrets.rotate(conn, both) for _ in range(2)]
-        only_new = await secrets.reveal(conn, Keyring.of(["newer " * 8]), workspace_id, ["site"])
+        only_new = await secrets.reveal(
+            conn, Keyring.from_passphrases(["newer " * 8]), workspace_id, ["site"]
+        )
 
     after = await pool.fetch("SELECT DISTINCT key_id FROM secrets")
     assert rotated == [2, 0]
-    assert [row["key_id"] for row in after] == [both.newest] != [before]
+    assert [row["key_id"] for row in after] == [both.newest_key_id] != [before]
     assert only_new.values == {"site": VALUE}
 
 

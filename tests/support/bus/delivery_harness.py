@@ -167,7 +167,7 @@ async def delivery_world(
     settings: Settings, pool: Pool, workspace_id: UUID, *, places: int = PLACES
 ) -> AsyncIterator[DeliveryWorld]:
     """Deliveries to receivers on loopback, by a process with so many places."""
-    keyring = Keyring.of(settings.secret_key_texts)
+    keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with sender() as (client, _):
         outbound = Outbound(client, transports(LOOPBACK), keyring, chance=lambda: 0.5)
         yield DeliveryWorld(pool, workspace_id, keyring, DeliveryActivities(pool, outbound, places))

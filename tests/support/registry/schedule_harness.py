@@ -70,7 +70,9 @@ class ScheduleWorld:
         """Decides the fire of an hour, as its workflow would ask."""
         due_at = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=hours)
         async with self.api.pool.acquire() as conn, conn.transaction():
-            asked = firings.Fire(UUID(schedule), due_at, f"{names.fire_workflow_id(UUID(schedule))}-{hours}")
+            asked = firings.Fire(
+                UUID(schedule), due_at, f"{names.firing_workflow_id(UUID(schedule))}-{hours}"
+            )
             return await firings.fire(conn, asked)
 
     async def events(self, like: str) -> list[str]:

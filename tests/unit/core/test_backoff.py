@@ -27,7 +27,7 @@ def test_reset_restores_the_initial_delay() -> None:
 
 
 def test_delay_stays_within_jitter_range_after_many_failures() -> None:
-    backoff = Backoff(INITIAL, MAXIMUM, spread=(0.5, 1.0))
+    backoff = Backoff(INITIAL, MAXIMUM, jitter=(0.5, 1.0))
 
     delays = [backoff.next() for _ in range(2_000)]
 

@@ -2,26 +2,30 @@
 
 import pytest
 
-from runlane.core.crypto import Keyring, Sealed
+from runlane.core.crypto import EncryptedValue, Keyring
 from runlane.core.errors import Defect, Invalid, Unavailable
 
 OLD, NEW = "old " * 10, "new " * 10
 
 
 def test_old_values_stay_readable_after_key_rotation() -> None:
-    sealed = Keyring.of([OLD]).seal("hunter2!", "here")
+    encrypted = Keyring.from_passphrases([OLD]).encrypt("hunter2!", "here")
 
-    both = Keyring.of([NEW, OLD])
+    both = Keyring.from_passphrases([NEW, OLD])
 
-    assert both.open(sealed, "here") == "hunter2!"
-    assert both.newest != sealed.key_id
-    assert both.seal("x", "here").key_id == both.newest == Keyring.of([NEW]).newest
+    assert both.decrypt(encrypted, "here") == "hunter2!"
+    assert both.newest_key_id != encrypted.key_id
+    assert (
+        both.encrypt("x", "here").key_id
+        == both.newest_key_id
+        == Keyring.from_passphrases([NEW]).newest_key_id
+    )
 
 
 def test_encryption_is_randomized_and_hides_the_plaintext() -> None:
-    ring = Keyring.of([OLD])
+    ring = Keyring.from_passphrases([OLD])
 
-    first, second = ring.seal("hunter2!", "here"), ring.seal("hunter2!", "here")
+    first, second = ring.encrypt("hunter2!", "here"), ring.encrypt("hunter2!", "here")
 
     assert first.nonce != second.nonce
     assert first.ciphertext != second.ciphertext
@@ -30,29 +34,29 @@ def test_encryption_is_randomized_and_hides_the_plaintext() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tamper", "place"),
+    ("tamper", "context"),
     [
         (lambda it: it, "elsewhere"),
-        (lambda it: Sealed(it.key_id, it.nonce, it.ciphertext[:-1] + b"x"), "here"),
-        (lambda it: Sealed(it.key_id, b"x" * 12, it.ciphertext), "here"),
+        (lambda it: EncryptedValue(it.key_id, it.nonce, it.ciphertext[:-1] + b"x"), "here"),
+        (lambda it: EncryptedValue(it.key_id, b"x" * 12, it.ciphertext), "here"),
     ],
 )
-def test_moved_or_modified_ciphertext_is_rejected(tamper: object, place: str) -> None:
-    ring = Keyring.of([OLD])
-    changed = tamper(ring.seal("hunter2!", "here"))  # type: ignore[operator]  # parametrized
+def test_moved_or_modified_ciphertext_is_rejected(tamper: object, context: str) -> None:
+    ring = Keyring.from_passphrases([OLD])
+    changed = tamper(ring.encrypt("hunter2!", "here"))  # type: ignore[operator]  # parametrized
 
     with pytest.raises(Defect, match="failed its integrity check"):
-        ring.open(changed, place)
+        ring.decrypt(changed, context)
 
 
 def test_missing_or_short_keys_raise_errors() -> None:
-    sealed = Keyring.of([OLD]).seal("hunter2!", "here")
+    encrypted = Keyring.from_passphrases([OLD]).encrypt("hunter2!", "here")
 
-    for ring in (Keyring(), Keyring.of([NEW])):
-        with pytest.raises(Unavailable) as refusal:
-            ring.open(sealed, "here")
-        assert refusal.value.code == "secret.no_key"
+    for ring in (Keyring(), Keyring.from_passphrases([NEW])):
+        with pytest.raises(Unavailable) as raised:
+            ring.decrypt(encrypted, "here")
+        assert raised.value.code == "secret.no_key"
     with pytest.raises(Unavailable):
-        Keyring().seal("hunter2!", "here")
+        Keyring().encrypt("hunter2!", "here")
     with pytest.raises(Invalid):
-        Keyring.of(["short"])
+        Keyring.from_passphrases(["short"])

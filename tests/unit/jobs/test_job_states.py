@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from runlane.core.errors import ImpossibleTransition
-from runlane.core.state_machine import Machine
+from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 from runlane.registry.lifecycle.states import (
     JOBS,
@@ -25,11 +25,11 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.work.states import WORK_ITEMS
 
-MACHINES: list[Machine[Any, Any]] = [JOBS, STEPS, RUNS, WORK_ITEMS]
+MACHINES: list[StateMachine[Any, Any]] = [JOBS, STEPS, RUNS, WORK_ITEMS]
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_each_verb_leads_to_one_state(machine: Machine[StrEnum, StrEnum]) -> None:
+def test_each_verb_leads_to_one_state(machine: StateMachine[StrEnum, StrEnum]) -> None:
     targets: dict[StrEnum, set[StrEnum]] = {}
     for (_, verb), target in machine.transitions.items():
         targets.setdefault(verb, set()).add(target)
@@ -38,14 +38,14 @@ def test_each_verb_leads_to_one_state(machine: Machine[StrEnum, StrEnum]) -> Non
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_a_terminal_state_is_never_left(machine: Machine[StrEnum, StrEnum]) -> None:
+def test_a_terminal_state_is_never_left(machine: StateMachine[StrEnum, StrEnum]) -> None:
     left = {status for status, _ in machine.transitions}
 
     assert not left & machine.terminal
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_every_state_is_reached_from_the_initial_one(machine: Machine[StrEnum, StrEnum]) -> None:
+def test_every_state_is_reached_from_the_initial_one(machine: StateMachine[StrEnum, StrEnum]) -> None:
     reached = {machine.initial}
     for _ in machine.transitions:
         reached |= {target for (status, _), target in machine.transitions.items() if status in reached}

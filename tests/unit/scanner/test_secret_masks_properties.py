@@ -7,7 +7,7 @@ from urllib.parse import quote
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.core.secret_refs import names_in, resolved
+from runlane.core.secret_refs import find_secret_names, resolve_references
 from runlane.protocol import Member
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.secret_masking import MASK, PIECE, Masks
@@ -87,10 +87,10 @@ def test_secret_of_digits_is_masked_in_numbers_and_leaves_json(secret: str) -> N
 
 @given(OPTIONS)
 def test_options_are_resolved_wherever_they_refer_to_a_secret(options: object) -> None:
-    values = {name: f"value of {name}" for name in names_in(options)}
+    values = {name: f"value of {name}" for name in find_secret_names(options)}
 
-    done = resolved(options, values)
+    done = resolve_references(options, values)
 
-    assert names_in(done) == frozenset()
+    assert find_secret_names(done) == frozenset()
     assert all(json.dumps(value) in json.dumps(done) for value in values.values())
-    assert resolved(options, {}) == options
+    assert resolve_references(options, {}) == options

@@ -10,22 +10,22 @@ from runlane.core.json_values import (
     MAX_ITEMS,
     MAX_STRING_BYTES,
     MAX_TOTAL_BYTES,
-    clean,
     clean_text,
+    sanitize_json,
 )
 
 
 def test_nul_and_lone_surrogates_become_replacement_characters() -> None:
-    assert clean({"a\x00": "b\ud800\udc00c\x00"}) == {"a\ufffd": "b\ufffd\ufffdc\ufffd"}
+    assert sanitize_json({"a\x00": "b\ud800\udc00c\x00"}) == {"a\ufffd": "b\ufffd\ufffdc\ufffd"}
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])
 def test_non_finite_numbers_become_null(number: float) -> None:
-    assert clean([number]) == [None]
+    assert sanitize_json([number]) == [None]
 
 
 def test_integers_beyond_64_bit_become_text() -> None:
-    assert clean([2**63 - 1, -(2**63), 2**63, -(2**63) - 1]) == [
+    assert sanitize_json([2**63 - 1, -(2**63), 2**63, -(2**63) - 1]) == [
         2**63 - 1,
         -(2**63),
         "9223372036854775808",
@@ -34,7 +34,7 @@ def test_integers_beyond_64_bit_become_text() -> None:
 
 
 def test_an_integer_too_long_to_print_does_not_raise() -> None:
-    assert clean(10**100_000) == "integer of 332193 bits"
+    assert sanitize_json(10**100_000) == "integer of 332193 bits"
 
 
 def test_deep_nesting_is_cut_without_recursion_error() -> None:
@@ -42,13 +42,13 @@ def test_deep_nesting_is_cut_without_recursion_error() -> None:
     for _ in range(100_000):
         value = [value]
 
-    cut = json.dumps(clean(value))
+    cut = json.dumps(sanitize_json(value))
 
     assert cut == "[" * MAX_DEPTH + "null" + "]" * MAX_DEPTH
 
 
 def test_long_strings_are_cut_at_a_character_border() -> None:
-    text = clean("é" * MAX_STRING_BYTES)
+    text = sanitize_json("é" * MAX_STRING_BYTES)
 
     assert isinstance(text, str)
     assert len(text.encode()) == MAX_STRING_BYTES
@@ -56,20 +56,20 @@ def test_long_strings_are_cut_at_a_character_border() -> None:
 
 
 def test_long_lists_and_objects_are_cut() -> None:
-    assert clean([0] * (MAX_ITEMS + 1)) == [0] * MAX_ITEMS
-    many = clean({str(n): n for n in range(MAX_ITEMS + 1)})
+    assert sanitize_json([0] * (MAX_ITEMS + 1)) == [0] * MAX_ITEMS
+    many = sanitize_json({str(n): n for n in range(MAX_ITEMS + 1)})
     assert isinstance(many, dict)
     assert len(many) == MAX_ITEMS
 
 
 def test_the_whole_is_bounded_even_when_each_part_is_small_enough() -> None:
-    value = clean([["x" * 60_000] * 100] * 100)
+    value = sanitize_json([["x" * 60_000] * 100] * 100)
 
     assert len(json.dumps(value)) < MAX_TOTAL_BYTES * 1.01
 
 
 def test_what_is_not_json_becomes_null() -> None:
-    assert clean([b"x", {1}, object(), (1, 2)]) == [None, None, None, [1, 2]]
+    assert sanitize_json([b"x", {1}, object(), (1, 2)]) == [None, None, None, [1, 2]]
 
 
 def test_clean_text_keeps_ordinary_text() -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.core.secret_refs import names_in, resolved
+from runlane.core.secret_refs import find_secret_names, resolve_references
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
@@ -23,13 +23,13 @@ VALUES = {"shodan": "q7ZwKey", "censys": "id:q7Zw", "spare": "$HOME"}
 
 
 def test_keys_are_references_until_a_host_writes_them_into_a_private_file() -> None:
-    options = read_options(subfinder.ADAPTER.schema, {"providers": resolved(REFERRING, VALUES)})
+    options = read_options(subfinder.ADAPTER.schema, {"providers": resolve_references(REFERRING, VALUES)})
     command, _ = subfinder.find_names(ToolJob("j", "lab.test"), options, Workplace("/private"))
     plain, _ = subfinder.find_names(ToolJob("j", "lab.test"), Options(), Workplace("/private"))
 
     (name,) = command.files
     assert config_faults("subfinder", {"providers": REFERRING}) == {}
-    assert names_in(REFERRING) == {"shodan", "censys", "spare"}
+    assert find_secret_names(REFERRING) == {"shodan", "censys", "spare"}
     assert command.argv[-2:] == ("-provider-config", f"/private/{name}")
     assert json.loads(command.files[name]) == {"shodan": ["q7ZwKey"], "censys": ["id:q7Zw", "$HOME"]}
     assert "q7Zw" not in " ".join(command.argv) + repr(command)
@@ -38,7 +38,7 @@ def test_keys_are_references_until_a_host_writes_them_into_a_private_file() -> N
 
 def test_file_of_keys_is_one_word_in_which_no_variable_is_put_in_place() -> None:
     """The program looks at words that begin with a dollar sign, whatever quotes are around them."""
-    (word,) = provider_file(resolved(REFERRING, VALUES)).split()
+    (word,) = provider_file(resolve_references(REFERRING, VALUES)).split()
 
     assert not word.strip(b'"`').startswith(b"$")
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.core.json_values import MAX_DEPTH, clean
+from runlane.core.json_values import MAX_DEPTH, sanitize_json
 from runlane.tools import CATEGORIES, Category, MalformedRecord, parse_records
 from runlane.tools.urls import MalformedUrl, parse_url
 
@@ -55,13 +55,13 @@ def depth_of(value: Any) -> int:
 
 @given(ANY_JSON)
 def test_clean_gives_strict_json_that_is_storable_and_stable(value: Any) -> None:
-    cleaned = clean(value)
+    cleaned = sanitize_json(value)
 
     text = json.dumps(cleaned, allow_nan=False, ensure_ascii=False)
     assert "\x00" not in text.encode("utf-8").decode()
     assert json.loads(text) == cleaned
     assert depth_of(cleaned) <= MAX_DEPTH
-    assert clean(cleaned) == cleaned
+    assert sanitize_json(cleaned) == cleaned
 
 
 @pytest.mark.parametrize("category", list(Category))

@@ -115,7 +115,7 @@ def test_no_way_leads_out_of_done_or_cancelled_and_none_but_a_reset_out_of_faile
 ) -> None:
     status = WORK_ITEMS.initial
     for verb in verbs:
-        if status not in WORK_ITEMS.sources_of(verb):
+        if status not in WORK_ITEMS.source_statuses(verb):
             continue
         assert status not in WORK_ITEMS.terminal
         assert status is not WorkStatus.FAILED or verb is WorkVerb.RESET
@@ -185,5 +185,5 @@ def test_every_number_that_would_not_come_back_is_told_by_its_place() -> None:
     with pytest.raises(Invalid) as refused:
         registry().check("anything", Anything(value={"a": [1, 2**63], "b": 10**400}))
 
-    said = "a number needs more than 64 bits"
+    said = "Integers must fit in 64 bits."
     assert refused.value.fields == {"value.a.1": said, "value.b": said}

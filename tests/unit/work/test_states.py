@@ -10,7 +10,7 @@ def test_a_failed_item_is_left_by_a_retry_by_hand_only() -> None:
     assert {verb for status, verb in WORK_ITEMS.transitions if status is WorkStatus.FAILED} == {
         WorkVerb.RESET
     }
-    assert WORK_ITEMS.sources_of(WorkVerb.RESET) == (WorkStatus.FAILED,)
+    assert WORK_ITEMS.source_statuses(WorkVerb.RESET) == (WorkStatus.FAILED,)
 
 
 def test_running_is_entered_by_a_claim_only() -> None:
@@ -20,14 +20,14 @@ def test_running_is_entered_by_a_claim_only() -> None:
 
 
 def test_a_late_finish_is_taken_from_runnable_and_from_no_ended_state() -> None:
-    sources = set(WORK_ITEMS.sources_of(WorkVerb.COMPLETE))
+    sources = set(WORK_ITEMS.source_statuses(WorkVerb.COMPLETE))
 
     assert sources == {WorkStatus.RUNNING, WorkStatus.RUNNABLE}
     assert not sources & ENDED
 
 
 def test_whatever_has_not_ended_can_be_cancelled() -> None:
-    assert set(WORK_ITEMS.sources_of(WorkVerb.CANCEL)) == set(WorkStatus) - ENDED
+    assert set(WORK_ITEMS.source_statuses(WorkVerb.CANCEL)) == set(WorkStatus) - ENDED
 
 
 def test_every_verb_has_a_move() -> None:
