@@ -106,7 +106,9 @@ class SweepActivities:
             Part.FAILED_MERGES: partial(self._pages, recovery.find_failed_merges, recovery.rerun),
             Part.FAR_OFF: self._bring_back,
             Part.STALLED_RUNS: self._advance_stalled,
-            Part.LATE_DELIVERIES: partial(self._pages, deliveries.find_unheard, deliveries.call_again),
+            Part.LATE_DELIVERIES: partial(
+                self._pages, deliveries.find_overdue, deliveries.reschedule_senders
+            ),
             Part.MISSED_FIRES: partial(self._pages, firings.find_overdue, firings.note_missed),
             Part.OLD_JOBS: partial(
                 self._pages,

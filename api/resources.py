@@ -15,9 +15,9 @@ from api.streaming.tail_hub import TailHub
 from api.worker.control import ControlHub
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool, open_pool
-from runlane.integrations.model import Kind
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.registry import transports
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.transport import Transport
 from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import Tallies
@@ -56,7 +56,7 @@ class Resources:
     tails: TailHub
     events: FeedHub
     notifications: FeedHub
-    transports: Mapping[Kind, Transport]
+    transports: Mapping[IntegrationKind, Transport]
     """They judge how an endpoint is configured; nothing is sent from here."""
     registry: Registry
     """Kinds of work that may be asked for; their handlers are not called here."""
@@ -115,7 +115,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             tails,
             events,
             notifications,
-            transports(Reach.of(**settings.reach)),
+            build_transports(EgressPolicy.from_settings(**settings.reach)),
             registry,
             asyncio.Semaphore(DOWNLOADS),
         )

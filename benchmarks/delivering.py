@@ -26,11 +26,11 @@ from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads import JobCancelled
 from runlane.integrations import service as integration_service
-from runlane.integrations.model import Kind
-from runlane.integrations.secrets import Place
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.secrets import IntegrationRef
 from runlane.integrations.service import NewIntegration
-from runlane.integrations.transports.transport import TOTAL_S
-from runlane.integrations.transports.webhook_signing import new_key
+from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S
+from runlane.integrations.transports.webhook_signing import generate_signing_key
 
 ENDPOINTS: Final = 50
 EVENTS: Final = 12
@@ -90,7 +90,7 @@ async def measure(platform: Platform, pool: Pool) -> Delivering:
             for has_dead in (False, True):
                 late = await _round(platform, pool, receivers, has_dead=has_dead)
                 found[has_dead].append(statistics.quantiles(late, n=20, method="inclusive")[18])
-                behind += has_dead and sum(each >= 1000 * TOTAL_S for each in late)
+                behind += has_dead and sum(each >= 1000 * ATTEMPT_TIMEOUT_S for each in late)
     return Delivering(found[False], found[True], behind)
 
 
@@ -103,15 +103,15 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
     receivers.arrived.clear()
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""
-    places: list[Place] = []
+    places: list[IntegrationRef] = []
     for path in paths:
         wanted = NewIntegration(
-            workspace_id, Kind.WEBHOOK, path, {"url": f"http://127.0.0.1:{receivers.port}{path}"},
-            events=["job.*"], signing_key=new_key(),
+            workspace_id, IntegrationKind.WEBHOOK, path, {"url": f"http://127.0.0.1:{receivers.port}{path}"},
+            events=["job.*"], signing_key=generate_signing_key(),
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
-            row = await integration_service.connect(conn, wanted, keyring, AuditContext())
-        places.append(Place(workspace_id, UUID(str(row["id"]))))
+            row = await integration_service.create_integration(conn, wanted, keyring, AuditContext())
+        places.append(IntegrationRef(workspace_id, UUID(str(row["id"]))))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
         await asyncio.sleep(SPACING_S)
@@ -123,7 +123,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             await asyncio.sleep(0.05)
     for place in places:
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.disconnect(conn, place, AuditContext())
+            await integration_service.delete_integration(conn, place, AuditContext())
     return [1000 * (at - sent[event_id]) for path in well for event_id, at in receivers.arrived[path].items()]
 
 

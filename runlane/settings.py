@@ -330,7 +330,7 @@ class Settings(BaseSettings):
 
     @property
     def reach(self) -> dict[str, str]:
-        """Keyword arguments for the egress policy of integrations, `runlane.integrations.transports.egress_policy.Reach.of`."""
+        """Keyword arguments for the egress policy of integrations, `runlane.integrations.transports.egress_policy.EgressPolicy.from_settings`."""
         own = (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),

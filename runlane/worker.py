@@ -12,7 +12,7 @@ from temporalio.service import RPCError
 from temporalio.worker import PollerBehaviorAutoscaling, Worker
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
-from activities.deliveries import DeliveryActivities, Outbound
+from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
 from activities.runs import RunActivities
@@ -22,8 +22,8 @@ from runlane.core import names
 from runlane.core.backoff import Backoff
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool, open_pool
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.registry import transports
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.ssrf_guard import open_client
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
@@ -150,9 +150,11 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
     """Serves deliveries until `stop` is set, then drains; on connections of their own."""
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-deliveries")
-    reach = Reach.of(**settings.reach)
+    reach = EgressPolicy.from_settings(**settings.reach)
     async with open_client(reach, settings.outbound_ca_file) as outside:
-        outbound = Outbound(outside, transports(reach), Keyring.from_passphrases(settings.secret_key_texts))
+        outbound = SenderResources(
+            outside, build_transports(reach), Keyring.from_passphrases(settings.secret_key_texts)
+        )
         worker = Worker(
             client,
             task_queue=names.DELIVERY_QUEUE,

@@ -12,7 +12,8 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 
 with workflow.unsafe.imports_passed_through():
-    from activities.deliveries import DeliveryActivities, DeliveryTurn
+    from activities.deliveries import DeliveryActivities
+    from activities.deliveries import SendRequest
     from runlane.core import names
 
 MAX_TURNS: Final = 200
@@ -51,7 +52,7 @@ class DeliverWorkflow:
             turns, self._is_called = turns + 1, False
             answer = await workflow.execute_activity_method(
                 DeliveryActivities.deliver,
-                DeliveryTurn(request.integration_id),
+                SendRequest(request.integration_id),
                 task_queue=names.DELIVERY_QUEUE,
                 start_to_close_timeout=TURN_LIMIT,
                 heartbeat_timeout=HEARTBEAT,

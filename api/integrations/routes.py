@@ -10,26 +10,26 @@ from pydantic import SecretStr
 from api.dependencies import Access, AppResources, Paging, ReadIntegrations, WriteIntegrations
 from api.etags import IfMatch, etag, version_in
 from api.integrations.schemas import (
-    Backfill,
-    ConnectedIntegration,
+    BackfillRequest,
     Delivery,
-    DeliveryInFull,
-    EditedIntegration,
+    DeliveryDetail,
     Integration,
+    IntegrationPatch,
+    IntegrationWithKey,
     NewIntegration,
-    Replay,
     ReplayedDeliveries,
+    ReplayRequest,
 )
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.integrations import replay
 from runlane.integrations import service as integration_service
-from runlane.integrations.model import Kind
-from runlane.integrations.replay import Past
-from runlane.integrations.secrets import Place
-from runlane.integrations.transports.masking import masked_config
-from runlane.integrations.transports.webhook_signing import new_key
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.replay import BackfillFilter
+from runlane.integrations.secrets import IntegrationRef
+from runlane.integrations.transports.masking import mask_config
+from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.workspaces.api_keys import Scope
 
 router = APIRouter(tags=["integrations"])
@@ -48,7 +48,7 @@ async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[I
 @router.post("/integrations", status_code=201, responses=problems(Conflict))
 async def create_integration(
     access: WriteIntegrations, opened: AppResources, body: NewIntegration, response: Response
-) -> ConnectedIntegration:
+) -> IntegrationWithKey:
     """Connects an endpoint. The key that its deliveries are signed with is shown here and never again."""
     secrets = _plain(body.secrets)
     opened.transports[body.kind].validate(body.config, secrets)
@@ -61,10 +61,10 @@ async def create_integration(
         body.events,
         body.min_severity,
         body.is_ordered,
-        new_key() if body.kind is Kind.WEBHOOK else None,
+        generate_signing_key() if body.kind is IntegrationKind.WEBHOOK else None,
     )
     audit = access.act(body.reason)
-    made = await integration_service.connect(access.conn, wanted, opened.keyring, audit)
+    made = await integration_service.create_integration(access.conn, wanted, opened.keyring, audit)
     return _shown(made, wanted.signing_key, response)
 
 
@@ -85,7 +85,7 @@ async def update_integration(
     access: WriteIntegrations,
     opened: AppResources,
     integration_id: IntegrationId,
-    body: EditedIntegration,
+    body: IntegrationPatch,
     response: Response,
     if_match: IfMatch = None,
 ) -> Integration:
@@ -93,7 +93,7 @@ async def update_integration(
     place, secrets = _place(access, integration_id), None if body.secrets is None else _plain(body.secrets)
     found = await integration_service.get_integration(access.conn, place)
     config = body.config if body.config is not None else found["config"]
-    opened.transports[Kind(str(found["kind"]))].validate(_mapping(config), secrets)
+    opened.transports[IntegrationKind(str(found["kind"]))].validate(_mapping(config), secrets)
     wanted = integration_service.Edit(
         version_in(if_match),
         body.name,
@@ -115,7 +115,7 @@ async def delete_integration(
 ) -> Integration:
     """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
     audit = access.act(reason)
-    done = await integration_service.disconnect(access.conn, _place(access, integration_id), audit)
+    done = await integration_service.delete_integration(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
@@ -125,7 +125,7 @@ async def disable_integration(
 ) -> Integration:
     """Switches an integration off: what it would get is noted as skipped. Repeatable."""
     audit = access.act(reason_of(body))
-    done = await integration_service.disable(access.conn, _place(access, integration_id), audit)
+    done = await integration_service.disable_integration(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
@@ -135,16 +135,16 @@ async def enable_integration(
 ) -> Integration:
     """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
     audit = access.act(reason_of(body))
-    done = await integration_service.enable(access.conn, _place(access, integration_id), audit)
+    done = await integration_service.enable_integration(access.conn, _place(access, integration_id), audit)
     return Integration.model_validate(done)
 
 
 @router.post("/integrations/{integration_id}/rotate", responses=problems(NotFound, Conflict))
 async def rotate_signing_key(
     access: WriteIntegrations, opened: AppResources, integration_id: IntegrationId, response: Response
-) -> ConnectedIntegration:
+) -> IntegrationWithKey:
     """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
-    place, key, audit = _place(access, integration_id), new_key(), access.act(None)
+    place, key, audit = _place(access, integration_id), generate_signing_key(), access.act(None)
     done = await integration_service.rotate_signing(access.conn, place, key, opened.keyring, audit)
     return _shown(done, key, response)
 
@@ -166,10 +166,10 @@ async def send_test_delivery(access: WriteIntegrations, integration_id: Integrat
     responses=problems(NotFound, Conflict),
 )
 async def replay_deliveries(
-    access: WriteIntegrations, integration_id: IntegrationId, body: Replay
+    access: WriteIntegrations, integration_id: IntegrationId, body: ReplayRequest
 ) -> ReplayedDeliveries:
     """Has what was made since a time delivered once more, oldest first, under the same ids."""
-    chosen = replay.Chosen(body.since, body.state)
+    chosen = replay.ReplayFilter(body.since, body.state)
     place, audit = _place(access, integration_id), access.act(body.reason)
     done = await replay.replay_since(access.conn, place, chosen, audit)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
@@ -181,13 +181,13 @@ async def replay_deliveries(
     responses=problems(NotFound, Conflict),
 )
 async def backfill_integration(
-    access: WriteIntegrations, integration_id: IntegrationId, body: Backfill
+    access: WriteIntegrations, integration_id: IntegrationId, body: BackfillRequest
 ) -> ReplayedDeliveries:
     """Has events from before it was connected delivered to it, oldest first, as far as they are kept.
 
     An event that it has a delivery of is passed over, so a second call goes on behind the first.
     """
-    past = Past(body.since, body.until, body.events)
+    past = BackfillFilter(body.since, body.until, body.events)
     place, audit = _place(access, integration_id), access.act(body.reason)
     done = await replay.backfill(access.conn, place, past, audit)
     return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
@@ -203,8 +203,8 @@ async def list_deliveries(
     return PageOf[Delivery].model_validate(page, from_attributes=True)
 
 
-def _place(access: Access, integration_id: UUID) -> Place:
-    return Place(access.workspace_id, integration_id)
+def _place(access: Access, integration_id: UUID) -> IntegrationRef:
+    return IntegrationRef(access.workspace_id, integration_id)
 
 
 def _plain(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
@@ -219,7 +219,7 @@ def _seen_by(access: Access, shown: Integration) -> Integration:
     """What of it this key may see: an address may hold a credential."""
     if access.principal.has(Scope.INTEGRATIONS_WRITE):
         return shown
-    return shown.model_copy(update={"config": masked_config(shown.config)})
+    return shown.model_copy(update={"config": mask_config(shown.config)})
 
 
 def _tagged(row: Mapping[str, object], response: Response) -> Integration:
@@ -228,8 +228,8 @@ def _tagged(row: Mapping[str, object], response: Response) -> Integration:
     return shown
 
 
-def _shown(row: Mapping[str, object], key: str | None, response: Response) -> ConnectedIntegration:
-    shown = ConnectedIntegration.model_validate({**row, "signing_key": key})
+def _shown(row: Mapping[str, object], key: str | None, response: Response) -> IntegrationWithKey:
+    shown = IntegrationWithKey.model_validate({**row, "signing_key": key})
     response.headers["ETag"] = etag(shown.version)
     response.headers["Cache-Control"] = "no-store"
     return shown
@@ -239,10 +239,10 @@ DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
 
 
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))
-async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryInFull:
+async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryDetail:
     """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
     found = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
-    shown = DeliveryInFull.model_validate(found)
+    shown = DeliveryDetail.model_validate(found)
     if access.principal.has(Scope.INTEGRATIONS_WRITE):
         return shown
     hidden = [each.model_copy(update={"excerpt": None}) for each in shown.tries]
@@ -259,5 +259,5 @@ async def replay_delivery(
 ) -> Delivery:
     """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
     audit = access.act(reason_of(body))
-    again = await replay.replay(access.conn, access.workspace_id, delivery_id, audit)
+    again = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
     return Delivery.model_validate(again)

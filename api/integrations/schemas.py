@@ -8,21 +8,21 @@ from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
 from runlane.events import Severity
-from runlane.integrations.model import Answer as Said
-from runlane.integrations.model import DeliveryState, Kind
+from runlane.integrations.model import DeliveryOutcome as Said
+from runlane.integrations.model import DeliveryState, IntegrationKind
 
 MAX_ENTRIES = 100
 MAX_SECRETS = 50
 MAX_SECRET = 8_192
 
 
-def _storable(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
+def _reject_nul(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
     if any("\0" in name + value.get_secret_value() for name, value in secrets.items()):
         raise ValueError("texts without NUL are required")
     return secrets
 
 
-def _loud(severity: Severity) -> Severity:
+def _reject_none(severity: Severity) -> Severity:
     if severity is Severity.NONE:
         raise ValueError("what has no severity is never delivered")
     return severity
@@ -33,7 +33,7 @@ Secrets = Annotated[
     dict[
         Annotated[str, StringConstraints(max_length=100)], Annotated[SecretStr, Field(max_length=MAX_SECRET)]
     ],
-    AfterValidator(_storable),
+    AfterValidator(_reject_nul),
     Field(max_length=MAX_SECRETS, description="what the kind asks for, by name; never shown"),
 ]
 Events = Annotated[
@@ -44,34 +44,34 @@ Events = Annotated[
         examples=[["vulnerability.*", "workflow.run.failed"]],
     ),
 ]
-Least = Annotated[Severity, AfterValidator(_loud)]
+MinSeverity = Annotated[Severity, AfterValidator(_reject_none)]
 
 
 class NewIntegration(ReasonRequest):
     """An endpoint to connect."""
 
-    kind: Kind
+    kind: IntegrationKind
     name: IntegrationName
     config: JsonObject = Field(
         description="as the kind asks for", examples=[{"url": "https://hooks.test/in"}]
     )
     secrets: Secrets = Field(default_factory=dict)
     events: Events = Field(default_factory=list)
-    min_severity: Least = Severity.INFO
+    min_severity: MinSeverity = Severity.INFO
     is_ordered: bool = Field(
         default=False,
         description="one at a time, in the order of the bus: a failure holds up what comes after",
     )
 
 
-class EditedIntegration(Request):
+class IntegrationPatch(Request):
     """What is to be changed; what is left out stays. Secrets are replaced as a whole."""
 
     name: IntegrationName | None = None
     config: JsonObject | None = None
     secrets: Secrets | None = None
     events: Events | None = None
-    min_severity: Least | None = None
+    min_severity: MinSeverity | None = None
     is_ordered: bool | None = None
 
 
@@ -79,7 +79,7 @@ class Integration(Answer):
     """An endpoint, and how it is."""
 
     id: UUID
-    kind: Kind
+    kind: IntegrationKind
     name: str
     config: JsonObject
     events: list[str]
@@ -98,20 +98,20 @@ class Integration(Answer):
     held_until: datetime | None = Field(description="left alone until then, as it asked or for its secrets")
 
 
-class ConnectedIntegration(Integration):
+class IntegrationWithKey(Integration):
     """An endpoint with the key that its deliveries are signed with."""
 
     signing_key: str | None = Field(description="shown here and never again; null: nothing is signed")
 
 
-class Replay(ReasonRequest):
+class ReplayRequest(ReasonRequest):
     """Which deliveries are made once more."""
 
     since: Moment = Field(description="deliveries that were made since then, at most a thousand")
     state: DeliveryState | None = Field(default=None, description="only those of this state")
 
 
-class Backfill(ReasonRequest):
+class BackfillRequest(ReasonRequest):
     """Which events from before an integration was connected are delivered to it."""
 
     since: Moment = Field(description="events that happened since then, at most a thousand")
@@ -150,7 +150,7 @@ class Delivery(Answer):
     ended_at: datetime | None
 
 
-class Try(Answer):
+class DeliveryAttemptLog(Answer):
     """One attempt."""
 
     attempt: int
@@ -164,8 +164,8 @@ class Try(Answer):
     ended_at: datetime
 
 
-class DeliveryInFull(Delivery):
+class DeliveryDetail(Delivery):
     """A delivery, what was sent, and how each attempt went."""
 
     body: JsonObject
-    tries: list[Try]
+    tries: list[DeliveryAttemptLog]

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteWorkers
 from api.etags import IfMatch, etag, version_in
-from api.networks.schemas import EditedNetwork, Network, NewNetwork
+from api.networks.schemas import Network, NetworkPatch, NewNetwork
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
@@ -48,13 +48,15 @@ async def get_network(access: ReadTargets, network_id: NetworkId, response: Resp
 async def update_network(
     access: WriteWorkers,
     network_id: NetworkId,
-    body: EditedNetwork,
+    body: NetworkPatch,
     response: Response,
     if_match: IfMatch = None,
 ) -> Network:
     """Renames a network, or gives it other CIDRs for what begins from then on. `If-Match` is its `ETag`."""
-    wanted = networks.NetworkEdit(version_in(if_match), body.name, body.cidrs)
-    done = await networks.edit_network(access.conn, access.workspace_id, network_id, wanted, access.act(None))
+    wanted = networks.NetworkUpdate(version_in(if_match), body.name, body.cidrs)
+    done = await networks.update_network(
+        access.conn, access.workspace_id, network_id, wanted, access.act(None)
+    )
     return _tagged(Network.model_validate(done), response)
 
 

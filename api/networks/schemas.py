@@ -23,7 +23,7 @@ class NewNetwork(Request):
     cidrs: Cidrs = Field(examples=[["10.1.0.0/16"]])
 
 
-class EditedNetwork(Request):
+class NetworkPatch(Request):
     """What is to be changed; what is left out stays."""
 
     name: NetworkName | None = None

@@ -12,7 +12,7 @@ from runlane.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$", max_length=100)]
-Least = Annotated[
+MinSeverity = Annotated[
     Severity, Field(description="info, low, medium, high or critical; events less severe are not told")
 ]
 
@@ -43,13 +43,13 @@ class InboxQuery(PageQuery):
     unread: bool = Field(default=False, description="only those that are not read")
 
 
-class Unread(Answer):
+class UnreadCount(Answer):
     """How many are unread."""
 
     unread: int = Field(description="10000: so many, or more")
 
 
-class Marking(Request):
+class MarkRequest(Request):
     """Which notifications are marked: these, or all."""
 
     ids: list[UUID] | None = Field(default=None, max_length=1_000)
@@ -57,7 +57,7 @@ class Marking(Request):
     up_to: UUID | None = Field(default=None, description="with `all`: none newer than this one")
 
     @model_validator(mode="after")
-    def _is_of_some(self) -> Self:
+    def _check_selection(self) -> Self:
         if self.all == (self.ids is not None):
             raise ValueError("give either ids, or all")
         if self.up_to is not None and not self.all:
@@ -65,20 +65,20 @@ class Marking(Request):
         return self
 
 
-class Marked(Answer):
+class MarkResult(Answer):
     """How many notifications changed."""
 
     changed: int
 
 
-class NewRule(ReasonRequest):
+class NewNotificationRule(ReasonRequest):
     """Who is told what. A rule of the same name is replaced."""
 
     name: RuleName = Field(description="`default`: in place of the rule that every workspace begins with")
     types: list[EventType] = Field(
         default_factory=list, max_length=50, description="types of events, or beginnings of types; none: all"
     )
-    severity: Least = Severity.MEDIUM
+    severity: MinSeverity = Severity.MEDIUM
     target_id: UUID | None = Field(default=None, description="only about this target")
     group: GroupRef | None = Field(default=None, description="only about targets of this group: name or id")
     recipients: list[RuleName] = Field(
@@ -89,13 +89,13 @@ class NewRule(ReasonRequest):
     enabled: bool = True
 
     @model_validator(mode="after")
-    def _is_loud(self) -> Self:
+    def _check_severity(self) -> Self:
         if self.severity is Severity.NONE:
             raise ValueError("events of severity none are never told")
         return self
 
 
-class Rule(Answer):
+class NotificationRule(Answer):
     """A rule."""
 
     id: UUID | None = Field(description="null: the rule that every workspace begins with")
@@ -111,10 +111,10 @@ class Rule(Answer):
     updated_at: datetime | None
 
 
-class Rules(Answer):
+class NotificationRuleList(Answer):
     """Rules of the workspace."""
 
-    items: list[Rule]
+    items: list[NotificationRule]
 
 
 class NewMute(ReasonRequest):
@@ -126,13 +126,13 @@ class NewMute(ReasonRequest):
     for_s: int = Field(ge=60, le=2_592_000, description="how long (seconds)")
 
     @model_validator(mode="after")
-    def _is_about_one(self) -> Self:
-        if sum(each is not None for each in (self.rule, self.type, self.target_id)) != 1:
+    def _check_scope(self) -> Self:
+        if sum(value is not None for value in (self.rule, self.type, self.target_id)) != 1:
             raise ValueError("give one of rule, type and target_id")
         return self
 
 
-class MuteAnswer(Answer):
+class Mute(Answer):
     """A mute."""
 
     id: UUID
@@ -145,7 +145,7 @@ class MuteAnswer(Answer):
     created_at: datetime
 
 
-class Mutes(Answer):
+class MuteList(Answer):
     """What is muted now."""
 
-    items: list[MuteAnswer]
+    items: list[Mute]

@@ -8,11 +8,11 @@ from fastapi import APIRouter, Path, Response
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
-from api.projects.schemas import EditedProject, NewProject, Project, ProjectAsset, ProjectDetail, ProjectRule
+from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetail, ProjectPatch, ProjectRule
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.projects import service as project_service
-from runlane.projects.model import Rule
+from runlane.projects.model import MembershipRule
 
 router = APIRouter(tags=["projects"])
 
@@ -50,16 +50,16 @@ async def get_project(access: ReadTargets, project_id: ProjectId, response: Resp
 async def update_project(
     access: WriteTargets,
     project_id: ProjectId,
-    body: EditedProject,
+    body: ProjectPatch,
     response: Response,
     if_match: IfMatch = None,
 ) -> ProjectDetail:
     """Renames a project, or gives it other rules. `If-Match` is its `ETag`."""
     rules = None if body.rules is None else _rules(body.rules)
-    wanted = project_service.ProjectEdit(version_in(if_match), body.name, rules)
+    wanted = project_service.ProjectUpdate(version_in(if_match), body.name, rules)
     conn, audit = access.conn, access.act(None)
     return _tagged(
-        await project_service.edit_project(conn, access.workspace_id, project_id, wanted, audit), response
+        await project_service.update_project(conn, access.workspace_id, project_id, wanted, audit), response
     )
 
 
@@ -79,12 +79,12 @@ async def list_project_assets(
 ) -> PageOf[ProjectAsset]:
     """Lists the assets that are in a project now; sorts by `value` or `since`."""
     await project_service.get_project(access.conn, access.workspace_id, project_id)
-    page = await project_service.list_assets_of(access.conn, access.workspace_id, project_id, query.page)
+    page = await project_service.list_project_assets(access.conn, access.workspace_id, project_id, query.page)
     return PageOf[ProjectAsset].model_validate(page, from_attributes=True)
 
 
-def _rules(said: list[ProjectRule]) -> list[Rule]:
-    return [Rule(rule.kind, rule.value) for rule in said]
+def _rules(said: list[ProjectRule]) -> list[MembershipRule]:
+    return [MembershipRule(rule.kind, rule.value) for rule in said]
 
 
 def _tagged(row: dict[str, object], response: Response) -> ProjectDetail:

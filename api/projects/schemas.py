@@ -29,14 +29,14 @@ class NewProject(Request):
     rules: Rules
 
 
-class EditedProject(Request):
+class ProjectPatch(Request):
     """What is to be changed; what is left out stays."""
 
     name: ProjectName | None = None
     rules: Rules | None = None
 
 
-class ShownRule(Answer):
+class NormalizedProjectRule(Answer):
     """A rule in its one spelling; of a group or a target: its id."""
 
     kind: RuleKind
@@ -56,7 +56,7 @@ class Project(Answer):
 class ProjectDetail(Project):
     """A project with its rules and its size."""
 
-    rules: list[ShownRule]
+    rules: list[NormalizedProjectRule]
     assets: int = Field(description="that are in it now; after a change of rules it takes a moment")
 
 

@@ -8,23 +8,25 @@ from pydantic import AfterValidator, Field, SecretStr
 
 from api.schemas import Answer, ReasonRequest
 
-MIN_VALUE = 8
+MIN_VALUE_LENGTH = 8
 """Shorter values cannot be told from ordinary words when what a tool says is cleaned of them."""
 
-MAX_VALUE = 8_192
+MAX_VALUE_LENGTH = 8_192
 
 
-def _storable(value: SecretStr) -> SecretStr:
+def _reject_nul(value: SecretStr) -> SecretStr:
     if "\0" in value.get_secret_value():
         raise ValueError("a text without NUL is required")
     return value
 
 
-class NewValue(ReasonRequest):
+class SecretValue(ReasonRequest):
     """The value of a secret."""
 
-    value: Annotated[SecretStr, AfterValidator(_storable)] = Field(
-        min_length=MIN_VALUE, max_length=MAX_VALUE, description="what tools are given; it is never shown"
+    value: Annotated[SecretStr, AfterValidator(_reject_nul)] = Field(
+        min_length=MIN_VALUE_LENGTH,
+        max_length=MAX_VALUE_LENGTH,
+        description="what tools are given; it is never shown",
     )
 
 
@@ -38,7 +40,7 @@ class Secret(Answer):
     rotated_at: datetime | None = Field(description="when its value was replaced")
 
 
-class Secrets(Answer):
+class SecretList(Answer):
     """Secrets of a workspace."""
 
     items: list[Secret]

@@ -88,7 +88,7 @@ class WorkspaceSummary(_Summary):
     today: dict[str, int] = Field(description="what became of jobs since midnight in UTC, by metric")
 
 
-class Rebuilt(Answer):
+class RebuildResult(Answer):
     """What is made anew."""
 
     marked: int = Field(description="summaries that are counted anew soon")

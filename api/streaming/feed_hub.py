@@ -15,7 +15,7 @@ import structlog
 
 from runlane.core.errors import Conflict, Unavailable
 from runlane.db.connection import Pool
-from runlane.notifications.feeds import Feed, FeedItem, Wanted
+from runlane.notifications.feeds import Feed, FeedFilter, FeedItem
 
 log = structlog.get_logger(__name__)
 
@@ -51,7 +51,7 @@ class Follower:
     That is where the feed was by then, or where another replica had brought the follower that is ahead.
     """
 
-    wanted: Wanted
+    wanted: FeedFilter
     first: int
     start: int
     items: asyncio.Queue[FeedItem | Farewell] = field(default_factory=lambda: asyncio.Queue(BACKLOG + 1))
@@ -59,7 +59,7 @@ class Follower:
 
     def push(self, item: FeedItem) -> None:
         """Queues an item that is wanted; one too many sends the follower away."""
-        if self.is_gone or item.position <= self.start or not self.wanted.takes(item):
+        if self.is_gone or item.position <= self.start or not self.wanted.matches(item):
             return
         if self.items.qsize() >= BACKLOG:
             self.dismiss(Farewell.BEHIND)
@@ -92,7 +92,7 @@ class FeedHub:
         """Up to here everything was handed out."""
         return self._at
 
-    def require_room(self, wanted: Wanted) -> None:
+    def require_room(self, wanted: FeedFilter) -> None:
         """Refuses one follower too many.
 
         Raises:
@@ -106,7 +106,7 @@ class FeedHub:
             raise Unavailable("too many streams are open already", code="stream.busy")
 
     @asynccontextmanager
-    async def following(self, wanted: Wanted, resume: int | None = None) -> AsyncIterator[Follower]:
+    async def following(self, wanted: FeedFilter, resume: int | None = None) -> AsyncIterator[Follower]:
         """Queues what is new from now on, or behind `resume` where that is later; who finds no room any more
         is sent away.
 
@@ -143,9 +143,9 @@ class FeedHub:
             self._following.cancel()
             await asyncio.wait([self._following])
 
-    async def _join(self, wanted: Wanted, resume: int) -> Follower:
+    async def _join(self, wanted: FeedFilter, resume: int) -> Follower:
         async with self._begin, self._pool.acquire() as conn:
-            span = await self.feed.span(conn)
+            span = await self.feed.get_range(conn)
         # from here to the set of followers nothing is awaited: what is handed out after `start` is queued
         if self._following is None:
             self._at = span.last
@@ -162,7 +162,7 @@ class FeedHub:
 
     async def _advance(self) -> None:
         async with self._pool.acquire() as conn:
-            span = await self.feed.span(conn)
+            span = await self.feed.get_range(conn)
             last = span.last
             if span.newest < self._at:  # the database was restored: numbers begin anew
                 self._at = last

@@ -14,7 +14,7 @@ from api.streaming.feed_hub import CHUNK, Farewell, FeedHub, Follower
 from runlane.core.errors import Unavailable
 from runlane.db.connection import workspace_transaction
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
-from runlane.notifications.feeds import FeedItem, Wanted
+from runlane.notifications.feeds import FeedFilter, FeedItem
 from runlane.workspaces import api_keys
 from runlane.workspaces.api_keys import Principal
 
@@ -45,7 +45,7 @@ class FeedStream:
     resources: Resources
     hub: FeedHub
     principal: Principal
-    wanted: Wanted
+    wanted: FeedFilter
     resume: int | None
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
@@ -88,7 +88,7 @@ class FeedStream:
             last = min(until, first + CHUNK - 1)
             async with workspace_transaction(self.resources.api_pool, self.wanted.workspace_id) as conn:
                 items = await self.hub.feed.read(conn, first, last, self.wanted)
-            wanted = [self._event(item) for item in items if self.wanted.takes(item)]
+            wanted = [self._event(item) for item in items if self.wanted.matches(item)]
             if wanted:
                 yield b"".join(wanted)
         yield format_sse_event(id=str(until))
@@ -130,7 +130,7 @@ class FeedStream:
 
     async def _is_welcome(self) -> bool:
         async with self.resources.system_pool.acquire() as conn:
-            return await api_keys.is_valid(conn, self.principal.key_id)
+            return await api_keys.is_key_active(conn, self.principal.key_id)
 
     def _event(self, item: FeedItem) -> bytes:
         return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())

@@ -16,7 +16,7 @@ from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream, encode_event
 from runlane.core.errors import Conflict, Forbidden, NotFound, Unavailable
 from runlane.events import Severity
-from runlane.notifications.feeds import Wanted
+from runlane.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Principal, Scope
 
 router = APIRouter()
@@ -104,7 +104,7 @@ def _stream(
 ) -> StreamingResponse:
     if principal.workspace_id is None:
         raise Forbidden("a platform key has no workspace", code="key.scope")
-    wanted = Wanted(principal.workspace_id, recipient, tuple(query.type), query.severity)
+    wanted = FeedFilter(principal.workspace_id, recipient, tuple(query.type), query.severity)
     hub.require_room(wanted)
     resume = _number(last_event_id if last_event_id is not None else query.last_event_id)
     return EventStreamResponse(

@@ -14,27 +14,27 @@ from api.schemas import (
     ReasonQuery,
 )
 from api.targets.schemas import (
-    EditedGroup,
     Group,
     GroupChanged,
     GroupDetail,
     GroupMembers,
-    Moved,
+    GroupPatch,
+    MoveTargetRequest,
     NewGroup,
     NewTarget,
-    Retag,
-    Retagged,
     Target,
     TargetImport,
     TargetQuery,
     TargetsImported,
+    UpdateTagsRequest,
+    UpdateTagsResult,
 )
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.events import EVENT_CATALOG
 from runlane.registry.targets import groups
 from runlane.registry.targets import service as target_service
-from runlane.registry.targets.service import GivenFile, Tagging, TargetFilter, add_target
+from runlane.registry.targets.service import ImportRequest, TagUpdate, TargetFilter, add_target
 
 router = APIRouter(tags=["targets"])
 
@@ -67,17 +67,19 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
     `faults` has every line that is wrong. Repeated, it changes nothing.
     """
     conn = access.conn
-    given = GivenFile(body.text, body.format, body.network)
+    given = ImportRequest(body.text, body.format, body.network)
     done = await target_service.import_targets(conn, access.workspace_id, given, access.actor)
     return TargetsImported.model_validate(done, from_attributes=True)
 
 
 @router.post("/targets/tags", responses=problems(NotFound))
-async def update_target_tags(access: WriteTargets, body: Retag) -> Retagged:
+async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> UpdateTagsResult:
     """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
-    wanted = Tagging(body.targets, body.groups, body.tags, body.add, body.remove)
-    changed = await target_service.retag(access.conn, access.workspace_id, wanted, access.act(body.reason))
-    return Retagged(changed=changed)
+    wanted = TagUpdate(body.targets, body.groups, body.tags, body.add, body.remove)
+    changed = await target_service.update_tags(
+        access.conn, access.workspace_id, wanted, access.act(body.reason)
+    )
+    return UpdateTagsResult(changed=changed)
 
 
 @router.get("/targets/{target_id}", responses=problems(NotFound))
@@ -87,7 +89,7 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 
 
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
-async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) -> Target:
+async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
     """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
     conn, audit = access.conn, access.act(body.reason)
     return Target.model_validate(
@@ -95,7 +97,7 @@ async def move_target(access: WriteTargets, target_id: TargetId, body: Moved) ->
     )
 
 
-SIZE: Final = answered("name", "members", "targets", "changed")
+GROUP_METADATA: Final = answered("name", "members", "targets", "changed")
 """What an event says of a group, beside what was asked for."""
 
 GroupId = Annotated[UUID, Path(description="id of a group")]
@@ -109,7 +111,7 @@ async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group
 
 
 @router.post("/target-groups", status_code=201, responses=problems(Conflict))
-@emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=SIZE))
+@emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=GROUP_METADATA))
 async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
     """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
     conn, creator = access.conn, access.principal.name
@@ -128,18 +130,18 @@ async def get_target_group(access: ReadTargets, group_id: GroupId, response: Res
     "/target-groups/{group_id}",
     responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
-@emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE))
+@emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=GROUP_METADATA))
 async def update_target_group(
-    access: WriteTargets, group_id: GroupId, body: EditedGroup, response: Response, if_match: IfMatch = None
+    access: WriteTargets, group_id: GroupId, body: GroupPatch, response: Response, if_match: IfMatch = None
 ) -> GroupDetail:
     """Renames a group, or gives it another rule. `If-Match` is its `ETag`."""
-    wanted = groups.GroupEdit(version_in(if_match), body.name, body.tags)
-    done = await groups.edit_group(access.conn, access.workspace_id, group_id, wanted)
+    wanted = groups.GroupUpdate(version_in(if_match), body.name, body.tags)
+    done = await groups.update_group(access.conn, access.workspace_id, group_id, wanted)
     return _tagged(GroupDetail.model_validate(done), response)
 
 
 @router.delete("/target-groups/{group_id}", responses=problems(NotFound, Conflict))
-@emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject, metadata=SIZE))
+@emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject, metadata=GROUP_METADATA))
 async def delete_target_group(
     access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
 ) -> GroupDetail:
@@ -152,29 +154,35 @@ async def delete_target_group(
 async def list_target_group_targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
     """Lists the targets that are in a group now; sorts by `value` or `created_at`."""
     await groups.get_group(access.conn, access.workspace_id, group_id)
-    page = await groups.list_targets_of(access.conn, access.workspace_id, group_id, query.page)
+    page = await groups.list_group_targets(access.conn, access.workspace_id, group_id, query.page)
     return PageOf[Target].model_validate(page, from_attributes=True)
 
 
 @router.post("/target-groups/{group_id}/members", responses=problems(NotFound))
-@emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
+@emits(
+    EVENT_CATALOG.asset_group.updated,
+    Mirror(names.group_subject, metadata=GROUP_METADATA, is_due=has_changed),
+)
 async def add_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
     """Takes targets into a group: all that are named or, if one is not there, none. Repeatable."""
-    members = groups.Members(body.targets, body.values, body.tags)
+    members = groups.MemberSelection(body.targets, body.values, body.tags)
     done = await groups.add_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(done)
 
 
 # A POST, because up to 10,000 members need a request body, which DELETE does not define.
 @router.post("/target-groups/{group_id}/members/remove", responses=problems(NotFound))
-@emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=SIZE, is_due=has_changed))
+@emits(
+    EVENT_CATALOG.asset_group.updated,
+    Mirror(names.group_subject, metadata=GROUP_METADATA, is_due=has_changed),
+)
 async def remove_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
     """Takes members out of a group; what is not in it is passed over."""
-    members = groups.Members(body.targets, body.values, body.tags)
+    members = groups.MemberSelection(body.targets, body.values, body.tags)
     done = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(done)
 

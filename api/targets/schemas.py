@@ -52,7 +52,7 @@ class Target(Answer):
     created_at: datetime
 
 
-class LineFault(Answer):
+class ImportLineError(Answer):
     """What is wrong with a line of a file; the first line is 1."""
 
     line: int
@@ -66,7 +66,7 @@ class TargetsImported(Answer):
     added: int
     known: int = Field(description="were targets already")
     tagged: int = Field(description="known targets that got more tags")
-    faults: list[LineFault]
+    faults: list[ImportLineError]
 
 
 class TargetQuery(PageQuery):
@@ -77,13 +77,13 @@ class TargetQuery(PageQuery):
     network: Printable | None = Field(None, max_length=100, description="in this network, by name or id")
 
 
-class Moved(ReasonRequest):
+class MoveTargetRequest(ReasonRequest):
     """Where a target is from now on."""
 
     network: NetworkRef
 
 
-class Retag(ReasonRequest):
+class UpdateTagsRequest(ReasonRequest):
     """Which targets get and lose which tags."""
 
     targets: TargetIds = Field(default_factory=list)
@@ -93,14 +93,14 @@ class Retag(ReasonRequest):
     remove: list[TagName] = Field(default_factory=list, max_length=20)
 
 
-class Retagged(Answer):
+class UpdateTagsResult(Answer):
     """What was changed."""
 
     changed: int = Field(description="targets whose tags are others now")
 
 
 GroupName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
-Rule = Annotated[
+GroupTags = Annotated[
     list[TagName], Field(max_length=20, description="targets with all of these tags are in the group")
 ]
 
@@ -109,14 +109,14 @@ class NewGroup(Request):
     """A group to be made."""
 
     name: GroupName
-    tags: Rule = Field(default_factory=list)
+    tags: GroupTags = Field(default_factory=list)
 
 
-class EditedGroup(Request):
+class GroupPatch(Request):
     """What is to be changed; what is left out stays."""
 
     name: GroupName | None = None
-    tags: Rule | None = None
+    tags: GroupTags | None = None
 
 
 class GroupMembers(ReasonRequest):

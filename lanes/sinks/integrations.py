@@ -7,8 +7,8 @@ from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
 from runlane.events.outbound import outbound_body
 from runlane.integrations import deliveries
-from runlane.integrations.deliveries import Outgoing
-from runlane.integrations.model import may_leave, severity_of
+from runlane.integrations.deliveries import OutboundEvent
+from runlane.integrations.model import is_deliverable, severity_of
 
 
 class IntegrationsSink:
@@ -20,7 +20,7 @@ class IntegrationsSink:
 
     def accepts(self, event_type: str) -> bool:
         """Whether events of this type may leave the platform; what deliveries cause never does."""
-        return may_leave(event_type)
+        return is_deliverable(event_type)
 
     async def fitting(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
         """All: an event makes a few rows at most."""
@@ -28,12 +28,12 @@ class IntegrationsSink:
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Writes the rows. Harmless to repeat: an endpoint has one row of an event."""
-        await deliveries.write(conn, [_outgoing(event) for event in events])
+        await deliveries.enqueue_deliveries(conn, [_outgoing(event) for event in events])
 
 
-def _outgoing(event: BusEvent) -> Outgoing:
+def _outgoing(event: BusEvent) -> OutboundEvent:
     sent = event.envelope
-    return Outgoing(
+    return OutboundEvent(
         workspace_id=sent.workspace_id,
         event_id=sent.id,
         type=sent.type,
@@ -41,7 +41,7 @@ def _outgoing(event: BusEvent) -> Outgoing:
         sequence=event.sequence,
         severity=severity_of(sent.type, sent.data),
         run_id=_run_of(sent.data),
-        is_caused="cause" in sent.attributes,
+        is_bulk="cause" in sent.attributes,
         body=outbound_body(event),
     )
 

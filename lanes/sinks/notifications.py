@@ -21,8 +21,8 @@ class NotificationSink:
 
     async def fitting(self, conn: Connection, events: Sequence[BusEvent]) -> int:
         """As many as make no more rows than one portion: each makes one for each recipient."""
-        return await notification_service.fitting(conn, events)
+        return await notification_service.choose_batch_size(conn, events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Writes the rows. An event that comes again is stopped by the inbox, in the same transaction."""
-        await notification_service.tell(conn, events)
+        await notification_service.create_notifications(conn, events)

@@ -8,7 +8,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Lane
 from runlane.projects import membership
-from runlane.projects.membership import About
+from runlane.projects.membership import AssetChange
 from runlane.projects.model import RuleKind
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
@@ -65,15 +65,15 @@ class ProjectsSink:
 
 async def _handle(conn: Connection, workspace_id: UUID, sent: Sequence[Envelope]) -> None:
     if about := [_about(each) for each in sent if each.type in _SINGLE]:
-        await membership.take_in(conn, workspace_id, about)
+        await membership.apply_asset_changes(conn, workspace_id, about)
     whole = [each for each in sent if each.type in _WHOLE]
     if whole:
         own = [UUID(str(each.data["project_id"])) for each in whole if "project_id" in each.data]
         kinds = sorted({kind for each in whole for kind in _WHOLE[each.type]})
-        await membership.look_again(conn, workspace_id, own, kinds)
+        await membership.request_reevaluation(conn, workspace_id, own, kinds)
 
 
-def _about(sent: Envelope) -> About:
+def _about(sent: Envelope) -> AssetChange:
     ids = (sent.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
     asset_id, service_id, finding_id, run_id = (UUID(str(each)) if each else None for each in ids)
-    return About(asset_id, service_id, finding_id, run_id, is_found=sent.type == _DETECTED)
+    return AssetChange(asset_id, service_id, finding_id, run_id, is_new_finding=sent.type == _DETECTED)

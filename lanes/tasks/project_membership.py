@@ -20,4 +20,4 @@ async def run_evaluations(settings: Settings, stop: asyncio.Event) -> None:
 async def evaluate(pool: Pool) -> bool:
     """Compares one portion; False when no project is due."""
     async with pool.acquire() as conn, conn.transaction():
-        return await membership.evaluate_next(conn)
+        return await membership.evaluate_next_chunk(conn)

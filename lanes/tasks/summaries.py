@@ -45,7 +45,7 @@ async def run_summaries(settings: Settings, stop: asyncio.Event) -> None:
 async def tell_of_runs(pool: Pool) -> int:
     """Tells a portion of summaries of the runs on their targets; returns how many. One instance at a time."""
     async with pool.acquire() as conn, conn.transaction():
-        return await summaries.tell(conn) if await try_lock(conn, SUMMARIES) else 0
+        return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
 async def turn(pool: Pool) -> int:
@@ -56,7 +56,7 @@ async def turn(pool: Pool) -> int:
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):
             return 0
-        counted = await summaries.refresh(conn, PAGE)
+        counted = await summaries.refresh_stale(conn, PAGE)
         taken = await daily.take_snapshots(conn, PAGE)
     if taken:
         log.info("snapshots_taken", workspaces=taken)

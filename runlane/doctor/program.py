@@ -13,7 +13,7 @@ from runlane.embedded.errors import StackError
 from runlane.settings import Settings, alias_conflicts, unknown_variables
 from runlane.tools import Toolset
 from runlane.tools.adapters import programs_of
-from runlane.workspaces.api_keys import MIN_PEPPER
+from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 OPTIONAL_TOOLS: Final = {
@@ -38,8 +38,10 @@ def check_program() -> list[Check]:
 def check_machine(settings: Settings) -> list[Check]:
     """Secrets, disk space, and settings that are said twice and not alike."""
     pepper = len(settings.key_pepper.get_secret_value())
-    strong = pepper >= MIN_PEPPER
-    detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters, {MIN_PEPPER} are needed"
+    strong = pepper >= MIN_PEPPER_LENGTH
+    detail = (
+        "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters, {MIN_PEPPER_LENGTH} are needed"
+    )
     folder = next(
         each
         for each in (settings.state_dir.absolute(), *settings.state_dir.absolute().parents)

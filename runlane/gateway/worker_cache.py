@@ -24,7 +24,7 @@ from runlane.gateway.rate_limiter import Bucket
 from runlane.registry.fleet import queries as fleet_queries
 from runlane.registry.fleet.queries import Standing
 from runlane.registry.fleet.service import worker_id_in
-from runlane.workspaces.api_keys import digest
+from runlane.workspaces.api_keys import hash_secret
 
 log = structlog.get_logger(__name__)
 
@@ -128,7 +128,7 @@ class Roster:
         """
         worker_id = worker_id_in(token)
         known = await self._fresh(worker_id) if worker_id is not None else None
-        given = digest(token, self._pepper)
+        given = hash_secret(token, self._pepper)
         if known is not None and worker_id is not None and not _opens(known.standing, given):
             await self._look_again(worker_id, known)
         standing = known.standing if known is not None else None

@@ -26,17 +26,17 @@ from runlane.events import Severity
 from runlane.integrations.model import (
     DIGEST_ABOVE,
     DIGEST_WINDOW,
-    TICKETS,
-    Kind,
-    fits,
-    is_for,
+    TICKET_KINDS,
+    IntegrationKind,
     is_louder,
+    matches_filter,
     severities_from,
+    supports_event,
 )
 
 # In an ordered endpoint nothing passes the first one. A test, which alone has no place on the bus, does not
 # wait until the endpoint may be sent to. Indexes: `deliveries_pending`, `deliveries_ordered`.
-_CALL: Final = f"""
+_SCHEDULE_SENDERS: Final = f"""
 WITH held AS (
   SELECT id, workspace_id, is_ordered, paused_until, held_until, wakeup_at,
     (SELECT t.due_at FROM deliveries t
@@ -72,7 +72,7 @@ SELECT count(*)::int, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 LATE: Final = timedelta(minutes=1)
 """A delivery that has been due for so long is one that nobody makes."""
 
-_UNHEARD: Final = """
+_OVERDUE: Final = """
 SELECT i.id FROM integrations i
 WHERE i.id > $1 AND i.status = 'active' AND i.deleted_at IS NULL
   AND coalesce(greatest(i.paused_until, i.held_until) < clock_timestamp() - $3::interval, true)
@@ -87,23 +87,23 @@ WHERE id = ANY($1::uuid[]) AND wakeup_at < clock_timestamp() - $2::interval
 """
 
 
-async def call(conn: Connection, integration_ids: Sequence[UUID]) -> int:
+async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> int:
     """Has the workflows of endpoints started when something is due there; returns how many it called.
 
     In the transaction of what is to be delivered. Harmless to repeat.
     """
-    return int(await conn.fetchval(_CALL, list(integration_ids)))
+    return int(await conn.fetchval(_SCHEDULE_SENDERS, list(integration_ids)))
 
 
-async def find_unheard(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Endpoints behind an id where something has been due for so long, and nobody delivers it."""
-    return [row["id"] for row in await conn.fetch(_UNHEARD, after, limit, LATE)]
+    return [row["id"] for row in await conn.fetch(_OVERDUE, after, limit, LATE)]
 
 
-async def call_again(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
+async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
     """Calls for endpoints once more whose call is that old: its workflow was lost. Harmless to repeat."""
     await conn.execute(_FORGET, list(integration_ids), LATE)
-    await call(conn, integration_ids)
+    await schedule_senders(conn, integration_ids)
     return list(integration_ids)
 
 
@@ -114,8 +114,8 @@ DISABLED: Final = "the integration was disabled"
 
 
 @dataclass(frozen=True, slots=True)
-class Outgoing:
-    """An event as endpoints get it. `is_caused`: one act has set off many of them."""
+class OutboundEvent:
+    """An event as endpoints get it. `is_bulk`: one act has set off many of them."""
 
     workspace_id: UUID
     event_id: UUID
@@ -124,7 +124,7 @@ class Outgoing:
     sequence: int
     severity: str
     run_id: UUID | None
-    is_caused: bool
+    is_bulk: bool
     body: Mapping[str, object]
 
 
@@ -140,26 +140,26 @@ class _Row:
     """
 
     endpoint: Record
-    event: Outgoing
-    loudest: Outgoing
+    event: OutboundEvent
+    loudest: OutboundEvent
     digest: str | None = None
     started_at: datetime | None = None
     events: int = 1
 
-    def take_in(self, event: Outgoing) -> None:
+    def take_in(self, event: OutboundEvent) -> None:
         """Counts one more. The first of those that are equally loud is the one that is told."""
         self.events += 1
         if is_louder(event.severity, self.loudest.severity):
             self.loudest = event
 
 
-_ENDPOINTS: Final = """
+_LOCK_INTEGRATIONS: Final = """
 SELECT id, workspace_id, kind, events, min_severity, status, version FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
 ORDER BY id FOR NO KEY UPDATE
 """
 
-_COUNT: Final = """
+_COUNT_IN_WINDOWS: Final = """
 INSERT INTO delivery_windows AS w (workspace_id, type, run_id, started_at, events)
 SELECT g.workspace_id, g.type, g.run_id, clock_timestamp(), g.events
 FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::int[]) AS g (workspace_id, type, run_id, events)
@@ -172,7 +172,7 @@ ON CONFLICT (workspace_id, type, run_id) DO UPDATE SET
 RETURNING workspace_id, type, run_id, started_at, events
 """
 
-KNOWN: Final = """
+EXISTING_DELIVERIES: Final = """
 SELECT i.id AS integration_id, e.id AS event_id
 FROM unnest($1::uuid[]) AS i (id) CROSS JOIN unnest($2::uuid[]) AS e (id)
 CROSS JOIN LATERAL (
@@ -182,7 +182,7 @@ CROSS JOIN LATERAL (
 
 _LEVELS: Final = ", ".join(f"'{each}'" for each in Severity)
 
-_WRITE: Final = """
+_INSERT: Final = """
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, type, severity, subject, sequence, body, digest, events, due_at,
    state, ended_at, error)
@@ -196,10 +196,10 @@ FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::text[], $6::text
         due_at, enabled)
 """
 
-_WRITE_EACH: Final = f"{_WRITE} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
+_INSERT_INDIVIDUAL: Final = f"{_INSERT} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
 
-_WRITE_DIGESTS: Final = f"""
-{_WRITE}
+_UPSERT_DIGESTS: Final = f"""
+{_INSERT}
 ON CONFLICT (integration_id, digest) WHERE digest IS NOT NULL AND replay = 0
 DO UPDATE SET
   events = deliveries.events + excluded.events,
@@ -212,13 +212,13 @@ DO UPDATE SET
 """
 
 
-async def write(conn: Connection, events: Sequence[Outgoing]) -> int:
+async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> int:
     """Writes what endpoints get of these events, in their order, and calls for what is due; returns the rows.
 
     A digest has the id of its first event, and says what the loudest of them says. What an endpoint was
     given already, as when a person wanted the past delivered, is in none.
     """
-    endpoints = await conn.fetch(_ENDPOINTS, list({event.workspace_id for event in events}))
+    endpoints = await conn.fetch(_LOCK_INTEGRATIONS, list({event.workspace_id for event in events}))
     heard = [event for event in events if any(_wants(endpoint, event) for endpoint in endpoints)]
     if not heard:
         return 0
@@ -228,10 +228,10 @@ async def write(conn: Connection, events: Sequence[Outgoing]) -> int:
     rows = _rows(endpoints, heard, crowded, had)
     each = [row for row in rows if row.digest is None]
     digests = [row for row in rows if row.digest is not None]
-    for statement, chosen in ((_WRITE_EACH, each), (_WRITE_DIGESTS, digests)):
+    for statement, chosen in ((_INSERT_INDIVIDUAL, each), (_UPSERT_DIGESTS, digests)):
         if chosen:
             await conn.execute(statement, *_columns(chosen), DISABLED)
-    await call(conn, sorted({row.endpoint["id"] for row in rows}))
+    await schedule_senders(conn, sorted({row.endpoint["id"] for row in rows}))
     return len(rows)
 
 
@@ -243,21 +243,21 @@ class _Window:
     before: int
 
 
-async def _count(conn: Connection, events: Sequence[Outgoing]) -> dict[_Group, _Window]:
+async def _count(conn: Connection, events: Sequence[OutboundEvent]) -> dict[_Group, _Window]:
     came = Counter(_group(event) for event in events)
     columns = [list(column) for column in zip(*came, strict=True)]
-    rows = await conn.fetch(_COUNT, *columns, list(came.values()), DIGEST_WINDOW)
+    rows = await conn.fetch(_COUNT_IN_WINDOWS, *columns, list(came.values()), DIGEST_WINDOW)
     found = {(row["workspace_id"], row["type"], row["run_id"]): row for row in rows}
     return {group: _Window(row["started_at"], row["events"] - came[group]) for group, row in found.items()}
 
 
-def _crowded(events: Sequence[Outgoing], windows: Mapping[_Group, _Window]) -> dict[UUID, datetime]:
+def _crowded(events: Sequence[OutboundEvent], windows: Mapping[_Group, _Window]) -> dict[UUID, datetime]:
     """Events that are too many to be told one by one, and when the window of each began."""
     found = {}
     for event in events:
         window = windows[_group(event)]
         window.before += 1
-        if event.is_caused or window.before > DIGEST_ABOVE:
+        if event.is_bulk or window.before > DIGEST_ABOVE:
             found[event.event_id] = window.started_at
     return found
 
@@ -268,13 +268,13 @@ async def _had(
     """Endpoints, each with an event of these that it was given before."""
     if not event_ids:
         return set()
-    rows = await conn.fetch(KNOWN, [endpoint["id"] for endpoint in endpoints], event_ids)
+    rows = await conn.fetch(EXISTING_DELIVERIES, [endpoint["id"] for endpoint in endpoints], event_ids)
     return {(row["integration_id"], row["event_id"]) for row in rows}
 
 
 def _rows(
     endpoints: Sequence[Record],
-    events: Sequence[Outgoing],
+    events: Sequence[OutboundEvent],
     crowded: Mapping[UUID, datetime],
     had: Container[tuple[UUID, UUID]],
 ) -> list[_Row]:
@@ -285,7 +285,9 @@ def _rows(
         for endpoint in endpoints:
             if not _wants(endpoint, event):
                 continue
-            if started_at is None or Kind(endpoint["kind"]) in TICKETS:  # a ticket is about one finding
+            if (
+                started_at is None or IntegrationKind(endpoint["kind"]) in TICKET_KINDS
+            ):  # a ticket is about one finding
                 rows.append(_Row(endpoint, event, event))
             elif (endpoint["id"], event.event_id) not in had:
                 # what was skipped while the endpoint was off takes in nothing that comes when it is on again
@@ -298,15 +300,17 @@ def _rows(
     return rows
 
 
-def _wants(endpoint: Record, event: Outgoing) -> bool:
-    if endpoint["workspace_id"] != event.workspace_id or not is_for(Kind(endpoint["kind"]), event.type):
+def _wants(endpoint: Record, event: OutboundEvent) -> bool:
+    if endpoint["workspace_id"] != event.workspace_id or not supports_event(
+        IntegrationKind(endpoint["kind"]), event.type
+    ):
         return False
     if event.severity not in severities_from(endpoint["min_severity"]):
         return False
-    return not endpoint["events"] or any(fits(entry, event.type) for entry in endpoint["events"])
+    return not endpoint["events"] or any(matches_filter(entry, event.type) for entry in endpoint["events"])
 
 
-def _group(event: Outgoing) -> _Group:
+def _group(event: OutboundEvent) -> _Group:
     return event.workspace_id, event.type, event.run_id
 
 

@@ -23,21 +23,21 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import deliveries
 from runlane.events import EVENT_POLICY, BusEvent, Envelope
 from runlane.events.outbound import outbound_body
-from runlane.integrations.deliveries import call
+from runlane.integrations.deliveries import schedule_senders
 from runlane.integrations.model import (
-    TEST,
+    TEST_EVENT,
     DeliveryState,
-    Kind,
-    filter_faults,
-    fits,
-    is_for,
-    may_leave,
+    IntegrationKind,
+    find_filter_errors,
+    is_deliverable,
+    matches_filter,
     severities_from,
     severity_of,
+    supports_event,
 )
-from runlane.integrations.secrets import Place
+from runlane.integrations.secrets import IntegrationRef
 
-MOST_REPLAYED: Final = 1_000
+MAX_REPLAY_SIZE: Final = 1_000
 """Deliveries of one replay."""
 
 _ID_MARGIN_MS: Final = 1_000
@@ -53,16 +53,16 @@ _COLUMNS: Final = ", ".join(_SHOWN)
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class ReplayFilter:
     """Deliveries of an endpoint that were made since a time. `state` None: whatever became of them."""
 
     since: datetime
     state: DeliveryState | None
-    limit: int = MOST_REPLAYED
+    limit: int = MAX_REPLAY_SIZE
 
 
 @dataclass(frozen=True, slots=True)
-class Replayed:
+class ReplayResult:
     """How many are to be delivered once more, and whether there are more of that kind."""
 
     deliveries: int
@@ -88,7 +88,7 @@ SELECT {_COLUMNS} FROM deliveries WHERE integration_id = $1 AND event_id = $2 AN
 """
 
 # Numbers of replays are drawn under the lock of the endpoint's row.
-_AGAIN: Final = f"""
+_COPY_FOR_REPLAY: Final = f"""
 INSERT INTO deliveries
   (workspace_id, integration_id, event_id, replay, type, severity, subject, sequence, body, digest, events,
    ticket)
@@ -102,10 +102,10 @@ RETURNING {_COLUMNS}
 """
 
 # Of each event the latest; one that is still to be delivered is left alone. Index: `deliveries_list`.
-_CHOSEN: Final = f"""
+_REPLAYABLE: Final = f"""
 SELECT id FROM (
   SELECT DISTINCT ON (d.event_id) d.id, d.event_id, d.state, d.sequence FROM deliveries d
-  WHERE d.integration_id = $1 AND d.id >= $5 AND d.created_at >= $2 AND d.type <> '{TEST}'
+  WHERE d.integration_id = $1 AND d.id >= $5 AND d.created_at >= $2 AND d.type <> '{TEST_EVENT}'
   ORDER BY d.event_id, d.replay DESC) AS latest
 WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
 ORDER BY latest.sequence, latest.id LIMIT $4
@@ -113,14 +113,14 @@ ORDER BY latest.sequence, latest.id LIMIT $4
 
 _TEST: Final = f"""
 INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body)
-VALUES ($1, $2, $3, '{TEST}', $4, 0, $5)
+VALUES ($1, $2, $3, '{TEST_EVENT}', $4, 0, $5)
 RETURNING {_COLUMNS}
 """
 
 _UNPAUSE: Final = "UPDATE integrations SET paused_until = NULL, wakeup_at = NULL WHERE id = $1"
 
 
-async def list_deliveries(conn: Connection, of: Place, page: PageRequest) -> Page[dict[str, object]]:
+async def list_deliveries(conn: Connection, of: IntegrationRef, page: PageRequest) -> Page[dict[str, object]]:
     """Deliveries of an endpoint, disconnected or not; the newest first. Index: `deliveries_list`.
 
     Raises:
@@ -147,7 +147,7 @@ async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) 
     return {**row, "tries": [dict(each) for each in attempts]}
 
 
-async def replay(
+async def replay_delivery(
     conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
 ) -> dict[str, object]:
     """Has an event delivered once more, as another row; the receiver knows it by the same id.
@@ -161,12 +161,12 @@ async def replay(
     row = await conn.fetchrow(_FIND, workspace_id, delivery_id)
     if row is None:
         raise _not_found()
-    place = Place(workspace_id, row["integration_id"])
+    place = IntegrationRef(workspace_id, row["integration_id"])
     await hold(conn, place)
     if open_row := await conn.fetchrow(_OPEN, place.integration_id, row["event_id"]):
         return dict(open_row)
-    (again,) = await conn.fetch(_AGAIN, [delivery_id])
-    await call(conn, [place.integration_id])
+    (again,) = await conn.fetch(_COPY_FOR_REPLAY, [delivery_id])
+    await schedule_senders(conn, [place.integration_id])
     deed = AuditEntry(
         AuditAction.DELIVERY_REPLAY,
         workspace_id,
@@ -178,7 +178,9 @@ async def replay(
     return dict(again)
 
 
-async def replay_since(conn: Connection, of: Place, chosen: Chosen, audit: AuditContext) -> Replayed:
+async def replay_since(
+    conn: Connection, of: IntegrationRef, chosen: ReplayFilter, audit: AuditContext
+) -> ReplayResult:
     """Has what was made since a time delivered once more, the oldest first and so many at most.
 
     A second call finds what the first one has made still to be delivered, and goes on behind it.
@@ -189,12 +191,12 @@ async def replay_since(conn: Connection, of: Place, chosen: Chosen, audit: Audit
     """
     await hold(conn, of)
     rows = await conn.fetch(
-        _CHOSEN, of.integration_id, chosen.since, chosen.state, chosen.limit + 1, _first_id(chosen.since)
+        _REPLAYABLE, of.integration_id, chosen.since, chosen.state, chosen.limit + 1, _first_id(chosen.since)
     )
     ids = [row["id"] for row in rows[: chosen.limit]]
     if ids:
-        await conn.execute(_AGAIN, ids)
-        await call(conn, [of.integration_id])
+        await conn.execute(_COPY_FOR_REPLAY, ids)
+        await schedule_senders(conn, [of.integration_id])
         deed = AuditEntry(
             AuditAction.DELIVERIES_REPLAY,
             of.workspace_id,
@@ -203,10 +205,10 @@ async def replay_since(conn: Connection, of: Place, chosen: Chosen, audit: Audit
             value=f"{len(ids)} since {chosen.since.isoformat()}",
         )
         await record_audit(conn, audit, deed)
-    return Replayed(len(ids), len(rows) > chosen.limit)
+    return ReplayResult(len(ids), len(rows) > chosen.limit)
 
 
-async def send_test(conn: Connection, of: Place) -> dict[str, object]:
+async def send_test(conn: Connection, of: IntegrationRef) -> dict[str, object]:
     """Has a test sent, which is no event; it does not wait for an endpoint that is left alone for a while.
 
     Raises:
@@ -215,7 +217,7 @@ async def send_test(conn: Connection, of: Place) -> dict[str, object]:
     """
     endpoint = await hold(conn, of)
     body = {
-        "type": TEST,
+        "type": TEST_EVENT,
         "workspaceId": str(of.workspace_id),
         "occurredAt": (await conn.fetchval("SELECT clock_timestamp()")).isoformat(),
         "outcome": "success",
@@ -229,11 +231,11 @@ async def send_test(conn: Connection, of: Place) -> dict[str, object]:
     subject = names.integration_subject(of.integration_id)
     (row,) = await conn.fetch(_TEST, of.workspace_id, of.integration_id, uuid4(), subject, body)
     await conn.execute(_UNPAUSE, of.integration_id)
-    await call(conn, [of.integration_id])
+    await schedule_senders(conn, [of.integration_id])
     return dict(row)
 
 
-async def hold(conn: Connection, of: Place) -> Record:
+async def hold(conn: Connection, of: IntegrationRef) -> Record:
     """Locks an endpoint that may be sent to.
 
     Raises:
@@ -258,7 +260,7 @@ def _not_found() -> NotFound:
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class BackfillFilter:
     """Events of a time. `types`: as an endpoint asks for them; none: all that it gets.
 
     `until` None: until it was connected.
@@ -267,11 +269,11 @@ class Past:
     since: datetime
     until: datetime | None = None
     types: Sequence[str] = ()
-    limit: int = MOST_REPLAYED
+    limit: int = MAX_REPLAY_SIZE
 
 
 # Of findings the severity stands in the event; of all others their policy was judged before.
-_EVENTS: Final = """
+_PAST_EVENTS: Final = """
 SELECT * FROM (
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
    FROM outbox o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
@@ -299,7 +301,7 @@ ORDER BY bus_seq LIMIT $8
 )
 """Indexes: outbox_by_workspace, audit_events_bus, and the unique one of deliveries."""
 
-_WRITE: Final = """
+_INSERT_PAST_EVENTS: Final = """
 INSERT INTO deliveries (workspace_id, integration_id, event_id, type, severity, subject, sequence, body)
 SELECT $1, $2, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body::jsonb
 FROM unnest($3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[], $8::text[])
@@ -308,7 +310,9 @@ ON CONFLICT (integration_id, event_id, replay) DO NOTHING
 """
 
 
-async def backfill(conn: Connection, of: Place, past: Past, audit: AuditContext) -> Replayed:
+async def backfill(
+    conn: Connection, of: IntegrationRef, past: BackfillFilter, audit: AuditContext
+) -> ReplayResult:
     """Has events of a time before an endpoint was connected delivered to it, the oldest first, one by one.
 
     As far as it asks for them, and so many at most; a second call goes on behind the first.
@@ -325,13 +329,13 @@ async def backfill(conn: Connection, of: Place, past: Past, audit: AuditContext)
         raise Invalid(detail, code="integration.time", fields={"since": detail})
     types = _types(endpoint, past.types)
     rows = await conn.fetch(
-        _EVENTS, of.workspace_id, of.integration_id, list(types), list(types.values()),
+        _PAST_EVENTS, of.workspace_id, of.integration_id, list(types), list(types.values()),
         severities_from(endpoint["min_severity"]), past.since, until, past.limit + 1,
     )  # fmt: skip
     events = [_event(row) for row in rows[: past.limit]]
     if events:
-        await conn.execute(_WRITE, of.workspace_id, of.integration_id, *_columns(events))
-        await call(conn, [of.integration_id])
+        await conn.execute(_INSERT_PAST_EVENTS, of.workspace_id, of.integration_id, *_columns(events))
+        await schedule_senders(conn, [of.integration_id])
         deed = AuditEntry(
             AuditAction.DELIVERIES_REPLAY,
             of.workspace_id,
@@ -340,21 +344,21 @@ async def backfill(conn: Connection, of: Place, past: Past, audit: AuditContext)
             value=f"{len(events)} of the past, since {past.since.isoformat()}",
         )
         await record_audit(conn, audit, deed)
-    return Replayed(len(events), len(rows) > past.limit)
+    return ReplayResult(len(events), len(rows) > past.limit)
 
 
 def _types(endpoint: Record, wanted: Sequence[str]) -> dict[str, str]:
     """Types that the endpoint gets and that are wanted, with the severity that each has by policy."""
-    kind = Kind(endpoint["kind"])
-    if faults := filter_faults(kind, wanted):
+    kind = IntegrationKind(endpoint["kind"])
+    if faults := find_filter_errors(kind, wanted):
         raise Invalid("some of the events mean nothing here", code="integration.events", fields=faults)
     filters = [each for each in (endpoint["events"], wanted) if each]
     return {
         name: str(policy.severity)
         for name, policy in EVENT_POLICY.items()
-        if may_leave(name)
-        and is_for(kind, name)
-        and all(any(fits(entry, name) for entry in entries) for entries in filters)
+        if is_deliverable(name)
+        and supports_event(kind, name)
+        and all(any(matches_filter(entry, name) for entry in entries) for entries in filters)
     }
 
 

@@ -19,7 +19,7 @@ from runlane.db.connection import Connection, Record
 SIGNING: Final = "signing"
 """Name of the key to sign with, and beginning of those of replaced ones; no transport has such secrets."""
 
-MAX_REPLACED: Final = 4
+MAX_RETIRED_KEYS: Final = 4
 """Keys that sign along: each makes the header of a delivery longer."""
 
 SIGNS_ALONG: Final = timedelta(hours=24)
@@ -29,7 +29,7 @@ ROTATED_AT_ONCE: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class IntegrationRef:
     """Whose secrets."""
 
     workspace_id: UUID
@@ -40,11 +40,11 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
-    """Secrets of an endpoint. `signing`: the newest key first."""
+class IntegrationSecrets:
+    """Secrets of an endpoint. `signing_keys`: the newest key first."""
 
     secrets: Mapping[str, str] = field(repr=False)
-    signing: tuple[str, ...] = field(repr=False)
+    signing_keys: tuple[str, ...] = field(repr=False)
 
 
 _DROP: Final = f"""
@@ -95,7 +95,9 @@ WHERE s.integration_id = u.integration_id AND s.name = u.name
 """
 
 
-async def put_secrets(conn: Connection, place: Place, secrets: Mapping[str, str], keyring: Keyring) -> None:
+async def put_secrets(
+    conn: Connection, place: IntegrationRef, secrets: Mapping[str, str], keyring: Keyring
+) -> None:
     """Stores what an endpoint asks for, in place of what was there; its signing keys stay.
 
     Raises:
@@ -106,7 +108,7 @@ async def put_secrets(conn: Connection, place: Place, secrets: Mapping[str, str]
         await _put(conn, place, secrets, keyring)
 
 
-async def put_signing_key(conn: Connection, place: Place, key: str, keyring: Keyring) -> None:
+async def put_signing_key(conn: Connection, place: IntegrationRef, key: str, keyring: Keyring) -> None:
     """Stores a key to sign with; the one that it replaces signs along for a day.
 
     Raises:
@@ -114,14 +116,14 @@ async def put_signing_key(conn: Connection, place: Place, key: str, keyring: Key
         Unavailable: `secret.no_key`.
     """
     await conn.execute(_FORGET_OLD, place.integration_id)
-    if await conn.fetchval(_COUNT_REPLACED, place.integration_id) >= MAX_REPLACED:
-        detail = f"{MAX_REPLACED} keys that were replaced within a day sign along already"
+    if await conn.fetchval(_COUNT_REPLACED, place.integration_id) >= MAX_RETIRED_KEYS:
+        detail = f"{MAX_RETIRED_KEYS} keys that were replaced within a day sign along already"
         raise Conflict(detail, code="integration.too_many_keys")
     await conn.execute(_REPLACE, place.integration_id, SIGNS_ALONG)
     await _put(conn, place, {SIGNING: key}, keyring)
 
 
-async def open_secrets(conn: Connection, place: Place, keyring: Keyring) -> Opened:
+async def decrypt_secrets(conn: Connection, place: IntegrationRef, keyring: Keyring) -> IntegrationSecrets:
     """The secrets of an endpoint, to deliver and for nothing else. As the system role.
 
     Raises:
@@ -131,21 +133,21 @@ async def open_secrets(conn: Connection, place: Place, keyring: Keyring) -> Open
     rows = await conn.fetch(_READ, place.integration_id)
     found = {row["name"]: keyring.decrypt(_sealed(row), str(place)) for row in rows}
     signing = [found.pop(row["name"]) for row in rows if row["name"].startswith(SIGNING)]
-    return Opened(found, tuple(signing))
+    return IntegrationSecrets(found, tuple(signing))
 
 
-async def has_any(conn: Connection, place: Place) -> bool:
+async def has_any(conn: Connection, place: IntegrationRef) -> bool:
     """Whether an endpoint has secrets of its own, besides the keys that it is signed for with."""
     found: bool = await conn.fetchval(_HAS, place.integration_id)
     return found
 
 
-async def forget(conn: Connection, place: Place) -> None:
+async def forget(conn: Connection, place: IntegrationRef) -> None:
     """Removes every secret of an endpoint that is not there any more."""
     await conn.execute("DELETE FROM integration_secrets WHERE integration_id = $1", place.integration_id)
 
 
-async def rotate(conn: Connection, keyring: Keyring) -> int:
+async def reencrypt_secrets(conn: Connection, keyring: Keyring) -> int:
     """Encrypts what has an older key with the newest one, in all workspaces; answers how many. Repeatable.
 
     Raises:
@@ -154,7 +156,7 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
     """
     total = 0
     while rows := await conn.fetch(_OLD, keyring.newest_key_id, ROTATED_AT_ONCE):
-        places = [str(Place(row["workspace_id"], row["integration_id"])) for row in rows]
+        places = [str(IntegrationRef(row["workspace_id"], row["integration_id"])) for row in rows]
         renewed = [
             keyring.encrypt(keyring.decrypt(_sealed(row), place), place)
             for row, place in zip(rows, places, strict=True)
@@ -165,7 +167,7 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
     return total
 
 
-async def _put(conn: Connection, place: Place, secrets: Mapping[str, str], keyring: Keyring) -> None:
+async def _put(conn: Connection, place: IntegrationRef, secrets: Mapping[str, str], keyring: Keyring) -> None:
     sealed = [keyring.encrypt(value, str(place)) for value in secrets.values()]
     await conn.execute(_PUT, place.workspace_id, place.integration_id, list(secrets), *_columns(sealed))
 

@@ -26,30 +26,30 @@ from runlane.events.delivery_payloads import (
 )
 from runlane.integrations import secrets
 from runlane.integrations.model import (
-    BREAKS_AFTER,
+    BREAKER_THRESHOLD,
     MAX_LOSSES,
-    TEST,
-    Answer,
+    TEST_EVENT,
+    DeliveryOutcome,
     DeliveryState,
-    Kind,
-    Tried,
-    break_of,
-    is_given_up,
-    next_pause,
-    patience,
+    IntegrationKind,
+    RetryState,
+    breaker_delay,
+    clamp_retry_after,
+    next_retry_delay,
+    should_disable,
 )
-from runlane.integrations.secrets import Opened, Place
+from runlane.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.integrations.service import SKIP
 
 LEASE: Final = timedelta(seconds=60)
 """Longer than an attempt can last: see `runlane.integrations.transports`."""
 
-AT_ONCE: Final = 8
+MAX_CONCURRENT_DELIVERIES: Final = 8
 """Deliveries to one endpoint that does not ask for their order."""
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class ClaimedDelivery:
     """A delivery to be sent now."""
 
     delivery_id: UUID
@@ -65,33 +65,33 @@ class Taken:
     has_ticket: bool
 
     @property
-    def is_hopeless(self) -> bool:
+    def is_lost(self) -> bool:
         """Whether so many senders have ended over it that it is not sent again."""
         return self.losses >= MAX_LOSSES
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class DeliveryBatch:
     """What is sent to one endpoint at once. `at`: the time of the attempts, by the database's clock.
 
-    `fault`: why its secrets cannot be read, and nothing can be sent.
+    `secrets_error`: why its secrets cannot be read, and nothing can be sent.
     """
 
-    place: Place
-    kind: Kind
+    ref: IntegrationRef
+    kind: IntegrationKind
     config: Mapping[str, object]
-    opened: Opened
+    credentials: IntegrationSecrets
     at: datetime
-    deliveries: tuple[Taken, ...]
-    fault: str | None = None
+    deliveries: tuple[ClaimedDelivery, ...]
+    secrets_error: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Attempted:
-    """How an attempt went. `chance`: from 0 to 1, for the jitter of the next one."""
+class DeliveryAttempt:
+    """How an attempt went. `jitter`: from 0 to 1, for the jitter of the next one."""
 
-    taken: Taken
-    answer: Answer
+    delivery: ClaimedDelivery
+    outcome: DeliveryOutcome
     duration_ms: int
     status: int | None = None
     excerpt: str | None = None
@@ -99,27 +99,27 @@ class Attempted:
     ticket: str | None = None
     is_new_ticket: bool = False
     retry_after_s: float | None = None
-    chance: float = 0.5
+    jitter: float = 0.5
 
     @property
     def refusals(self) -> int:
         """Attempts at this delivery that were refused, with this one."""
-        return self.taken.refusals + (self.answer is Answer.REFUSED)
+        return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property
-    def pause(self) -> timedelta | None:
+    def retry_delay(self) -> timedelta | None:
         """How long until the next attempt; None: there is none."""
-        is_test = self.taken.type == TEST
-        known = self.taken.attempt - self.taken.losses
-        tried = Tried(self.answer, known, self.refusals, self.retry_after_s, is_test)
-        return next_pause(tried, self.chance)
+        is_test = self.delivery.type == TEST_EVENT
+        known = self.delivery.attempt - self.delivery.losses
+        state = RetryState(self.outcome, known, self.refusals, self.retry_after_s, is_test)
+        return next_retry_delay(state, self.jitter)
 
     @property
     def state(self) -> DeliveryState:
         """What becomes of the delivery."""
-        if self.answer is Answer.ACCEPTED:
+        if self.outcome is DeliveryOutcome.ACCEPTED:
             return DeliveryState.DELIVERED
-        return DeliveryState.FAILED if self.pause is None else DeliveryState.PENDING
+        return DeliveryState.FAILED if self.retry_delay is None else DeliveryState.PENDING
 
 
 _BEGIN: Final = """
@@ -130,7 +130,7 @@ RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS
   coalesce(held_until > clock_timestamp(), false) AS is_held
 """
 
-_TAKE: Final = """
+_CLAIM: Final = """
 UPDATE deliveries d
 SET attempts = attempts + 1, due_at = clock_timestamp() + $3::interval,
     losses = losses + (claimed_at IS NOT NULL)::int, claimed_at = clock_timestamp()
@@ -140,13 +140,13 @@ RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.a
   d.losses, d.ticket IS NOT NULL AS has_ticket
 """
 
-_TAKE_ANY: Final = _TAKE.format(
+_CLAIM_UNORDERED: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM deliveries WHERE integration_id = $1 AND state = 'pending' AND due_at <= clock_timestamp()
   ORDER BY due_at LIMIT $2 FOR NO KEY UPDATE"""
 )
 
-_TAKE_FIRST: Final = _TAKE.format(
+_CLAIM_ORDERED: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM (
     SELECT id, due_at FROM deliveries WHERE integration_id = $1 AND state = 'pending'
@@ -155,14 +155,14 @@ _TAKE_FIRST: Final = _TAKE.format(
 )
 
 # Tests alone have no place on the bus. Index: `deliveries_ordered`.
-_TAKE_TEST: Final = _TAKE.format(
+_CLAIM_TESTS: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM deliveries
   WHERE integration_id = $1 AND state = 'pending' AND sequence = 0 AND due_at <= clock_timestamp()
   ORDER BY id LIMIT $2 FOR NO KEY UPDATE"""
 )
 
-_SETTLE: Final = """
+_FINALIZE: Final = """
 UPDATE deliveries d
 SET state = u.state, refusals = u.refusals, status = u.status, error = u.error, duration_ms = u.duration_ms,
     claimed_at = NULL, ticket = coalesce(u.ticket, d.ticket),
@@ -175,7 +175,7 @@ WHERE d.id = u.id AND d.attempts = u.attempt AND d.state = 'pending'
 RETURNING d.id
 """
 
-_NOTE: Final = """
+_INSERT_ATTEMPTS: Final = """
 INSERT INTO delivery_attempts
   (workspace_id, delivery_id, attempt, outcome, status, excerpt, error, duration_ms)
 SELECT d.workspace_id, d.id, u.attempt, u.outcome, u.status, u.excerpt, u.error, u.duration_ms
@@ -185,12 +185,12 @@ JOIN deliveries d ON d.id = u.id
 ON CONFLICT DO NOTHING
 """
 
-_HOLD: Final = """
+_LOCK_INTEGRATION: Final = """
 SELECT id, workspace_id, kind, name, failures, failing_since, is_probing, clock_timestamp() AS now
 FROM integrations WHERE id = $1 FOR NO KEY UPDATE
 """
 
-_WELL: Final = """
+_RECORD_SUCCESS: Final = """
 UPDATE integrations
 SET failures = 0, failing_since = NULL, paused_until = NULL, is_probing = false,
     delivered_at = clock_timestamp(),
@@ -198,7 +198,7 @@ SET failures = 0, failing_since = NULL, paused_until = NULL, is_probing = false,
 WHERE id = $1
 """
 
-_UNWELL: Final = """
+_RECORD_FAILURES: Final = """
 UPDATE integrations
 SET failures = failures + $2, failing_since = coalesce(failing_since, clock_timestamp()),
     paused_until = greatest(paused_until, clock_timestamp() + nullif($3, interval '0')),
@@ -213,71 +213,83 @@ RETURNING version
 """
 
 
-async def take(conn: Connection, integration_id: UUID, keyring: Keyring) -> Load | None:
+async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
     """Takes what is due at an endpoint, in a transaction of its own; None: nothing is to be sent now.
 
     One at a time where order counts, and where the endpoint has not been well; nothing but tests of people
     while it is to be left alone. Secrets that cannot be read are an outcome of attempts like any other, or
     nothing would ever say why nothing is delivered.
     """
-    endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKS_AFTER)
+    endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:
         return None
-    limit = 1 if endpoint["is_ordered"] or endpoint["is_half_open"] else AT_ONCE
-    statement = _TAKE_FIRST if endpoint["is_ordered"] else _TAKE_ANY
-    statement = _TAKE_TEST if endpoint["is_held"] else statement
+    limit = 1 if endpoint["is_ordered"] or endpoint["is_half_open"] else MAX_CONCURRENT_DELIVERIES
+    statement = _CLAIM_ORDERED if endpoint["is_ordered"] else _CLAIM_UNORDERED
+    statement = _CLAIM_TESTS if endpoint["is_held"] else statement
     rows = await conn.fetch(statement, integration_id, limit, LEASE)
     if not rows:
         return None
-    place = Place(endpoint["workspace_id"], integration_id)
-    opened, fault = Opened({}, ()), None
+    ref = IntegrationRef(endpoint["workspace_id"], integration_id)
+    credentials, secrets_error = IntegrationSecrets({}, ()), None
     try:
-        opened = await secrets.open_secrets(conn, place, keyring)
+        credentials = await secrets.decrypt_secrets(conn, ref, keyring)
     except (Unavailable, Defect) as error:
-        fault = f"its secrets cannot be read: {error.detail}"
-    taken = tuple(Taken(*row.values()) for row in rows)
-    return Load(place, Kind(endpoint["kind"]), endpoint["config"], opened, endpoint["now"], taken, fault)
+        secrets_error = f"its secrets cannot be read: {error.detail}"
+    claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
+    return DeliveryBatch(
+        ref,
+        IntegrationKind(endpoint["kind"]),
+        endpoint["config"],
+        credentials,
+        endpoint["now"],
+        claimed,
+        secrets_error,
+    )
 
 
-async def settle(conn: Connection, place: Place, attempts: Sequence[Attempted]) -> None:
+async def finalize_attempts(
+    conn: Connection, ref: IntegrationRef, attempts: Sequence[DeliveryAttempt]
+) -> None:
     """Writes how attempts at one endpoint went, in a transaction of its own.
 
     A delivery that was skipped meanwhile stays so, and its attempt is noted all the same. A second call
     changes nothing of what is written.
     """
-    endpoint = await conn.fetchrow(_HOLD, place.integration_id)
+    endpoint = await conn.fetchrow(_LOCK_INTEGRATION, ref.integration_id)
     if endpoint is None:
         return
-    ids, numbers = [a.taken.delivery_id for a in attempts], [a.taken.attempt for a in attempts]
+    ids, numbers = [a.delivery.delivery_id for a in attempts], [a.delivery.attempt for a in attempts]
     statuses, errors = [a.status for a in attempts], [a.error for a in attempts]
     durations = [a.duration_ms for a in attempts]
     rows = await conn.fetch(
-        _SETTLE, ids, numbers, [a.state for a in attempts], [a.refusals for a in attempts], statuses, errors,
-        durations, [a.ticket for a in attempts], [a.pause for a in attempts],
+        _FINALIZE, ids, numbers, [a.state for a in attempts], [a.refusals for a in attempts], statuses, errors,
+        durations, [a.ticket for a in attempts], [a.retry_delay for a in attempts],
     )  # fmt: skip
-    answers, excerpts = [a.answer for a in attempts], [a.excerpt for a in attempts]
-    await conn.execute(_NOTE, ids, numbers, answers, statuses, excerpts, errors, durations)
+    outcomes, excerpts = [a.outcome for a in attempts], [a.excerpt for a in attempts]
+    await conn.execute(_INSERT_ATTEMPTS, ids, numbers, outcomes, statuses, excerpts, errors, durations)
     settled = {row["id"] for row in rows}
-    known = [each for each in attempts if each.taken.delivery_id in settled]
+    known = [each for each in attempts if each.delivery.delivery_id in settled]
     told = [event for each in known for event in _events(endpoint, each)]
-    if heard := [each for each in known if each.answer is not Answer.LOST]:
+    if heard := [each for each in known if each.outcome is not DeliveryOutcome.LOST]:
         told += await _look_after(conn, endpoint, heard)
     await outbox.insert(conn, told)
 
 
-async def _look_after(conn: Connection, endpoint: Record, attempts: Sequence[Attempted]) -> list[Envelope]:
+async def _look_after(
+    conn: Connection, endpoint: Record, attempts: Sequence[DeliveryAttempt]
+) -> list[Envelope]:
     """Notes how the endpoint is, and switches off what is gone or has failed for days."""
-    if any(each.answer is Answer.GONE for each in attempts):
+    if any(each.outcome is DeliveryOutcome.GONE for each in attempts):
         return await _disable(conn, endpoint, "gone", "it says that it is not there any more")
-    asked = max(patience(each.retry_after_s) for each in attempts)
-    if any(each.answer is Answer.ACCEPTED for each in attempts):
+    asked = max(clamp_retry_after(each.retry_after_s) for each in attempts)
+    if any(each.outcome is DeliveryOutcome.ACCEPTED for each in attempts):
         # one that was accepted does not take back what another was told
-        await conn.execute(_WELL, endpoint["id"], asked)
+        await conn.execute(_RECORD_SUCCESS, endpoint["id"], asked)
         return [_recovered(endpoint)] if endpoint["is_probing"] else []
-    is_troubled = any(each.answer is Answer.TROUBLED for each in attempts)
-    pause = break_of(endpoint["failures"] + len(attempts)) if is_troubled else timedelta(0)
-    await conn.execute(_UNWELL, endpoint["id"], len(attempts), pause, asked)
-    if is_given_up(endpoint["failing_since"] or endpoint["now"], endpoint["now"]):
+    is_troubled = any(each.outcome is DeliveryOutcome.TROUBLED for each in attempts)
+    pause = breaker_delay(endpoint["failures"] + len(attempts)) if is_troubled else timedelta(0)
+    await conn.execute(_RECORD_FAILURES, endpoint["id"], len(attempts), pause, asked)
+    if should_disable(endpoint["failing_since"] or endpoint["now"], endpoint["now"]):
         return await _disable(conn, endpoint, "failing", "it has only failed for days")
     return []
 
@@ -298,9 +310,9 @@ def _recovered(endpoint: Record) -> Envelope:
     return envelope(leaf, IntegrationPayload(**_said(endpoint)), ordinal=ordinal, **_about(endpoint))
 
 
-def _events(endpoint: Record, attempted: Attempted) -> list[Envelope]:
-    taken = attempted.taken
-    if attempted.state is DeliveryState.FAILED and taken.type != TEST:
+def _events(endpoint: Record, attempted: DeliveryAttempt) -> list[Envelope]:
+    taken = attempted.delivery
+    if attempted.state is DeliveryState.FAILED and taken.type != TEST_EVENT:
         failed = IntegrationDeliveryFailed(
             **_said(endpoint), error=attempted.error, delivery_id=taken.delivery_id, cause=taken.type
         )

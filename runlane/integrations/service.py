@@ -25,9 +25,9 @@ from runlane.db.tables import integrations
 from runlane.events import EVENT_CATALOG, Severity, envelope
 from runlane.events.delivery_payloads import IntegrationPayload, IntegrationSettingsUpdated
 from runlane.integrations import secrets
-from runlane.integrations.deliveries import call
-from runlane.integrations.model import Kind, filter_faults
-from runlane.integrations.secrets import Place
+from runlane.integrations.deliveries import schedule_senders
+from runlane.integrations.model import IntegrationKind, find_filter_errors
+from runlane.integrations.secrets import IntegrationRef
 
 MAX_INTEGRATIONS: Final = 100
 """Of a workspace."""
@@ -47,7 +47,7 @@ class NewIntegration:
     """An endpoint to connect. `events`: types, or domains with `.*`; none: all that is delivered at all."""
 
     workspace_id: UUID
-    kind: Kind
+    kind: IntegrationKind
     name: str
     config: Mapping[str, object]
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -129,7 +129,7 @@ WHERE integration_id = $1 AND state = 'pending'
 """What is not delivered because its endpoint is not there, or switched off. Index: `deliveries_pending`."""
 
 
-async def connect(
+async def create_integration(
     conn: Connection, wanted: NewIntegration, keyring: Keyring, audit: AuditContext
 ) -> dict[str, object]:
     """Connects an endpoint whose configuration its transport has passed.
@@ -156,7 +156,7 @@ async def connect(
         wanted.is_ordered,
         audit.name,
     )
-    place = Place(wanted.workspace_id, row["id"])
+    place = IntegrationRef(wanted.workspace_id, row["id"])
     await secrets.put_secrets(conn, place, wanted.secrets, keyring)
     if wanted.signing_key is not None:
         await secrets.put_signing_key(conn, place, wanted.signing_key, keyring)
@@ -165,7 +165,7 @@ async def connect(
 
 
 async def edit(
-    conn: Connection, of: Place, wanted: Edit, keyring: Keyring, audit: AuditContext
+    conn: Connection, of: IntegrationRef, wanted: Edit, keyring: Keyring, audit: AuditContext
 ) -> dict[str, object]:
     """Changes an endpoint, for what is delivered from then on.
 
@@ -174,7 +174,7 @@ async def edit(
         Stale: `etag.stale`, it was changed since that version.
         Invalid: `integration.secrets`, another configuration without the secrets: whoever may not read them
             must not have them sent elsewhere.
-        Invalid, Conflict, Unavailable: as `connect`.
+        Invalid, Conflict, Unavailable: as `create_integration`.
     """
     row = await _hold(conn, of)
     check_version("integration", current=row["version"], expected=wanted.version)
@@ -186,7 +186,7 @@ async def edit(
         "min_severity": wanted.min_severity or row["min_severity"],
         "is_ordered": row["is_ordered"] if wanted.is_ordered is None else wanted.is_ordered,
     }
-    _check_events(Kind(row["kind"]), events)
+    _check_events(IntegrationKind(row["kind"]), events)
     if now["config"] != row["config"] and wanted.secrets is None:
         await _check_no_secrets(conn, of)
     await locks.lock(conn, f"integrations/{of.workspace_id}")
@@ -200,7 +200,7 @@ async def edit(
     return dict(edited)
 
 
-async def disconnect(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
+async def delete_integration(conn: Connection, of: IntegrationRef, audit: AuditContext) -> dict[str, object]:
     """Disconnects an endpoint: its secrets are removed, and what was still to be delivered is skipped.
 
     Raises:
@@ -214,7 +214,7 @@ async def disconnect(conn: Connection, of: Place, audit: AuditContext) -> dict[s
     return dict(row)
 
 
-async def disable(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
+async def disable_integration(conn: Connection, of: IntegrationRef, audit: AuditContext) -> dict[str, object]:
     """Switches an endpoint off: what it would get is noted as skipped. Harmless to repeat.
 
     Raises:
@@ -229,7 +229,7 @@ async def disable(conn: Connection, of: Place, audit: AuditContext) -> dict[str,
     return dict(row)
 
 
-async def enable(conn: Connection, of: Place, audit: AuditContext) -> dict[str, object]:
+async def enable_integration(conn: Connection, of: IntegrationRef, audit: AuditContext) -> dict[str, object]:
     """Switches an endpoint on: it gets one delivery at a time until it accepts one. Harmless to repeat.
 
     Raises:
@@ -239,13 +239,13 @@ async def enable(conn: Connection, of: Place, audit: AuditContext) -> dict[str, 
     row = await conn.fetchrow(_ENABLE, of.workspace_id, of.integration_id)
     if row is None:
         return dict(found)
-    await call(conn, [of.integration_id])
+    await schedule_senders(conn, [of.integration_id])
     await _say_updated(conn, row, audit, ["status"])
     return dict(row)
 
 
 async def rotate_signing(
-    conn: Connection, of: Place, key: str, keyring: Keyring, audit: AuditContext
+    conn: Connection, of: IntegrationRef, key: str, keyring: Keyring, audit: AuditContext
 ) -> dict[str, object]:
     """Gives an endpoint another key to sign with; the one before signs along for a day.
 
@@ -255,7 +255,7 @@ async def rotate_signing(
         Unavailable: `secret.no_key`.
     """
     found = await _hold(conn, of)
-    if found["kind"] != Kind.WEBHOOK:
+    if found["kind"] != IntegrationKind.WEBHOOK:
         raise Conflict("only deliveries of webhooks are signed", code="integration.unsigned")
     await secrets.put_signing_key(conn, of, key, keyring)
     (row,) = await conn.fetch(_TOUCH, of.workspace_id, of.integration_id)
@@ -263,7 +263,7 @@ async def rotate_signing(
     return dict(row)
 
 
-async def get_integration(conn: Connection, of: Place) -> dict[str, object]:
+async def get_integration(conn: Connection, of: IntegrationRef) -> dict[str, object]:
     """One endpoint.
 
     Raises:
@@ -286,8 +286,8 @@ async def list_integrations(
     return await fetch_page(conn, statement, ORDERS, page)
 
 
-def _check_events(kind: Kind, events: Sequence[str]) -> None:
-    if faults := filter_faults(kind, events):
+def _check_events(kind: IntegrationKind, events: Sequence[str]) -> None:
+    if faults := find_filter_errors(kind, events):
         raise Invalid("some of the events mean nothing here", code="integration.events", fields=faults)
 
 
@@ -297,13 +297,13 @@ async def _check_name(conn: Connection, workspace_id: UUID, name: str, own: UUID
         raise Conflict(detail, code="integration.duplicate", fields={"name": detail})
 
 
-async def _check_no_secrets(conn: Connection, of: Place) -> None:
+async def _check_no_secrets(conn: Connection, of: IntegrationRef) -> None:
     if await secrets.has_any(conn, of):
         detail = "say its secrets again when its configuration changes"
         raise Invalid(detail, code="integration.secrets", fields={"secrets": detail})
 
 
-async def _hold(conn: Connection, of: Place) -> Record:
+async def _hold(conn: Connection, of: IntegrationRef) -> Record:
     row = await conn.fetchrow(_HOLD, of.workspace_id, of.integration_id)
     if row is None:
         raise _not_found()

@@ -13,7 +13,7 @@ import orjson
 
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
-from runlane.notifications.model import LEVELS, fits, loudness, sentence
+from runlane.notifications.model import SEVERITY_ORDER, format_text, get_severity, matches_pattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class FeedItem:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class FeedRange:
     """What a feed has: numbers from `first` on, up to `last`. What lies before may be gone.
 
     `newest`: the highest number that was ever given. It is behind `last` when what had it is gone, and before
@@ -43,21 +43,21 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class FeedFilter:
     """What one reader follows."""
 
     workspace_id: UUID
     recipient: str | None = None
     types: tuple[str, ...] = ()
-    least: Severity = Severity.NONE
+    min_severity: Severity = Severity.NONE
 
-    def takes(self, item: FeedItem) -> bool:
+    def matches(self, item: FeedItem) -> bool:
         """Whether an item is for this reader."""
         return (
             item.workspace_id == self.workspace_id
             and item.recipient == self.recipient
-            and (not self.types or any(fits(item.type, pattern) for pattern in self.types))
-            and LEVELS.index(item.severity) >= LEVELS.index(self.least)
+            and (not self.types or any(matches_pattern(item.type, pattern) for pattern in self.types))
+            and SEVERITY_ORDER.index(item.severity) >= SEVERITY_ORDER.index(self.min_severity)
         )
 
 
@@ -68,18 +68,18 @@ class Feed(Protocol):
     def name(self) -> str:
         """What its items are called in a stream."""
 
-    async def span(self, conn: Connection) -> Span:
+    async def get_range(self, conn: Connection) -> FeedRange:
         """What it has now, of all workspaces: the connection must see them."""
 
     async def read(
-        self, conn: Connection, first: int, last: int, whose: Wanted | None = None
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
-        """All items from `first` to `last` in order; with `whose`, of its workspace and recipient only."""
+        """All items from `first` to `last` in order; with `subscriber`, of its workspace and recipient only."""
 
 
-_BUS_SPAN: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
+_BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
 
-_BUS: Final = """
+_BUS_EVENTS: Final = """
 SELECT bus_seq AS position, workspace_id, event_id, type, subject, attributes, data, occurred_at
 FROM outbox
 WHERE bus_seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3)
@@ -87,7 +87,7 @@ ORDER BY bus_seq
 """
 
 # The oldest row says nothing of what is gone: a digest that grows takes another number along.
-_NOTIFICATIONS_SPAN: Final = """
+_NOTIFICATIONS_RANGE: Final = """
 SELECT pruned_seq + 1, coalesce((SELECT seq FROM notifications ORDER BY seq DESC LIMIT 1), 0),
        coalesce(pg_sequence_last_value('notifications_seq'), 0)
 FROM notification_state
@@ -107,16 +107,16 @@ class BusFeed:
 
     name = "event"
 
-    async def span(self, conn: Connection) -> Span:
+    async def get_range(self, conn: Connection) -> FeedRange:
         """From the oldest that the outbox has to the newest with a place."""
-        return await _span(conn, _BUS_SPAN)
+        return await _span(conn, _BUS_RANGE)
 
     async def read(
-        self, conn: Connection, first: int, last: int, whose: Wanted | None = None
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
         """Events with these places, those of one workspace if asked."""
-        workspace_id = whose.workspace_id if whose else None
-        return [_event(row) for row in await conn.fetch(_BUS, first, last, workspace_id)]
+        workspace_id = subscriber.workspace_id if subscriber else None
+        return [_event_item(row) for row in await conn.fetch(_BUS_EVENTS, first, last, workspace_id)]
 
 
 class NotificationFeed:
@@ -127,26 +127,26 @@ class NotificationFeed:
 
     name = "notification"
 
-    async def span(self, conn: Connection) -> Span:
+    async def get_range(self, conn: Connection) -> FeedRange:
         """From what was pruned last to the newest that is kept."""
-        return await _span(conn, _NOTIFICATIONS_SPAN)
+        return await _span(conn, _NOTIFICATIONS_RANGE)
 
     async def read(
-        self, conn: Connection, first: int, last: int, whose: Wanted | None = None
+        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
         """Notifications with these numbers, those of one recipient if asked."""
-        of = (whose.workspace_id, whose.recipient) if whose else (None, None)
-        return [_notification(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *of)]
+        of = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
+        return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *of)]
 
 
-async def _span(conn: Connection, query: str) -> Span:
+async def _span(conn: Connection, query: str) -> FeedRange:
     (row,) = await conn.fetch(query)
-    return Span(*row.values())
+    return FeedRange(*row.values())
 
 
-def _event(row: Record) -> FeedItem:
+def _event_item(row: Record) -> FeedItem:
     attributes = row["attributes"]
-    severity = loudness(row["type"], row["data"])
+    severity = get_severity(row["type"], row["data"])
     body = {
         "id": str(row["event_id"]),
         "type": row["type"],
@@ -161,11 +161,11 @@ def _event(row: Record) -> FeedItem:
     return FeedItem(row["position"], row["workspace_id"], None, row["type"], severity, orjson.dumps(body))
 
 
-def _notification(row: Record) -> FeedItem:
+def _notification_item(row: Record) -> FeedItem:
     hidden = ("position", "workspace_id", "recipient")
-    shown = {name: value for name, value in row.items() if name not in hidden}
-    shown["text"] = sentence(row["type"], row["events"], row["data"])
+    fields = {name: value for name, value in row.items() if name not in hidden}
+    fields["text"] = format_text(row["type"], row["events"], row["data"])
     severity = Severity(row["severity"])
     # asyncpg's UUID is a subclass that orjson does not know
-    body = orjson.dumps(shown, default=str)
+    body = orjson.dumps(fields, default=str)
     return FeedItem(row["position"], row["workspace_id"], row["recipient"], row["type"], severity, body)

@@ -15,9 +15,16 @@ from runlane.core.names import validate_resource_name
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
-from runlane.notifications.model import DEFAULT, Audience, Mute, Rule, is_known, with_default
-from runlane.registry.targets.selection import keep_groups
-from runlane.workspaces.api_keys import READERS
+from runlane.notifications.model import (
+    DEFAULT_RULE,
+    Audience,
+    MuteScope,
+    RoutingRule,
+    is_known_pattern,
+    with_default_rule,
+)
+from runlane.registry.targets.selection import pin_groups
+from runlane.workspaces.api_keys import RECIPIENT_SCOPES
 
 MAX_RULES: Final = 50
 """Of a workspace."""
@@ -33,7 +40,7 @@ class NewRule:
     workspace_id: UUID
     name: str
     types: Sequence[str]
-    least: Severity
+    min_severity: Severity
     target_id: UUID | None = None
     group: str | None = None
     """Name or id."""
@@ -46,8 +53,8 @@ class NewMute:
     """What is not told for so long: of a rule, of a type, or about a target."""
 
     workspace_id: UUID
-    about: Mute
-    length: timedelta
+    scope: MuteScope
+    duration: timedelta
 
 
 _RULE_COLUMNS: Final = """id, name, event_types, min_severity, target_id, group_id, recipients, enabled,
@@ -112,37 +119,37 @@ SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2 AND delet
 """
 
 
-async def audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, Audience]:
+async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, Audience]:
     """Rules, mutes in force and possible recipients of these workspaces; one that is gone has nobody."""
-    rules: dict[UUID, list[Rule]] = defaultdict(list)
-    mutes: dict[UUID, list[Mute]] = defaultdict(list)
+    rules: dict[UUID, list[RoutingRule]] = defaultdict(list)
+    mutes: dict[UUID, list[MuteScope]] = defaultdict(list)
     names_of: dict[UUID, set[str]] = defaultdict(set)
     for row in await conn.fetch(_RULES, workspace_ids):
         rules[row["workspace_id"]].append(_rule(row))
     for row in await conn.fetch(_MUTES, workspace_ids):
-        mutes[row["workspace_id"]].append(Mute(row["rule"], row["event_type"], row["target_id"]))
-    for row in await conn.fetch(_EVERYBODY, workspace_ids, READERS):
+        mutes[row["workspace_id"]].append(MuteScope(row["rule"], row["event_type"], row["target_id"]))
+    for row in await conn.fetch(_EVERYBODY, workspace_ids, RECIPIENT_SCOPES):
         names_of[row["workspace_id"]].add(row["name"])
     return {
-        each: Audience(with_default(rules[each]), tuple(mutes[each]), frozenset(names_of[each]))
+        each: Audience(with_default_rule(rules[each]), tuple(mutes[each]), frozenset(names_of[each]))
         for each in workspace_ids
     }
 
 
-async def audience_sizes(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, int]:
+async def count_recipients(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, int]:
     """How many may be told of something in each of these workspaces, if any."""
-    rows = await conn.fetch(_SIZES, workspace_ids, READERS)
+    rows = await conn.fetch(_SIZES, workspace_ids, RECIPIENT_SCOPES)
     return {row["workspace_id"]: row["size"] for row in rows}
 
 
 async def list_rules(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[str, object]]:
     """Rules of a workspace by name; without one of that name, the default rule comes first, without an id."""
     rows = [_shown(row) for row in await conn.fetch(_RULES, [workspace_id])]
-    if any(row["name"] == DEFAULT for row in rows):
+    if any(row["name"] == DEFAULT_RULE for row in rows):
         return rows
-    built_in = Rule(DEFAULT)
+    built_in = RoutingRule(DEFAULT_RULE)
     shown: dict[str, object] = {
-        "id": None, "name": DEFAULT, "event_types": [], "min_severity": built_in.least, "target_id": None,
+        "id": None, "name": DEFAULT_RULE, "event_types": [], "min_severity": built_in.min_severity, "target_id": None,
         "group_id": None, "recipients": [], "enabled": True, "created_by": None, "created_at": None,
         "updated_at": None,
     }  # fmt: skip
@@ -164,8 +171,8 @@ async def save_rule(conn: Connection, wanted: NewRule, audit: AuditContext) -> M
         detail = "a rule is about one target, one group, or all of the workspace"
         raise Invalid(detail, code="notification.about", fields={"target_id": detail})
     await _require_target(conn, workspace_id, wanted.target_id)
-    groups = await keep_groups(conn, workspace_id, [wanted.group] if wanted.group is not None else [])
-    everybody = (await audiences(conn, [workspace_id]))[workspace_id].everybody
+    groups = await pin_groups(conn, workspace_id, [wanted.group] if wanted.group is not None else [])
+    everybody = (await load_audiences(conn, [workspace_id]))[workspace_id].eligible
     if strangers := sorted(set(wanted.recipients) - everybody):
         detail = f"no valid key of this name reads notifications: {strangers[0]!r}"
         raise Invalid(detail, code="notification.recipient", fields={"recipients": detail})
@@ -174,14 +181,14 @@ async def save_rule(conn: Connection, wanted: NewRule, audit: AuditContext) -> M
     if len(others) >= MAX_RULES:
         raise Conflict(f"there are {MAX_RULES} rules already", code="notification.too_many_rules")
     (row,) = await conn.fetch(
-        _SAVE, workspace_id, wanted.name, sorted(set(wanted.types)), wanted.least, wanted.target_id,
+        _SAVE, workspace_id, wanted.name, sorted(set(wanted.types)), wanted.min_severity, wanted.target_id,
         groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.enabled, audit.name,
     )  # fmt: skip
     await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_RULE)
     return dict(row)
 
 
-async def remove_rule(
+async def delete_rule(
     conn: Connection, workspace_id: UUID, rule_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes a rule and its mutes; without one of its own, the workspace has the default rule again.
@@ -202,7 +209,7 @@ async def list_mutes(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[s
     return [_shown(row) for row in await conn.fetch(_MUTES, [workspace_id])]
 
 
-async def mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mapping[str, object]:
+async def create_mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mapping[str, object]:
     """Mutes a rule, a type or a target for a while, by the database's clock.
 
     Raises:
@@ -210,7 +217,7 @@ async def mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mappin
         NotFound: `target.not_found`, `notification.rule_not_found`.
         Conflict: `notification.too_many_mutes`.
     """
-    workspace_id, about = wanted.workspace_id, wanted.about
+    workspace_id, about = wanted.workspace_id, wanted.scope
     _check_types([about.type] if about.type is not None else [])
     await _require_target(conn, workspace_id, about.target_id)
     rules = {str(row["name"]) for row in await list_rules(conn, workspace_id)}
@@ -220,12 +227,12 @@ async def mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mappin
     if len(await conn.fetch(_MUTES, [workspace_id])) >= MAX_MUTES:
         raise Conflict(f"there are {MAX_MUTES} mutes already", code="notification.too_many_mutes")
     which = (about.rule, about.type, about.target_id)
-    (row,) = await conn.fetch(_MUTE, workspace_id, *which, wanted.length, audit.clean_reason, audit.name)
+    (row,) = await conn.fetch(_MUTE, workspace_id, *which, wanted.duration, audit.clean_reason, audit.name)
     await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_MUTE)
     return dict(row)
 
 
-async def unmute(
+async def delete_mute(
     conn: Connection, workspace_id: UUID, mute_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Ends a mute before its time.
@@ -240,8 +247,8 @@ async def unmute(
     return dict(row)
 
 
-def _rule(row: Record) -> Rule:
-    return Rule(
+def _rule(row: Record) -> RoutingRule:
+    return RoutingRule(
         row["name"],
         tuple(row["event_types"]),
         Severity(row["min_severity"]),
@@ -257,7 +264,7 @@ def _shown(row: Record) -> dict[str, object]:
 
 
 def _check_types(types: Sequence[str]) -> None:
-    unknown = [each for each in types if not is_known(each)]
+    unknown = [each for each in types if not is_known_pattern(each)]
     if unknown:
         detail = f"no event that may notify is called {unknown[0]!r}, or begins so"
         raise Invalid(detail, code="notification.type", fields={"types": detail})

@@ -22,26 +22,26 @@ from runlane.db.tables import notifications
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
 from runlane.events.delivery_payloads import NotificationPayload
 from runlane.notifications.model import (
-    FIRST_IDS,
-    IDLE,
-    IDLE_OF_ACT,
-    LEVELS,
-    LONGEST,
-    MINUTE,
-    MOST_ALONE,
-    About,
+    BULK_DIGEST_IDLE,
+    DIGEST_IDLE,
+    DIGEST_THRESHOLD,
+    DIGEST_WINDOW,
+    MAX_DIGEST_AGE,
+    MAX_DIGEST_IDS,
+    SEVERITY_ORDER,
     Audience,
-    cause_of,
-    count_alone,
+    EventFacts,
+    count_individual,
+    count_within_row_limit,
     digest_key,
-    how_many_fit,
-    is_echo,
-    loudness,
-    recipients_of,
+    get_cause,
+    get_severity,
+    is_own_dead_letter,
+    select_recipients,
 )
-from runlane.notifications.rules import audience_sizes, audiences
-from runlane.registry.targets.selection import in_group
-from runlane.workspaces.api_keys import MAX_READERS
+from runlane.notifications.rules import count_recipients, load_audiences
+from runlane.registry.targets.selection import in_group_sql
+from runlane.workspaces.api_keys import MAX_RECIPIENTS
 
 MOST_COUNTED: Final = 10_000
 """Unread ones that are counted; there may be more."""
@@ -103,7 +103,7 @@ async def mark(
     return int(status.rpartition(" ")[2])
 
 
-MOST_AT_ONCE: Final = MAX_READERS
+MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
 """Rows of one portion, and of one turn of the lane."""
 
 _TARGETS: Final = """
@@ -117,10 +117,10 @@ _GROUPS: Final = f"""
 SELECT t.id AS target_id, w.id AS group_id
 FROM targets t
 JOIN target_groups w ON w.workspace_id = t.workspace_id AND w.id = ANY($2::uuid[])
-WHERE t.id = ANY($1::uuid[]) AND {in_group("t", "w.id")}
+WHERE t.id = ANY($1::uuid[]) AND {in_group_sql("t", "w.id")}
 """
 
-_PLACES: Final = """
+_DIGEST_STATE: Final = """
 SELECT r.recent::int, d.id AS digest_id
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::interval[])
   WITH ORDINALITY AS u (workspace_id, recipient, digest_key, idle, ordinal)
@@ -154,7 +154,7 @@ ORDER BY u.ordinal
 RETURNING id, workspace_id, type
 """
 
-_GROW: Final = """
+_EXTEND_DIGESTS: Final = """
 UPDATE notifications n SET
   seq = nextval('notifications_seq'), events = n.events + u.events, updated_at = clock_timestamp(),
   event_ids = (n.event_ids || u.event_ids::uuid[])[1:$6],
@@ -173,7 +173,7 @@ class _Told:
     """An event that somebody is told."""
 
     event: BusEvent
-    about: About
+    about: EventFacts
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,11 +199,11 @@ class _Row:
 
     @property
     def event_ids(self) -> str:
-        return "{" + ",".join(str(each.event.envelope.id) for each in self.told[:FIRST_IDS]) + "}"
+        return "{" + ",".join(str(each.event.envelope.id) for each in self.told[:MAX_DIGEST_IDS]) + "}"
 
     @property
     def severity(self) -> Severity:
-        return max((each.about.severity for each in self.told), key=LEVELS.index)
+        return max((each.about.severity for each in self.told), key=SEVERITY_ORDER.index)
 
 
 @dataclass(slots=True)
@@ -214,22 +214,22 @@ class _Plan:
     growing: list[tuple[UUID, _Row]] = field(default_factory=list)
 
 
-async def fitting(conn: Connection, events: Sequence[BusEvent]) -> int:
+async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
     """How many of the first of these events a turn of the lane takes, so that its transaction is bounded."""
-    sizes = await audience_sizes(conn, sorted({event.envelope.workspace_id for event in events}))
-    return how_many_fit(events, sizes, MOST_AT_ONCE)
+    sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
+    return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
 
-async def tell(conn: Connection, events: Sequence[BusEvent]) -> None:
+async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
     """Writes whom these events are told to: recipients in portions, however many there are, each in a few
     statements.
 
     The caller has the lock of the lane's turn: nobody else writes notifications meanwhile.
     """
-    heard = [event for event in events if not is_echo(event)]
-    found = await audiences(conn, sorted({event.envelope.workspace_id for event in heard}))
+    heard = [event for event in events if not is_own_dead_letter(event)]
+    found = await load_audiences(conn, sorted({event.envelope.workspace_id for event in heard}))
     judged = await _judge(conn, [each for each in heard if _has_hearers(each, found)], found)
-    for portion in _portions(found, max(1, MOST_AT_ONCE // max(1, len(judged)))):
+    for portion in _portions(found, max(1, MAX_ROWS_PER_BATCH // max(1, len(judged)))):
         if inboxes := _inboxes(judged, portion):
             plan = await _arrange(conn, inboxes)
             await _grow(conn, plan.growing)
@@ -238,12 +238,12 @@ async def tell(conn: Connection, events: Sequence[BusEvent]) -> None:
 
 def _portions(found: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
     """The same audiences, with so many of all their recipients at a time."""
-    everybody = [(each, name) for each, audience in found.items() for name in sorted(audience.everybody)]
+    everybody = [(each, name) for each, audience in found.items() for name in sorted(audience.eligible)]
     for start in range(0, len(everybody), size):
         names_of: dict[UUID, set[str]] = defaultdict(set)
         for workspace_id, name in everybody[start : start + size]:
             names_of[workspace_id].add(name)
-        yield {each: replace(found[each], everybody=frozenset(some)) for each, some in names_of.items()}
+        yield {each: replace(found[each], eligible=frozenset(some)) for each, some in names_of.items()}
 
 
 def _inboxes(judged: Sequence[_Told], found: dict[UUID, Audience]) -> dict[_Inbox, list[_Told]]:
@@ -251,13 +251,13 @@ def _inboxes(judged: Sequence[_Told], found: dict[UUID, Audience]) -> dict[_Inbo
     for told in judged:
         workspace_id = told.event.envelope.workspace_id
         if workspace_id in found:
-            for recipient in sorted(recipients_of(told.about, found[workspace_id])):
+            for recipient in sorted(select_recipients(told.about, found[workspace_id])):
                 inboxes[_Inbox(workspace_id, recipient, digest_key(told.event))].append(told)
     return inboxes
 
 
 def _has_hearers(event: BusEvent, found: dict[UUID, Audience]) -> bool:
-    return bool(found[event.envelope.workspace_id].everybody)
+    return bool(found[event.envelope.workspace_id].eligible)
 
 
 async def _judge(conn: Connection, events: Sequence[BusEvent], found: dict[UUID, Audience]) -> list[_Told]:
@@ -286,8 +286,11 @@ async def _judge(conn: Connection, events: Sequence[BusEvent], found: dict[UUID,
     for event in events:
         target = targets.get(event.envelope.id)
         inside = groups[target] if target is not None else frozenset()
-        about = About(
-            event.envelope.type, loudness(event.envelope.type, event.envelope.data), target, frozenset(inside)
+        about = EventFacts(
+            event.envelope.type,
+            get_severity(event.envelope.type, event.envelope.data),
+            target,
+            frozenset(inside),
         )
         judged.append(_Told(event, about))
     return judged
@@ -305,21 +308,21 @@ async def _groups(conn: Connection, targets: set[UUID], found: dict[UUID, Audien
 async def _arrange(conn: Connection, inboxes: dict[_Inbox, list[_Told]]) -> _Plan:
     """Decides what comes one by one and what goes into a digest. Index: notifications_by_digest_key."""
     rows = await conn.fetch(
-        _PLACES,
+        _DIGEST_STATE,
         [inbox.workspace_id for inbox in inboxes],
         [inbox.recipient for inbox in inboxes],
         [inbox.digest_key for inbox in inboxes],
-        [IDLE_OF_ACT if cause_of(told[0].event) else IDLE for told in inboxes.values()],
-        MINUTE,
-        MOST_ALONE,
-        LONGEST,
+        [BULK_DIGEST_IDLE if get_cause(told[0].event) else DIGEST_IDLE for told in inboxes.values()],
+        DIGEST_WINDOW,
+        DIGEST_THRESHOLD,
+        MAX_DIGEST_AGE,
     )
     plan = _Plan()
     for (inbox, told), row in zip(inboxes.items(), rows, strict=True):
         digest_id = row["digest_id"]
-        is_caused = cause_of(told[0].event) is not None
-        alone = count_alone(
-            len(told), row["recent"], is_digest_open=digest_id is not None, is_caused=is_caused
+        is_caused = get_cause(told[0].event) is not None
+        alone = count_individual(
+            len(told), row["recent"], is_digest_open=digest_id is not None, is_bulk=is_caused
         )
         plan.rows += [_Row(inbox, [each], is_digest=False) for each in told[:alone]]
         rest = told[alone:]
@@ -352,14 +355,14 @@ async def _write(conn: Connection, rows: Sequence[_Row]) -> list[Record]:
 
 async def _grow(conn: Connection, growing: Sequence[tuple[UUID, _Row]]) -> None:
     await conn.execute(
-        _GROW,
+        _EXTEND_DIGESTS,
         [digest_id for digest_id, _ in growing],
         [len(row.told) for _, row in growing],
         [row.event_ids for _, row in growing],
         [row.severity for _, row in growing],
         [row.told[-1].event.time for _, row in growing],
-        FIRST_IDS,
-        LEVELS,
+        MAX_DIGEST_IDS,
+        SEVERITY_ORDER,
     )
 
 

@@ -31,7 +31,7 @@ class Cause:
     hops: int
 
 
-def _note(members: str, more: str = "") -> str:
+def _queue_triggers_sql(members: str, condition: str = "") -> str:
     return f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
 SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {TOO_FAR}), $2::text, o.rule, m.run_id, t.id, p.id
@@ -41,17 +41,17 @@ JOIN assets a ON a.workspace_id = $1 AND a.id = m.asset_id
 JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {ON}
-WHERE {EVENT} = $2 AND {fits("projects", "p.name")} {more}
+WHERE {EVENT} = $2 AND {fits("projects", "p.name")} {condition}
 RETURNING definition_id, project_id, hops
 """
 
 
-_NOTE_ADDED: Final = _note(
+_QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
     "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
 )
 
 # Entries without the filter are noted where the finding is merged.
-_NOTE_FOUND: Final = _note(
+_QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     """(
   SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
   FROM vulnerabilities v
@@ -78,7 +78,12 @@ async def gather_added(
     which = ([project for project, _ in added], [asset for _, asset in added])
     of = [causes[asset] for _, asset in added]
     rows = await conn.fetch(
-        _NOTE_ADDED, workspace_id, event, *which, [each.run_id for each in of], [each.hops for each in of]
+        _QUEUE_ASSET_TRIGGERS,
+        workspace_id,
+        event,
+        *which,
+        [each.run_id for each in of],
+        [each.hops for each in of],
     )
     await _tell(conn, workspace_id, event, rows)
 
@@ -88,7 +93,10 @@ async def gather_findings(conn: Connection, workspace_id: UUID, finding_ids: Seq
     if finding_ids:
         event = EVENT_CATALOG.vulnerability.detected.name
         await _tell(
-            conn, workspace_id, event, await conn.fetch(_NOTE_FOUND, workspace_id, event, list(finding_ids))
+            conn,
+            workspace_id,
+            event,
+            await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, event, list(finding_ids)),
         )
 
 
@@ -114,22 +122,22 @@ async def _tell(conn: Connection, workspace_id: UUID, cause: str, rows: Sequence
     await outbox.insert(conn, told)
 
 
-PORTION: Final = 1_000
+CHUNK_SIZE: Final = 1_000
 """Assets that are compared at once."""
 
-SAMPLE: Final = 100
+EVENT_SAMPLE_SIZE: Final = 100
 """Assets that an event names."""
 
-LOOK_AGAIN_H: Final = 1
+REEVALUATION_INTERVAL_H: Final = 1
 """All assets are compared again so often: what changes without an event of its own is seen then."""
 
-_HOLD: Final = """
+_LOCK_PROJECTS: Final = """
 SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORDER BY id FOR NO KEY UPDATE
 """
 
 _LEVELS: Final = "(ARRAY['info', 'low', 'medium', 'high', 'critical'])"
 
-SETTLE: Final = f"""
+SYNC_MEMBERSHIP: Final = f"""
 WITH looked AS MATERIALIZED (
   SELECT a.id, a.target_id, a.value, a.addresses, t.tags
   FROM assets a JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
@@ -216,19 +224,19 @@ LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = a.run_id
 ORDER BY a.id
 """
 
-_LOOKED: Final = f"""
+_ADVANCE_CURSOR: Final = f"""
 UPDATE projects
 SET evaluation_cursor = $2,
     due_at = CASE WHEN $2::uuid IS NOT NULL THEN due_at
                   WHEN needs_reevaluation THEN clock_timestamp()
-                  ELSE clock_timestamp() + interval '{LOOK_AGAIN_H} hours' END,
+                  ELSE clock_timestamp() + interval '{REEVALUATION_INTERVAL_H} hours' END,
     needs_reevaluation = needs_reevaluation AND $2::uuid IS NOT NULL
 WHERE id = $1
 """
 
 # What is under way goes on to its end first: begun anew each time, it would not come to the last assets while
 # something changes again and again.
-_LOOK_AGAIN: Final = """
+_REQUEST_REEVALUATION: Final = """
 UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
 WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
@@ -238,37 +246,37 @@ WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
 
 
 @dataclass(frozen=True, slots=True)
-class About:
+class AssetChange:
     """What an event is about: an asset, or a service of one, perhaps a finding; and the run that found it."""
 
     asset_id: UUID | None = None
     service_id: UUID | None = None
     finding_id: UUID | None = None
     run_id: UUID | None = None
-    is_found: bool = False
+    is_new_finding: bool = False
     """The finding is new."""
 
 
-async def take_in(conn: Connection, workspace_id: UUID, about: Sequence[About]) -> None:
+async def apply_asset_changes(conn: Connection, workspace_id: UUID, about: Sequence[AssetChange]) -> None:
     """Decides about the assets that events are about, in the transaction of the lane's turn."""
-    projects = {row["id"]: row["name"] for row in await conn.fetch(_HOLD, workspace_id)}
+    projects = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not projects:
         return
     columns = zip(*((a.asset_id, a.service_id, a.finding_id, a.run_id) for a in about), strict=True)
     rows = await conn.fetch(_CAUSES, workspace_id, *map(list, columns))
     await _settle(conn, workspace_id, projects, rows)
-    findings = [each.finding_id for each in about if each.is_found and each.finding_id is not None]
+    findings = [each.finding_id for each in about if each.is_new_finding and each.finding_id is not None]
     await gather_findings(conn, workspace_id, findings)
 
 
-async def look_again(
+async def request_reevaluation(
     conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
 ) -> None:
     """Has all assets compared with these projects, and with those that have rules of these kinds."""
-    await conn.execute(_LOOK_AGAIN, workspace_id, list(project_ids), list(kinds))
+    await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
 
 
-async def evaluate_next(conn: Connection) -> bool:
+async def evaluate_next_chunk(conn: Connection) -> bool:
     """Compares the next portion of assets with the project that is due first; False when none is.
 
     One transaction of the caller. Several may do so: each has a project of its own. Indexes: `projects_due`,
@@ -278,10 +286,10 @@ async def evaluate_next(conn: Connection) -> bool:
     if project is None:
         return False
     workspace_id, after = project["workspace_id"], project["evaluation_cursor"]
-    rows = await conn.fetch(NEXT_ASSETS, workspace_id, after, project["updated_at"], PORTION)
+    rows = await conn.fetch(NEXT_ASSETS, workspace_id, after, project["updated_at"], CHUNK_SIZE)
     await _settle(conn, workspace_id, {project["id"]: project["name"]}, rows)
-    reached = rows[-1]["asset_id"] if len(rows) == PORTION else None
-    await conn.execute(_LOOKED, project["id"], reached)
+    reached = rows[-1]["asset_id"] if len(rows) == CHUNK_SIZE else None
+    await conn.execute(_ADVANCE_CURSOR, project["id"], reached)
     return True
 
 
@@ -290,7 +298,7 @@ async def _settle(
 ) -> None:
     """Writes who is in and who is not, and tells of what changed; `assets` with run and hops of each."""
     causes = {row["asset_id"]: Cause(row["run_id"], row["hops"]) for row in assets}
-    changes = await conn.fetch(SETTLE, workspace_id, list(causes), list(projects))
+    changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(causes), list(projects))
     if not changes:
         return
     moment = (await conn.fetchval("SELECT clock_timestamp()")).isoformat()
@@ -318,7 +326,10 @@ def _changed(
     return envelope(
         leaves.added if is_added else leaves.removed,
         ProjectAssets(
-            project_id=project_id, name=name, assets=len(asset_ids), sample=tuple(asset_ids[:SAMPLE])
+            project_id=project_id,
+            name=name,
+            assets=len(asset_ids),
+            sample=tuple(asset_ids[:EVENT_SAMPLE_SIZE]),
         ),
         workspace_id=workspace_id,
         subject=names.project_subject(project_id),

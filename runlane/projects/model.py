@@ -46,28 +46,28 @@ class RuleKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Rule:
+class MembershipRule:
     """One rule in its one spelling. Of a group: its name or its id."""
 
     kind: RuleKind
     value: str
 
 
-def parse_rules(said: Sequence[Rule]) -> tuple[dict[str, Rule], dict[str, str]]:
+def parse_rules(rules: Sequence[MembershipRule]) -> tuple[dict[str, MembershipRule], dict[str, str]]:
     """Rules in their one spelling, and what is wrong with those that mean nothing: both by path."""
-    faults: dict[str, str] = {}
-    if not said:
-        faults["rules"] = "a project without a rule has no asset"
-    if len(said) > MAX_RULES:
+    errors: dict[str, str] = {}
+    if not rules:
+        errors["rules"] = "a project without a rule has no asset"
+    if len(rules) > MAX_RULES:
         return {}, {"rules": f"at most {MAX_RULES} rules are possible"}
-    kept: dict[str, Rule] = {}
-    for number, rule in enumerate(said):
+    parsed: dict[str, MembershipRule] = {}
+    for number, rule in enumerate(rules):
         path = f"rules.{number}.value"
         try:
-            kept[path] = Rule(rule.kind, _READERS[rule.kind](rule.value))
+            parsed[path] = MembershipRule(rule.kind, _READERS[rule.kind](rule.value))
         except ValueError as error:
-            faults[path] = str(error)
-    return kept, faults
+            errors[path] = str(error)
+    return parsed, errors
 
 
 def _domain(text: str) -> str:

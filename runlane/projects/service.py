@@ -24,8 +24,8 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import assets, project_assets, projects
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.automation_payloads import ProjectPayload
-from runlane.projects.model import Rule, RuleKind, parse_rules
-from runlane.registry.targets.selection import keep_groups, missing_targets
+from runlane.projects.model import MembershipRule, RuleKind, parse_rules
+from runlane.registry.targets.selection import find_missing_targets, pin_groups
 
 MAX_PROJECTS: Final = 50
 """Of a workspace."""
@@ -38,12 +38,12 @@ ASSET_ORDERS: Final[Orders] = {
 
 
 @dataclass(frozen=True, slots=True)
-class ProjectEdit:
+class ProjectUpdate:
     """What a caller wants changed, and the version that this was made from. None: it stays."""
 
     version: int
     name: str | None = None
-    rules: Sequence[Rule] | None = None
+    rules: Sequence[MembershipRule] | None = None
 
 
 _COUNT: Final = "SELECT count(*)::int FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL"
@@ -97,7 +97,7 @@ _ASSETS: Final = "SELECT count(*)::int FROM project_assets WHERE workspace_id = 
 
 
 async def create_project(
-    conn: Connection, workspace_id: UUID, name: str, rules: Sequence[Rule], audit: AuditContext
+    conn: Connection, workspace_id: UUID, name: str, rules: Sequence[MembershipRule], audit: AuditContext
 ) -> dict[str, object]:
     """Makes a project; the assets that its rules fit come in soon.
 
@@ -117,8 +117,8 @@ async def create_project(
     return await _shown(conn, row)
 
 
-async def edit_project(
-    conn: Connection, workspace_id: UUID, project_id: UUID, edit: ProjectEdit, audit: AuditContext
+async def update_project(
+    conn: Connection, workspace_id: UUID, project_id: UUID, edit: ProjectUpdate, audit: AuditContext
 ) -> dict[str, object]:
     """Renames a project, or gives it other rules: assets come in and leave soon.
 
@@ -179,7 +179,7 @@ async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest)
     return await fetch_page(conn, statement, ORDERS, page)
 
 
-async def list_assets_of(
+async def list_project_assets(
     conn: Connection, workspace_id: UUID, project_id: UUID, page: PageRequest
 ) -> Page[dict[str, object]]:
     """Assets that are in a project now, with since when."""
@@ -192,19 +192,21 @@ async def list_assets_of(
     return await fetch_page(conn, statement, ASSET_ORDERS, page)
 
 
-async def _checked(conn: Connection, workspace_id: UUID, said: Sequence[Rule]) -> list[Rule]:
+async def _checked(
+    conn: Connection, workspace_id: UUID, said: Sequence[MembershipRule]
+) -> list[MembershipRule]:
     """Rules in their one spelling, each once; groups by id, kept until the caller's transaction has ended."""
     kept, faults = parse_rules(said)
     targets = [UUID(rule.value) for rule in kept.values() if rule.kind is RuleKind.TARGET]
-    missing = {str(each) for each in await missing_targets(conn, workspace_id, targets)}
-    found: set[Rule] = set()
+    missing = {str(each) for each in await find_missing_targets(conn, workspace_id, targets)}
+    found: set[MembershipRule] = set()
     for path, rule in kept.items():
         if rule.kind is RuleKind.TARGET and rule.value in missing:
             faults[path] = "no such target"
         elif rule.kind is RuleKind.GROUP:
             try:
-                (group_id,) = await keep_groups(conn, workspace_id, [rule.value])
-                found.add(Rule(rule.kind, str(group_id)))
+                (group_id,) = await pin_groups(conn, workspace_id, [rule.value])
+                found.add(MembershipRule(rule.kind, str(group_id)))
             except NotFound:
                 faults[path] = "no such group"
         else:
@@ -214,7 +216,7 @@ async def _checked(conn: Connection, workspace_id: UUID, said: Sequence[Rule]) -
     return sorted(found)
 
 
-async def _add_rules(conn: Connection, row: Record, rules: Sequence[Rule]) -> None:
+async def _add_rules(conn: Connection, row: Record, rules: Sequence[MembershipRule]) -> None:
     kinds, values = [rule.kind for rule in rules], [rule.value for rule in rules]
     await conn.execute(_ADD_RULES, row["workspace_id"], row["id"], kinds, values)
 

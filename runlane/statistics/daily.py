@@ -13,10 +13,10 @@ from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.automation_payloads import StatisticSnapshotCreated
 from runlane.events.wire import format_time
-from runlane.statistics.model import METRICS, Cell, Granularity, StatisticKind
+from runlane.statistics.model import METRICS, CounterKey, Granularity, StatisticKind
 
 # A workspace that is gone meanwhile has no statistics.
-_ADD: Final = """
+_INCREMENT: Final = """
 INSERT INTO daily_statistics AS s (workspace_id, metric, day, value)
 SELECT e.workspace_id, e.metric, e.day, e.value
 FROM unnest($1::uuid[], $2::text[], $3::date[], $4::bigint[]) AS e (workspace_id, metric, day, value)
@@ -25,7 +25,7 @@ ORDER BY e.workspace_id, e.metric, e.day
 ON CONFLICT (workspace_id, metric, day) DO UPDATE SET value = s.value + excluded.value
 """
 
-_READ: Final = """
+_READ_SERIES: Final = """
 WITH asked AS (SELECT coalesce($3::date, (clock_timestamp() AT TIME ZONE 'UTC')::date) AS until)
 SELECT s.metric, date_trunc($5, s.day)::date AS since, sum(s.value)::bigint AS total,
        (array_agg(s.value ORDER BY s.day DESC))[1] AS newest
@@ -74,7 +74,7 @@ SELECT workspace_id, day, clock_timestamp() AS taken_at FROM kept WHERE metric =
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class SeriesQuery:
     """Which statistics: those of so many days up to one, which is included; None: up to today in UTC."""
 
     metrics: Sequence[str]
@@ -84,7 +84,7 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class SeriesPoint:
     """What a metric was in the period that begins on a day."""
 
     metric: str
@@ -93,12 +93,12 @@ class Point:
     value: int
 
 
-async def add(conn: Connection, counted: Counter[Cell]) -> None:
+async def increment_counters(conn: Connection, counted: Counter[CounterKey]) -> None:
     """Adds to counters. Not to be repeated: the lane's inbox, in the same transaction, says what is new."""
     cells = list(counted.items())
     if cells:
         await conn.execute(
-            _ADD,
+            _INCREMENT,
             [cell.workspace_id for cell, _ in cells],
             [cell.metric for cell, _ in cells],
             [cell.day for cell, _ in cells],
@@ -106,12 +106,14 @@ async def add(conn: Connection, counted: Counter[Cell]) -> None:
         )
 
 
-async def read(conn: Connection, workspace_id: UUID, asked: Asked) -> list[Point]:
+async def read_series(conn: Connection, workspace_id: UUID, asked: SeriesQuery) -> list[SeriesPoint]:
     """Points in the order of metric and time; a period in which nothing was counted has none.
 
     Index: the primary key.
     """
-    rows = await conn.fetch(_READ, workspace_id, asked.metrics, asked.until, asked.days, asked.by.value)
+    rows = await conn.fetch(
+        _READ_SERIES, workspace_id, asked.metrics, asked.until, asked.days, asked.by.value
+    )
     return [_point(row) for row in rows]
 
 
@@ -132,9 +134,9 @@ async def take_snapshots(conn: Connection, limit: int) -> int:
     return len(rows)
 
 
-def _point(row: Record) -> Point:
+def _point(row: Record) -> SeriesPoint:
     kind = METRICS[row["metric"]]
-    return Point(
+    return SeriesPoint(
         row["metric"], kind, row["since"], row["total"] if kind is StatisticKind.COUNTER else row["newest"]
     )
 

@@ -20,7 +20,7 @@ from runlane.tools.vulnerabilities import Severity
 MAX_DAYS: Final = 400
 """Days of one answer."""
 
-COUNTED: Final[Mapping[str, str]] = MappingProxyType(
+EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
     {
         "target.created": "targets.created",
         "asset.discovered": "assets.discovered",
@@ -54,17 +54,19 @@ COUNTED: Final[Mapping[str, str]] = MappingProxyType(
 SUMMED: Final = ("assets", "ports", "services")
 """What a summary counts, but for open findings by severity."""
 
-_TARGET: Final = frozenset(
+_TARGET_EVENTS: Final = frozenset(
     {"target.created", "asset.discovered", "asset.updated", "asset.disappeared", "asset.deleted"}
 )
-_ASSET: Final = frozenset(
+_ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}
     | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved"}
     | {"vulnerability.status.updated"}
 )
-_RUN: Final = frozenset(f"workflow.run.{what}" for what in ("started", "completed", "failed", "cancelled"))
+_RUN_EVENTS: Final = frozenset(
+    f"workflow.run.{what}" for what in ("started", "completed", "failed", "cancelled")
+)
 
-READ: Final = frozenset(COUNTED) | _TARGET | _ASSET | _RUN
+PROJECTED_EVENTS: Final = frozenset(EVENT_COUNTERS) | _TARGET_EVENTS | _ASSET_EVENTS | _RUN_EVENTS
 """Types of events that change a statistic or a summary."""
 
 
@@ -84,10 +86,10 @@ class Granularity(StrEnum):
 
 
 def _metrics() -> dict[str, StatisticKind]:
-    counters = [each for each in COUNTED.values() if not each.startswith("findings.")]
+    counters = [each for each in EVENT_COUNTERS.values() if not each.startswith("findings.")]
     counters += [
         f"{each}.{severity}"
-        for each in COUNTED.values()
+        for each in EVENT_COUNTERS.values()
         if each.startswith("findings.")
         for severity in Severity
     ]
@@ -101,22 +103,22 @@ METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(_metrics())
 """Every metric there is."""
 
 
-def choose(words: Iterable[str]) -> list[str]:
+def select_metrics(patterns: Iterable[str]) -> list[str]:
     """Metrics that are called so, or begin with a word and a dot (`findings`); all of them for no words.
 
     Raises:
         Invalid: `statistic.unknown`.
     """
     chosen: set[str] = set()
-    for word in words:
-        found = {metric for metric in METRICS if metric == word or metric.startswith(f"{word}.")}
+    for pattern in patterns:
+        found = {metric for metric in METRICS if metric == pattern or metric.startswith(f"{pattern}.")}
         if not found:
-            raise Invalid(f"no metric is called {word[:64]}, or begins so", code="statistic.unknown")
+            raise Invalid(f"no metric is called {pattern[:64]}, or begins so", code="statistic.unknown")
         chosen |= found
     return sorted(chosen or METRICS)
 
 
-class Cell(NamedTuple):
+class CounterKey(NamedTuple):
     """A counter of a workspace on a day."""
 
     workspace_id: UUID
@@ -124,7 +126,7 @@ class Cell(NamedTuple):
     metric: str
 
 
-class Touched(NamedTuple):
+class AffectedResources(NamedTuple):
     """Whose summaries may have changed: pairs of a workspace and a target, an asset, a run."""
 
     targets: set[tuple[UUID, UUID]]
@@ -132,49 +134,51 @@ class Touched(NamedTuple):
     runs: set[tuple[UUID, UUID]]
 
 
-def count(events: Iterable[BusEvent]) -> Counter[Cell]:
+def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
     """What events add to the counters.
 
     Raises:
         Invalid: the severity of a finding is none.
     """
-    counted: Counter[Cell] = Counter()
+    counts: Counter[CounterKey] = Counter()
     for event in events:
-        sent = event.envelope
-        if sent.type in COUNTED:
-            counted[Cell(sent.workspace_id, event.time.astimezone(UTC).date(), _metric(sent))] += 1
-    return counted
+        envelope = event.envelope
+        if envelope.type in EVENT_COUNTERS:
+            counts[
+                CounterKey(envelope.workspace_id, event.time.astimezone(UTC).date(), _counter_name(envelope))
+            ] += 1
+    return counts
 
 
-def touched(events: Iterable[BusEvent]) -> Touched:
+def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
     """Whose summaries events may have changed.
 
     Raises:
         Invalid: an event lacks the id of what it is about.
     """
-    found = Touched(set(), set(), set())
-    for sent in (event.envelope for event in events):
-        if sent.type in _TARGET:
-            found.targets.add((sent.workspace_id, _id(sent, "target_id")))
-        elif sent.type in _ASSET:
-            found.assets.add((sent.workspace_id, _id(sent, "asset_id")))
-        elif sent.type in _RUN:
-            found.runs.add((sent.workspace_id, _id(sent, "run_id")))
-    return found
+    affected = AffectedResources(set(), set(), set())
+    for envelope in (event.envelope for event in events):
+        if envelope.type in _TARGET_EVENTS:
+            affected.targets.add((envelope.workspace_id, _read_id(envelope, "target_id")))
+        elif envelope.type in _ASSET_EVENTS:
+            affected.assets.add((envelope.workspace_id, _read_id(envelope, "asset_id")))
+        elif envelope.type in _RUN_EVENTS:
+            affected.runs.add((envelope.workspace_id, _read_id(envelope, "run_id")))
+    return affected
 
 
-def _metric(sent: Envelope) -> str:
-    metric = COUNTED[sent.type]
+def _counter_name(envelope: Envelope) -> str:
+    metric = EVENT_COUNTERS[envelope.type]
     if not metric.startswith("findings."):
         return metric
     try:
-        return f"{metric}.{Severity(str(sent.data.get('severity')))}"
+        return f"{metric}.{Severity(str(envelope.data.get('severity')))}"
     except ValueError as error:
         raise Invalid("a finding without a severity", code="event.malformed") from error
 
 
-def _id(sent: Envelope, name: str) -> UUID:
+def _read_id(envelope: Envelope, name: str) -> UUID:
     try:
-        return UUID(str(sent.data.get(name)))
+        return UUID(str(envelope.data.get(name)))
     except ValueError as error:
-        raise Invalid(f"{sent.type} without {name}", code="event.malformed") from error
+        raise Invalid(f"{envelope.type} without {name}", code="event.malformed") from error

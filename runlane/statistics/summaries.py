@@ -17,16 +17,16 @@ from uuid import UUID
 from runlane.core.errors import NotFound
 from runlane.db.connection import Connection, Record
 from runlane.registry.inventory.triage import IS_OPEN
-from runlane.statistics.model import Touched
+from runlane.statistics.model import AffectedResources
 
-RUNS: Final = 50
+RUNS_PER_CHUNK: Final = 50
 """Runs of one portion."""
 
-TARGETS: Final = 200
+TARGETS_PER_RUN: Final = 200
 """Targets of each of them: a large run comes again, behind those that wait."""
 
 # A run that changed meanwhile is told of from its beginning.
-_ASK: Final = """
+_QUEUE_RUNS: Final = """
 INSERT INTO pending_summary_runs AS s (workspace_id, run_id)
 SELECT h.workspace_id, h.id FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
 JOIN job_histories h ON h.workspace_id = e.workspace_id AND h.id = e.id
@@ -35,7 +35,7 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 """
 
 # What the lane is asking for just now is passed over: neither waits for the other.
-_TAKE: Final = """
+_CLAIM_RUNS: Final = """
 WITH taken AS MATERIALIZED (
   SELECT workspace_id, run_id, after_id FROM pending_summary_runs
   ORDER BY due_at LIMIT $1 FOR UPDATE SKIP LOCKED
@@ -52,7 +52,7 @@ FROM taken q CROSS JOIN LATERAL (
 
 # What is greatest stays, so the order in which runs come does not matter. The end of a run marks its targets:
 # some of what it changed, the severity of a finding for instance, has no event of its own.
-_NOTE: Final = """
+_RECORD_RUNS: Final = """
 INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
   invalidations)
 SELECT DISTINCT ON (e.workspace_id, e.target_id) e.workspace_id, e.target_id, h.id, h.created_at,
@@ -71,45 +71,45 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
   invalidations = s.invalidations + excluded.invalidations
 """
 
-_GO_ON: Final = """
+_ADVANCE_RUNS: Final = """
 UPDATE pending_summary_runs s SET after_id = e.after_id, due_at = clock_timestamp()
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, after_id)
 WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 """
 
-_END: Final = """
+_DEQUEUE_RUNS: Final = """
 DELETE FROM pending_summary_runs s USING unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, run_id)
 WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 """
 
 
-async def ask(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
+async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
     """Has the summaries of the targets of runs told, each pair a workspace and a run. Harmless to repeat."""
-    await conn.execute(_ASK, *_columns(runs))
+    await conn.execute(_QUEUE_RUNS, *_columns(runs))
 
 
-async def tell(conn: Connection) -> int:
+async def apply_queued_runs(conn: Connection) -> int:
     """Tells summaries of the newest run and the last scan of their targets; returns how many, 0 at the end.
 
-    A portion of at most `RUNS` times `TARGETS`, those first that wait for longest. Repeated after a rollback
+    A portion of at most `RUNS_PER_CHUNK` times `TARGETS_PER_RUN`, those first that wait for longest. Repeated after a rollback
     it does the same. Indexes: pending_summary_runs_due and primary keys.
     """
-    taken = await conn.fetch(_TAKE, RUNS, TARGETS)
+    taken = await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN)
     pairs = [
         (row["workspace_id"], row["run_id"], target_id) for row in taken for target_id in row["target_ids"]
     ]
     if pairs:
-        await conn.execute(_NOTE, *zip(*pairs, strict=True))
-    ended = [row for row in taken if len(row["target_ids"]) < TARGETS]
+        await conn.execute(_RECORD_RUNS, *zip(*pairs, strict=True))
+    ended = [row for row in taken if len(row["target_ids"]) < TARGETS_PER_RUN]
     if ended:
-        await conn.execute(_END, *_columns([(row["workspace_id"], row["run_id"]) for row in ended]))
+        await conn.execute(_DEQUEUE_RUNS, *_columns([(row["workspace_id"], row["run_id"]) for row in ended]))
     going_on = [
         (row["workspace_id"], row["run_id"], row["target_ids"][-1])
         for row in taken
-        if len(row["target_ids"]) == TARGETS
+        if len(row["target_ids"]) == TARGETS_PER_RUN
     ]
     if going_on:
-        await conn.execute(_GO_ON, *zip(*going_on, strict=True))
+        await conn.execute(_ADVANCE_RUNS, *zip(*going_on, strict=True))
     return len(pairs)
 
 
@@ -117,7 +117,7 @@ def _columns(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUI
     return [workspace_id for workspace_id, _ in pairs], [each for _, each in pairs]
 
 
-_MARK: Final = """
+_MARK_STALE: Final = """
 INSERT INTO target_summaries AS s (workspace_id, target_id)
 SELECT workspace_id, target_id FROM (
   SELECT t.workspace_id, t.id AS target_id
@@ -154,7 +154,7 @@ WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
 
 # First all is counted, then the rows are locked: the lane never waits for a count. Rows that it holds are
 # passed over; they stay stale. What was marked meanwhile goes to the end of the queue.
-_COUNT: Final = f"""
+_RECOUNT: Final = f"""
 WITH counted AS MATERIALIZED (
   SELECT g.workspace_id, g.target_id, g.invalidations, live.*, open.*
   FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, invalidations)
@@ -200,7 +200,7 @@ _COLUMNS: Final = """
   coalesce(s.findings_critical, 0) AS critical
 """
 
-_OF_TARGET: Final = f"""
+_TARGET_SUMMARY: Final = f"""
 SELECT t.id AS target_id, t.value, {_COLUMNS}, s.scanned_at, s.refreshed_at,
        coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END) AS stale_since,
        h.id AS run_id, h.name AS run_name, h.status AS run_status, h.created_at AS run_created_at,
@@ -211,7 +211,7 @@ LEFT JOIN job_histories h ON h.workspace_id = s.workspace_id AND h.id = s.last_r
 WHERE t.workspace_id = $1 AND t.id = $2 AND t.deleted_at IS NULL
 """
 
-_OF_WORKSPACE: Final = """
+_WORKSPACE_SUMMARY: Final = """
 SELECT count(*) AS targets, coalesce(sum(s.assets), 0)::bigint AS assets,
        coalesce(sum(s.ports), 0)::bigint AS ports, coalesce(sum(s.services), 0)::bigint AS services,
        coalesce(sum(s.findings_info), 0)::bigint AS info, coalesce(sum(s.findings_low), 0)::bigint AS low,
@@ -227,18 +227,18 @@ WHERE t.workspace_id = $1 AND t.deleted_at IS NULL
 """
 
 
-async def mark(conn: Connection, touched: Touched) -> None:
+async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
     """Marks the summaries of targets as stale, and has those of the targets of runs told. Repeatable.
 
     A run may have any number of targets; what it has is not looked at here.
     """
-    if touched.targets or touched.assets:
-        await conn.execute(_MARK, *_columns(touched.targets), *_columns(touched.assets))
-    if touched.runs:
-        await ask(conn, touched.runs)
+    if affected.targets or affected.assets:
+        await conn.execute(_MARK_STALE, *_columns(affected.targets), *_columns(affected.assets))
+    if affected.runs:
+        await queue_runs(conn, affected.runs)
 
 
-async def rebuild(conn: Connection) -> int:
+async def rebuild_all(conn: Connection) -> int:
     """Has the summary of every target made anew from the truth; returns of how many. Harmless to repeat.
 
     It reads all targets and runs: for a person who has a reason to doubt them.
@@ -247,7 +247,7 @@ async def rebuild(conn: Connection) -> int:
     return int(status.rpartition(" ")[2])
 
 
-async def refresh(conn: Connection, limit: int) -> int:
+async def refresh_stale(conn: Connection, limit: int) -> int:
     """Counts up to `limit` stale summaries anew, those first that are stale for longest; returns how many.
 
     One at a time may do it: an older count must not come after a newer one. What became stale again
@@ -257,7 +257,7 @@ async def refresh(conn: Connection, limit: int) -> int:
     if not stale:
         return 0
     status = await conn.execute(
-        _COUNT,
+        _RECOUNT,
         [row["workspace_id"] for row in stale],
         [row["target_id"] for row in stale],
         [row["invalidations"] for row in stale],
@@ -265,19 +265,19 @@ async def refresh(conn: Connection, limit: int) -> int:
     return int(status.rpartition(" ")[2])
 
 
-async def of_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> Record:
+async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> Record:
     """The summary of one target. Index: the primary keys.
 
     Raises:
         NotFound: `target.not_found`.
     """
-    row = await conn.fetchrow(_OF_TARGET, workspace_id, target_id)
+    row = await conn.fetchrow(_TARGET_SUMMARY, workspace_id, target_id)
     if row is None:
         raise NotFound("no such target", code="target.not_found")
     return row
 
 
-async def of_workspace(conn: Connection, workspace_id: UUID) -> Record:
+async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Record:
     """The sum of the summaries of a workspace. Indexes: the primary keys, job_histories_open_by_workspace."""
-    (row,) = await conn.fetch(_OF_WORKSPACE, workspace_id)
+    (row,) = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
     return row

@@ -29,8 +29,8 @@ from runlane.events.payloads import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 
 _PREFIX_LENGTH: Final = 12
 _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"
-_FORM: Final = re.compile(rf"rl_([{_ALPHABET}]{{{_PREFIX_LENGTH}}})_([A-Za-z0-9_-]{{43}})\Z")
-MIN_PEPPER: Final = 32
+_KEY_FORMAT: Final = re.compile(rf"rl_([{_ALPHABET}]{{{_PREFIX_LENGTH}}})_([A-Za-z0-9_-]{{43}})\Z")
+MIN_PEPPER_LENGTH: Final = 32
 
 
 class Scope(StrEnum):
@@ -62,13 +62,13 @@ class Scope(StrEnum):
 ALL_SCOPES: Final = "*"
 """Stands for every scope of a workspace. It carries neither `worker:join` nor `platform:admin`."""
 
-READERS: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
+RECIPIENT_SCOPES: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
 """Whoever has one of these scopes is told of events."""
 
-MAX_READERS: Final = 5_000
+MAX_RECIPIENTS: Final = 5_000
 """Names of valid keys of a workspace that are told of events: each of them has a row of each event."""
 
-_EXPLICIT: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN})
+_EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN})
 
 
 _EXPIRE = """
@@ -141,7 +141,7 @@ class Principal:
 
     def has(self, scope: Scope) -> bool:
         """Whether the key carries the scope."""
-        return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT)
+        return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
     def require(self, scope: Scope) -> None:
         """Passes if the key carries the scope.
@@ -153,7 +153,7 @@ class Principal:
             raise Forbidden(f"the key does not carry the scope {scope}", code="key.scope")
 
 
-def digest(secret: str, pepper: bytes) -> bytes:
+def hash_secret(secret: str, pepper: bytes) -> bytes:
     """HMAC-SHA256 of a key or token with the installation's pepper: what is stored of it (32 bytes)."""
     return hmac.digest(pepper, secret.encode(errors="replace"), hashlib.sha256)
 
@@ -164,9 +164,9 @@ def check_pepper(pepper: str) -> bytes:
     Raises:
         Invalid: it is shorter than 32 characters; every key of the installation would be weaker for it.
     """
-    if len(pepper) < MIN_PEPPER:
+    if len(pepper) < MIN_PEPPER_LENGTH:
         raise Invalid(
-            f"RUNLANE_KEY_PEPPER needs at least {MIN_PEPPER} characters", code="settings.key_pepper"
+            f"RUNLANE_KEY_PEPPER needs at least {MIN_PEPPER_LENGTH} characters", code="settings.key_pepper"
         )
     return pepper.encode()
 
@@ -202,7 +202,7 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes) -> CreatedKey
         key.workspace_id,
         key.name,
         prefix,
-        digest(plaintext, pepper),
+        hash_secret(plaintext, pepper),
         sorted(set(key.scopes)),
         key.expires_at,
         key.network_id,
@@ -231,10 +231,13 @@ async def _lock_network(conn: Connection, workspace_id: UUID | None, network_id:
 
 
 async def _check_readers(conn: Connection, workspace_id: UUID, scopes: Collection[str]) -> None:
-    if set(scopes).isdisjoint(READERS):
+    if set(scopes).isdisjoint(RECIPIENT_SCOPES):
         return
-    if await conn.fetchval(_COUNT_READERS, workspace_id, READERS, MAX_READERS + 1) > MAX_READERS:
-        detail = f"{MAX_READERS} names of valid keys read notifications already"
+    if (
+        await conn.fetchval(_COUNT_READERS, workspace_id, RECIPIENT_SCOPES, MAX_RECIPIENTS + 1)
+        > MAX_RECIPIENTS
+    ):
+        detail = f"{MAX_RECIPIENTS} names of valid keys read notifications already"
         raise Conflict(detail, code="key.too_many_readers")
 
 
@@ -244,8 +247,8 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     Raises:
         Unauthenticated: `key.invalid`, whatever the reason: unknown, wrong, expired, revoked, workspace gone.
     """
-    form = _FORM.match(presented)
-    row = form and await conn.fetchrow(
+    match = _KEY_FORMAT.match(presented)
+    row = match and await conn.fetchrow(
         """
         SELECT k.id, k.workspace_id, k.network_id, k.name, k.scopes, k.digest,
                k.last_used_at IS NULL OR k.last_used_at < clock_timestamp() - interval '1 minute' AS is_stale
@@ -253,18 +256,18 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
         WHERE k.prefix = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
           AND (k.expires_at IS NULL OR k.expires_at > clock_timestamp())
         """,
-        form[1],
+        match[1],
     )
     # Compared even when nothing was found: the time of the answer must not tell which prefixes exist.
     stored: bytes = row["digest"] if row else bytes(32)
-    if not hmac.compare_digest(digest(presented, pepper), stored) or not row:
+    if not hmac.compare_digest(hash_secret(presented, pepper), stored) or not row:
         raise Unauthenticated("the key is not valid", code="key.invalid")
     if row["is_stale"]:
         await conn.execute("UPDATE api_keys SET last_used_at = clock_timestamp() WHERE id = $1", row["id"])
     return Principal(row["id"], row["workspace_id"], row["name"], frozenset(row["scopes"]), row["network_id"])
 
 
-async def is_valid(conn: Connection, key_id: UUID) -> bool:
+async def is_key_active(conn: Connection, key_id: UUID) -> bool:
     """Whether a key that was presented once is still good: not revoked, not expired, its workspace there."""
     found: bool = await conn.fetchval(_IS_VALID, key_id)
     return found

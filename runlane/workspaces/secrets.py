@@ -20,7 +20,7 @@ from runlane.db.connection import Connection, Record
 MAX_SECRETS: Final = 200
 """Of a workspace."""
 
-ROTATED_AT_ONCE: Final = 500
+REENCRYPT_BATCH_SIZE: Final = 500
 """Secrets of a rotation that are in memory."""
 
 
@@ -34,7 +34,7 @@ class NewSecret:
 
 
 @dataclass(frozen=True, slots=True)
-class Revealed:
+class DecryptedSecrets:
     """Values of secrets by name, and the names that are not there."""
 
     values: Mapping[str, str] = field(repr=False)
@@ -91,7 +91,7 @@ async def set_secret(
     return dict(row)
 
 
-async def remove_secret(
+async def delete_secret(
     conn: Connection, workspace_id: UUID, name: str, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes a secret: jobs that refer to it fail when they are claimed.
@@ -111,7 +111,9 @@ async def list_secrets(conn: Connection, workspace_id: UUID) -> list[dict[str, o
     return [dict(row) for row in await conn.fetch(_LIST, workspace_id)]
 
 
-async def reveal(conn: Connection, keyring: Keyring, workspace_id: UUID, wanted: Collection[str]) -> Revealed:
+async def decrypt_secrets(
+    conn: Connection, keyring: Keyring, workspace_id: UUID, wanted: Collection[str]
+) -> DecryptedSecrets:
     """Values of secrets, for the answer to a claim and nothing else. As the system role.
 
     Raises:
@@ -120,10 +122,10 @@ async def reveal(conn: Connection, keyring: Keyring, workspace_id: UUID, wanted:
     """
     rows = await conn.fetch(_SEALED, workspace_id, sorted(wanted))
     values = {row["name"]: keyring.decrypt(_sealed(row), _place(workspace_id, row["name"])) for row in rows}
-    return Revealed(values, sorted(frozenset(wanted) - values.keys()))
+    return DecryptedSecrets(values, sorted(frozenset(wanted) - values.keys()))
 
 
-async def rotate(conn: Connection, keyring: Keyring) -> int:
+async def reencrypt_secrets(conn: Connection, keyring: Keyring) -> int:
     """Encrypts every secret that has an older key with the newest one, in all workspaces; answers how many.
 
     Harmless when repeated: what has the newest key is passed over. As the system role.
@@ -133,7 +135,7 @@ async def rotate(conn: Connection, keyring: Keyring) -> int:
         Defect: `secret.broken`.
     """
     total, after = 0, UUID(int=0)
-    while rows := await conn.fetch(_OLD, keyring.newest_key_id, after, ROTATED_AT_ONCE):
+    while rows := await conn.fetch(_OLD, keyring.newest_key_id, after, REENCRYPT_BATCH_SIZE):
         await _seal_anew(conn, keyring, rows)
         total, after = total + len(rows), rows[-1]["id"]
     return total

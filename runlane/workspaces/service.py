@@ -88,7 +88,7 @@ async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequenc
 
 
 @dataclass(frozen=True, slots=True)
-class WorkspaceRules:
+class WorkspacePolicy:
     """What a workspace may do; None leaves as it is."""
 
     allow_shared: bool | None = None
@@ -98,7 +98,7 @@ class WorkspaceRules:
     max_open_runs: int | None = None
 
 
-async def set_rules(conn: Connection, workspace_id: UUID, rules: WorkspaceRules) -> WorkspaceRules:
+async def update_policy(conn: Connection, workspace_id: UUID, rules: WorkspacePolicy) -> WorkspacePolicy:
     """Changes what a workspace may do, from the next dispatch, claim and start on; answers what holds now.
 
     Raises:
@@ -131,7 +131,7 @@ async def set_rules(conn: Connection, workspace_id: UUID, rules: WorkspaceRules)
     changes = [rule for rule, value in holding.items() if value != row[f"was_{rule}"]]
     if changes:
         await _tell_updated(conn, workspace_id, row["name"], changes)
-    return WorkspaceRules(**holding)
+    return WorkspacePolicy(**holding)
 
 
 async def _tell_updated(conn: Connection, workspace_id: UUID, name: str, changes: Sequence[str]) -> None:

@@ -16,11 +16,18 @@ from runlane.bus import outbox
 from runlane.bus.checkpoints import read_bus
 from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
-from runlane.integrations.model import fits, may_leave
-from runlane.notifications.model import About, Audience, is_echo, loudness, may_notify, recipients_of
-from runlane.notifications.rules import audiences
+from runlane.integrations.model import is_deliverable, matches_filter
+from runlane.notifications.model import (
+    Audience,
+    EventFacts,
+    get_severity,
+    is_own_dead_letter,
+    may_notify,
+    select_recipients,
+)
+from runlane.notifications.rules import load_audiences
 from runlane.statistics.model import METRICS as STATISTICS
-from runlane.statistics.model import StatisticKind, count
+from runlane.statistics.model import StatisticKind, count_events
 from tests.chaos.bus_publishers import Ledger
 from tests.chaos.bus_tenants import Post, Tenant
 
@@ -121,7 +128,7 @@ async def bus_faults(conn: Connection, books: Books) -> list[str]:
 async def _tally(conn: Connection, tenants: Sequence[Tenant]) -> Tally:
     tally, by_id = Tally(), {tenant.id: tenant for tenant in tenants}
     workspace_ids = [row["id"] for row in await conn.fetch("SELECT id FROM workspaces")]
-    found = await audiences(conn, workspace_ids)
+    found = await load_audiences(conn, workspace_ids)
     rows = await conn.fetch("SELECT lane, start_seq FROM lane_checkpoints")
     begins = {row["lane"]: row["start_seq"] for row in rows}
     async for event in _events(conn):
@@ -131,11 +138,15 @@ async def _tally(conn: Connection, tenants: Sequence[Tenant]) -> Tally:
             is_its = is_subscribed(sink.lane, sent.type) and sink.accepts(sent.type)
             if is_its and event.sequence > begins[sink.lane]:
                 tally.inbox.setdefault(sink.lane, set()).add(sent.id)
-        tally.statistics.update(count([event]))
+        tally.statistics.update(count_events([event]))
         if event.sequence > begins[Lane.NOTIFICATIONS]:
             tally.told.update(_told(event, found[sent.workspace_id]))
         tenant = by_id.get(sent.workspace_id)
-        if tenant and may_leave(sent.type) and any(fits(each, sent.type) for each in tenant.listens_to):
+        if (
+            tenant
+            and is_deliverable(sent.type)
+            and any(matches_filter(each, sent.type) for each in tenant.listens_to)
+        ):
             tally.delivered[tenant.integration_id, sent.type] += 1
     return tally
 
@@ -150,10 +161,10 @@ async def _events(conn: Connection) -> AsyncIterator[BusEvent]:
 
 def _told(event: BusEvent, audience: Audience) -> list[_Cell]:
     sent = event.envelope
-    if not may_notify(sent.type) or is_echo(event):
+    if not may_notify(sent.type) or is_own_dead_letter(event):
         return []
-    about = About(sent.type, loudness(sent.type, sent.data))
-    return [(sent.workspace_id, name, sent.type) for name in recipients_of(about, audience)]
+    about = EventFacts(sent.type, get_severity(sent.type, sent.data))
+    return [(sent.workspace_id, name, sent.type) for name in select_recipients(about, audience)]
 
 
 def _unaccounted(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:

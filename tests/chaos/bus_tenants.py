@@ -13,13 +13,13 @@ from runlane.core.crypto import Keyring
 from runlane.db.connection import Connection, Pool
 from runlane.events import Severity
 from runlane.integrations import service as integration_service
-from runlane.integrations.model import Kind
+from runlane.integrations.model import IntegrationKind
 from runlane.integrations.service import NewIntegration
-from runlane.integrations.transports.webhook_signing import new_key
+from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.notifications import rules
 from runlane.notifications.rules import NewRule
 from runlane.projects import service as project_service
-from runlane.projects.model import Rule, RuleKind
+from runlane.projects.model import MembershipRule, RuleKind
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.workspaces import api_keys
@@ -107,15 +107,15 @@ async def _furnish(
     listens_to = (*LISTENS_TO, "job.*") if number == CURIOUS else LISTENS_TO
     wanted = NewIntegration(
         workspace_id,
-        Kind.WEBHOOK,
+        IntegrationKind.WEBHOOK,
         "storm",
         {"url": f"http://127.0.0.1:{post.server.port}/{number}"},
         events=listens_to,
-        signing_key=new_key(),
+        signing_key=generate_signing_key(),
     )
     keyring = Keyring.from_passphrases(platform.settings.secret_key_texts)
-    connected = await integration_service.connect(conn, wanted, keyring, AuditContext())
+    connected = await integration_service.create_integration(conn, wanted, keyring, AuditContext())
     await project_service.create_project(
-        conn, workspace_id, PROJECT, [Rule(RuleKind.DOMAIN, domain)], AuditContext()
+        conn, workspace_id, PROJECT, [MembershipRule(RuleKind.DOMAIN, domain)], AuditContext()
     )
     return Tenant(workspace_id, UUID(str(connected["id"])), domain, listens_to)

@@ -13,13 +13,13 @@ import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 from temporalio.worker import Worker
 
-from activities.deliveries import DeliveryActivities, Outbound
+from activities.deliveries import DeliveryActivities, SenderResources
 from activities.schedules import FireActivities
 from activities.sweeps import Buckets, SweepActivities
 from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.crypto import Keyring
-from runlane.integrations.transports.registry import transports
+from runlane.integrations.transports.registry import build_transports
 from runlane.maintenance.model import Bounds, Part
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJob
@@ -260,7 +260,7 @@ async def _fired(world: RunWorld) -> Played:
 async def _delivered(world: RunWorld) -> Played:
     """A turn of deliveries to an endpoint that is not there any more."""
     async with sender() as (client, _):
-        outbound = Outbound(client, transports(LOOPBACK), Keyring())
+        outbound = SenderResources(client, build_transports(LOOPBACK), Keyring())
         turns = Worker(
             world.temporal,
             task_queue=names.DELIVERY_QUEUE,

@@ -69,7 +69,7 @@ def create_key(
         workspace_id = None if platform else await workspace_service.find_workspace(conn, workspace)
         network_id = None
         if network is not None and workspace_id is not None:
-            network_id = await networks.keep_network(conn, workspace_id, network)
+            network_id = await networks.pin_network(conn, workspace_id, network)
         default_scope = api_keys.Scope.PLATFORM_ADMIN if platform else api_keys.ALL_SCOPES
         scopes = scope or [default_scope if network is None else api_keys.Scope.WORKER_JOIN]
         new = api_keys.NewKey(name, workspace_id, scopes, expires_at, network_id)
@@ -131,12 +131,12 @@ def update_workspace(
 
     from runlane.workspaces import service as workspace_service
 
-    changes = workspace_service.WorkspaceRules(allow_shared, shared_share, max_open_runs)
+    changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs)
 
-    async def change(conn: "Connection") -> workspace_service.WorkspaceRules:
+    async def change(conn: "Connection") -> workspace_service.WorkspacePolicy:
         workspace_id = await workspace_service.find_workspace(conn, name)
         await workspace_service.allow_networks(conn, workspace_id, allow or ())
-        return await workspace_service.set_rules(conn, workspace_id, changes)
+        return await workspace_service.update_policy(conn, workspace_id, changes)
 
     rules = asdict(asyncio.run(in_transaction(_load_settings(), change)))
     print_resource(rules, list(rules.items()), as_json=as_json)

@@ -7,24 +7,24 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, V
 
 from runlane.core.errors import Invalid
 from runlane.core.validation import field_errors
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.transport import Rejected
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.transport import DeliveryRejected
 
 CONFIG_FAULT: Final = "integration.config"
 
 
-class Form(BaseModel):
+class TransportConfig(BaseModel):
     """Base of configurations and secrets: frozen, unknown names refused, values never shown."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
 
 
-FormT = TypeVar("FormT", bound=BaseModel)
+ConfigT = TypeVar("ConfigT", bound=BaseModel)
 
 
 def _judged(url: str, info: ValidationInfo) -> str:
-    if isinstance(info.context, Reach):
-        info.context.judge(url)
+    if isinstance(info.context, EgressPolicy):
+        info.context.validate_url(url)
     return url
 
 
@@ -46,7 +46,7 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 
 
 def check(
-    reach: Reach,
+    reach: EgressPolicy,
     config: tuple[type[BaseModel], Mapping[str, object]],
     secrets: tuple[type[BaseModel], Mapping[str, str] | None],
 ) -> None:
@@ -64,7 +64,7 @@ def check(
         raise Invalid(detail, code=CONFIG_FAULT, fields=faults)
 
 
-def stored(model: type[FormT], values: Mapping[str, object], reach: Reach) -> FormT:
+def parse_stored(model: type[ConfigT], values: Mapping[str, object], reach: EgressPolicy) -> ConfigT:
     """What was checked when it was saved; the rules of today apply.
 
     Raises:
@@ -73,11 +73,13 @@ def stored(model: type[FormT], values: Mapping[str, object], reach: Reach) -> Fo
     faults = _faults("", model, values, reach)
     if faults:
         told = "; ".join(f"{path}: {fault}" for path, fault in faults.items())
-        raise Rejected(f"the integration cannot be used as it is: {told}")
+        raise DeliveryRejected(f"the integration cannot be used as it is: {told}")
     return model.model_validate(dict(values), context=reach)
 
 
-def _faults(place: str, model: type[BaseModel], values: Mapping[str, object], reach: Reach) -> dict[str, str]:
+def _faults(
+    place: str, model: type[BaseModel], values: Mapping[str, object], reach: EgressPolicy
+) -> dict[str, str]:
     try:
         model.model_validate(dict(values), context=reach)
     except ValidationError as error:

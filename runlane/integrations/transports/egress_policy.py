@@ -9,7 +9,7 @@ from runlane.core.errors import Invalid
 from runlane.tools.addresses import is_allowed, is_never_contacted, parse_address, parse_networks
 from runlane.tools.hosts import MalformedHost, normalise_host
 
-MAX_URL: Final = 2_048
+MAX_URL_LENGTH: Final = 2_048
 """Characters of the address of an endpoint."""
 
 SCHEMES: Final = {"https": 443, "http": 80}
@@ -22,22 +22,22 @@ _OTHER_PROTOCOLS: Final = frozenset(
 )
 """Ports of databases, queues and control planes: what they make of a request is not what was meant."""
 
-_PLAIN: Final = re.compile(r"[!-~]+")
+_PRINTABLE: Final = re.compile(r"[!-~]+")
 
 
-class Unfit(ValueError):
+class ForbiddenEndpoint(ValueError):
     """An endpoint cannot be there. The text says why and names no part of the address but host and port."""
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class EgressPolicy:
     """Networks of receivers that are not public, and our own servers, which are never one."""
 
     networks: tuple[str, ...] = ()
-    own: frozenset[tuple[str, int]] = frozenset()
+    platform_servers: frozenset[tuple[str, int]] = frozenset()
 
     @classmethod
-    def of(cls, networks: str, own_urls: str = "") -> Self:
+    def from_settings(cls, networks: str, platform_urls: str = "") -> Self:
         """Makes it of settings: CIDRs apart by commas or blanks, and where our servers are, apart by blanks.
 
         Raises:
@@ -53,27 +53,27 @@ class Reach:
         if any(is_never_contacted(network) for network in parsed):
             detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS: metadata and multicast addresses are never contacted"
             raise Invalid(detail, code="settings.outbound_allowed_networks")
-        places = (_place(url) for url in own_urls.split())
-        return cls(texts, frozenset(place for place in places if place is not None))
+        servers = (_parse_server(url) for url in platform_urls.split())
+        return cls(texts, frozenset(server for server in servers if server is not None))
 
-    def allows(self, address: str, *, is_inside: bool = False) -> bool:
-        """Whether an address may be contacted; `is_inside`: only if it is in the networks."""
-        return is_allowed(address, self.networks, is_bound=is_inside)
+    def allows(self, address: str, *, internal_only: bool = False) -> bool:
+        """Whether an address may be contacted; `internal_only`: only if it is in the networks."""
+        return is_allowed(address, self.networks, is_bound=internal_only)
 
-    def judge(self, url: str) -> SplitResult:
+    def validate_url(self, url: str) -> SplitResult:
         """The parts of an endpoint's address, if it may be saved; where its name leads is judged later.
 
         Raises:
             Unfit: it is no address that may be contacted.
         """
-        parts = _parts(url)
+        parts = _split_url(url)
         host, port = host_of(parts), port_of(parts)
-        if parse_address(host) is not None and not self.allows(host, is_inside=parts.scheme == "http"):
-            raise Unfit(f"{host} may not be contacted")
+        if parse_address(host) is not None and not self.allows(host, internal_only=parts.scheme == "http"):
+            raise ForbiddenEndpoint(f"{host} may not be contacted")
         if parts.scheme == "http" and not self.networks:
-            raise Unfit("only https may be sent to")
-        if (host, port) in self.own:
-            raise Unfit(f"{host}:{port} is a server of the platform")
+            raise ForbiddenEndpoint("only https may be sent to")
+        if (host, port) in self.platform_servers:
+            raise ForbiddenEndpoint(f"{host}:{port} is a server of the platform")
         return parts
 
 
@@ -86,7 +86,7 @@ def host_of(parts: SplitResult) -> str:
     try:
         return normalise_host(parts.hostname or "")
     except MalformedHost as error:
-        raise Unfit(f"not a host: {error}") from error
+        raise ForbiddenEndpoint(f"not a host: {error}") from error
 
 
 def port_of(parts: SplitResult) -> int:
@@ -98,39 +98,41 @@ def port_of(parts: SplitResult) -> int:
     try:
         port = parts.port
     except ValueError as error:
-        raise Unfit("the port is no number between 1 and 65535") from error
+        raise ForbiddenEndpoint("the port is no number between 1 and 65535") from error
     usual = SCHEMES[parts.scheme]
-    permit_port(usual if port is None else port)
+    check_port(usual if port is None else port)
     return usual if port is None else port
 
 
-def permit_port(port: int) -> None:
+def check_port(port: int) -> None:
     """Passes for the ports of the web, and those from 1024 that are not known for another protocol.
 
     Raises:
         Unfit: it is another one.
     """
     if port not in SCHEMES.values() and (port < _FIRST_FREE_PORT or port in _OTHER_PROTOCOLS):
-        raise Unfit(f"port {port} may not be contacted")
+        raise ForbiddenEndpoint(f"port {port} may not be contacted")
 
 
-def _parts(url: str) -> SplitResult:
-    if len(url) > MAX_URL or not _PLAIN.fullmatch(url) or "\\" in url:
-        raise Unfit(f"an address has at most {MAX_URL} printable ASCII characters, without blanks")
+def _split_url(url: str) -> SplitResult:
+    if len(url) > MAX_URL_LENGTH or not _PRINTABLE.fullmatch(url) or "\\" in url:
+        raise ForbiddenEndpoint(
+            f"an address has at most {MAX_URL_LENGTH} printable ASCII characters, without blanks"
+        )
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise Unfit("not a URL") from error
+        raise ForbiddenEndpoint("not a URL") from error
     if parts.scheme not in SCHEMES:
-        raise Unfit("the scheme is not https")
+        raise ForbiddenEndpoint("the scheme is not https")
     if "@" in parts.netloc:
-        raise Unfit("a user or password may not be part of the address")
+        raise ForbiddenEndpoint("a user or password may not be part of the address")
     if "#" in url:
-        raise Unfit("an address has no fragment")
+        raise ForbiddenEndpoint("an address has no fragment")
     return parts
 
 
-def _place(url: str) -> tuple[str, int] | None:
+def _parse_server(url: str) -> tuple[str, int] | None:
     """Host and port of a server of ours, None if that is not in its address in the usual form."""
     parts = urlsplit(url if "//" in url else f"//{url}")
     try:

@@ -10,11 +10,17 @@ from urllib.parse import quote
 from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, RootModel, StringConstraints
 
-from runlane.integrations.transports.config import BaseUrl, Credential, Form
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, Answer
-from runlane.integrations.transports.tickets import Desk, Finding, Ticket, TicketTransport, fenced
-from runlane.integrations.transports.transport import Rejected, Sent
+from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse
+from runlane.integrations.transports.tickets import (
+    Ticket,
+    TicketContent,
+    TicketTransport,
+    TrackerClient,
+    format_code_block,
+)
+from runlane.integrations.transports.transport import DeliveryRejected, SendResult
 
 API_URL: Final = "https://api.github.com"
 
@@ -23,7 +29,7 @@ _FORBIDDEN: Final = 403
 _TOO_MANY: Final = 429
 
 
-class GithubConfig(Form):
+class GithubConfig(TransportConfig):
     """The repository as `owner/name`, and labels that each issue gets."""
 
     repository: Annotated[
@@ -33,7 +39,7 @@ class GithubConfig(Form):
     api_url: BaseUrl = API_URL
 
 
-class GithubSecrets(Form):
+class GithubSecrets(TransportConfig):
     """A token that may write issues of the repository."""
 
     token: Credential
@@ -63,7 +69,7 @@ class _Comments(RootModel[list[_Comment]]):
     pass
 
 
-def github_transport(reach: Reach) -> TicketTransport[GithubConfig, GithubSecrets]:
+def github_transport(reach: EgressPolicy) -> TicketTransport[GithubConfig, GithubSecrets]:
     """Transport of kind `github`."""
     return TicketTransport(reach, GithubConfig, GithubSecrets, GithubTracker)
 
@@ -79,73 +85,75 @@ class GithubTracker:
             "Authorization": f"Bearer {secrets.token}",
             "X-GitHub-Api-Version": "2022-11-28",
         }
-        self._desk = Desk(client, at, headers, (secrets.token,), _sent)
+        self._client = TrackerClient(client, at, headers, (secrets.token,), _to_result)
         self._labels = config.labels
         self._issues = f"{config.api_url}/repos/{config.repository}/issues"
 
-    async def find(self, finding: Finding) -> Ticket | None:
+    async def find(self, finding: TicketContent) -> Ticket | None:
         """As `Tracker.find`."""
-        url = f"{self._issues}?labels={finding.mark}&state=all&per_page=1&sort=created&direction=asc"
-        found = await self._desk.ask("GET", url, None, _Issues)
+        url = f"{self._issues}?labels={finding.marker}&state=all&per_page=1&sort=created&direction=asc"
+        found = await self._client.fetch("GET", url, None, _Issues)
         if not found.root:
             return None
-        return _ticket(found.root[0], is_new=finding.event_mark in (found.root[0].body or ""))
+        return _ticket(found.root[0], is_new=finding.event_marker in (found.root[0].body or ""))
 
-    async def open(self, finding: Finding) -> Ticket:
+    async def open(self, finding: TicketContent) -> Ticket:
         """As `Tracker.open`.
 
         Raises:
             Rejected: the issue was made without its label, as happens to a token that may set none; the next
                 event would not find it.
         """
-        made = await self._desk.ask(
+        issue = await self._client.fetch(
             "POST",
             self._issues,
             {
                 "title": finding.title,
-                "body": fenced(finding.lines()),
-                "labels": [finding.mark, *self._labels],
+                "body": format_code_block(finding.lines()),
+                "labels": [finding.marker, *self._labels],
             },
             _Issue,
         )
-        if finding.mark not in {label.name for label in made.labels}:
-            raise Rejected("the issue was made, but its token may set no labels, by which it is found again")
-        return _ticket(made, is_new=True)
+        if finding.marker not in {label.name for label in issue.labels}:
+            raise DeliveryRejected(
+                "the issue was made, but its token may set no labels, by which it is found again"
+            )
+        return _ticket(issue, is_new=True)
 
-    async def has_comment(self, ticket: Ticket, finding: Finding) -> bool:
+    async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         """As `Tracker.has_comment`; the first hundred since the event are looked through."""
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
-        comments = await self._desk.ask("GET", url, None, _Comments)
-        return any(finding.event_mark in (each.body or "") for each in comments.root)
+        comments = await self._client.fetch("GET", url, None, _Comments)
+        return any(finding.event_marker in (comment.body or "") for comment in comments.root)
 
-    async def comment(self, ticket: Ticket, finding: Finding) -> None:
+    async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """As `Tracker.comment`."""
-        body = f"{finding.notice.title}\n\n{fenced(finding.lines())}"
-        await self._desk.tell("POST", f"{self._issues}/{ticket.key}/comments", {"body": body})
+        body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
+        await self._client.request("POST", f"{self._issues}/{ticket.key}/comments", {"body": body})
 
     async def reopen(self, ticket: Ticket) -> None:
         """As `Tracker.reopen`."""
-        await self._desk.tell("PATCH", f"{self._issues}/{ticket.key}", {"state": "open"})
+        await self._client.request("PATCH", f"{self._issues}/{ticket.key}", {"state": "open"})
 
     async def close(self, ticket: Ticket) -> None:
         """As `Tracker.close`."""
         state = {"state": "closed", "state_reason": "completed"}
-        await self._desk.tell("PATCH", f"{self._issues}/{ticket.key}", state)
+        await self._client.request("PATCH", f"{self._issues}/{ticket.key}", state)
 
 
 def _ticket(issue: _Issue, *, is_new: bool) -> Ticket:
     return Ticket(str(issue.number), issue.html_url, issue.state == "open", is_new)
 
 
-def _sent(answer: Answer, at: datetime) -> Sent:
+def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
     """A limit of GitHub's is told as 403; when it ends stands in a header of its own."""
-    is_spent = answer.headers.get("x-ratelimit-remaining") == "0"
-    if answer.status != _FORBIDDEN or not (is_spent or "retry-after" in answer.headers):
-        return answer.sent(at)
-    sent = answer.sent(at, status=_TOO_MANY)
-    reset = answer.headers.get("x-ratelimit-reset", "")
-    if sent.retry_after_s is not None or not (reset.isascii() and reset.isdigit()):
-        return sent
+    is_exhausted = response.headers.get("x-ratelimit-remaining") == "0"
+    if response.status != _FORBIDDEN or not (is_exhausted or "retry-after" in response.headers):
+        return response.to_result(at)
+    result = response.to_result(at, status=_TOO_MANY)
+    reset = response.headers.get("x-ratelimit-reset", "")
+    if result.retry_after_s is not None or not (reset.isascii() and reset.isdigit()):
+        return result
     wait_s = min(max(float(reset) - at.timestamp(), 0.0), MAX_RETRY_AFTER_S)
-    return Sent(sent.status, wait_s, sent.excerpt)
+    return SendResult(result.status, wait_s, result.excerpt)

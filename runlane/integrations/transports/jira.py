@@ -11,10 +11,10 @@ from typing import Annotated, Final
 from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, StringConstraints
 
-from runlane.integrations.transports.config import BaseUrl, Credential, Form
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.tickets import Desk, Finding, Ticket, TicketTransport
-from runlane.integrations.transports.transport import Rejected
+from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.tickets import Ticket, TicketContent, TicketTransport, TrackerClient
+from runlane.integrations.transports.transport import DeliveryRejected
 
 DONE_CATEGORY: Final = "done"
 """Category of the states in which an issue is closed; each state of a project is in one."""
@@ -22,7 +22,7 @@ DONE_CATEGORY: Final = "done"
 _Label = Annotated[str, StringConstraints(pattern=r"^[!-~]{1,255}$")]
 
 
-class JiraConfig(Form):
+class JiraConfig(TransportConfig):
     """The site, who the token belongs to, and what issues are made as."""
 
     url: BaseUrl
@@ -32,7 +32,7 @@ class JiraConfig(Form):
     labels: Annotated[tuple[_Label, ...], Field(max_length=20)] = ()
 
 
-class JiraSecrets(Form):
+class JiraSecrets(TransportConfig):
     """An API token."""
 
     token: Credential
@@ -56,11 +56,11 @@ class _Issue(BaseModel):
     fields: _Fields
 
 
-class _Found(BaseModel):
+class _SearchResult(BaseModel):
     issues: list[_Issue]
 
 
-class _Made(BaseModel):
+class _CreatedIssue(BaseModel):
     key: str
 
 
@@ -73,7 +73,7 @@ class _Transitions(BaseModel):
     transitions: list[_Transition]
 
 
-def jira_transport(reach: Reach) -> TicketTransport[JiraConfig, JiraSecrets]:
+def jira_transport(reach: EgressPolicy) -> TicketTransport[JiraConfig, JiraSecrets]:
     """Transport of kind `jira`."""
     return TicketTransport(reach, JiraConfig, JiraSecrets, JiraTracker)
 
@@ -84,43 +84,43 @@ class JiraTracker:
     def __init__(self, client: AsyncClient, at: datetime, config: JiraConfig, secrets: JiraSecrets) -> None:
         basic = base64.b64encode(f"{config.email}:{secrets.token}".encode()).decode()
         headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
-        self._desk = Desk(client, at, headers, (secrets.token, basic))
+        self._client = TrackerClient(client, at, headers, (secrets.token, basic))
         self._config = config
         self._api = f"{config.url}/rest/api/3"
 
-    async def find(self, finding: Finding) -> Ticket | None:
+    async def find(self, finding: TicketContent) -> Ticket | None:
         """As `Tracker.find`."""
-        query = f'project = "{self._config.project}" AND labels = "{finding.mark}" ORDER BY created ASC'
-        asked = {"jql": query, "maxResults": 1, "fields": ["status", "description"]}
-        found = await self._desk.ask("POST", f"{self._api}/search/jql", asked, _Found)
+        query = f'project = "{self._config.project}" AND labels = "{finding.marker}" ORDER BY created ASC'
+        search = {"jql": query, "maxResults": 1, "fields": ["status", "description"]}
+        found = await self._client.fetch("POST", f"{self._api}/search/jql", search, _SearchResult)
         if not found.issues:
             return None
         issue = found.issues[0]
-        is_new = finding.event_mark in str(issue.fields.description)
+        is_new = finding.event_marker in str(issue.fields.description)
         return self._ticket(issue.key, is_open=not _is_done(issue.fields.status), is_new=is_new)
 
-    async def open(self, finding: Finding) -> Ticket:
+    async def open(self, finding: TicketContent) -> Ticket:
         """As `Tracker.open`."""
         fields = {
             "project": {"key": self._config.project},
             "issuetype": {"name": self._config.issue_type},
             "summary": finding.title,
-            "description": document(finding.lines()),
-            "labels": [finding.mark, *self._config.labels],
+            "description": _build_document(finding.lines()),
+            "labels": [finding.marker, *self._config.labels],
         }
-        made = await self._desk.ask("POST", f"{self._api}/issue", {"fields": fields}, _Made)
-        return self._ticket(made.key, is_open=True, is_new=True)
+        issue = await self._client.fetch("POST", f"{self._api}/issue", {"fields": fields}, _CreatedIssue)
+        return self._ticket(issue.key, is_open=True, is_new=True)
 
-    async def has_comment(self, ticket: Ticket, finding: Finding) -> bool:
+    async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         """As `Tracker.has_comment`; the last hundred are looked through."""
         url = f"{self._api}/issue/{ticket.key}/comment?orderBy=-created&maxResults=100"
-        answer = await self._desk.tell("GET", url)
-        return finding.event_mark.encode() in answer.body
+        response = await self._client.request("GET", url)
+        return finding.event_marker.encode() in response.body
 
-    async def comment(self, ticket: Ticket, finding: Finding) -> None:
+    async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """As `Tracker.comment`."""
-        body = {"body": document(finding.lines(), finding.notice.title)}
-        await self._desk.tell("POST", f"{self._api}/issue/{ticket.key}/comment", body)
+        body = {"body": _build_document(finding.lines(), finding.text.title)}
+        await self._client.request("POST", f"{self._api}/issue/{ticket.key}/comment", body)
 
     async def reopen(self, ticket: Ticket) -> None:
         """As `Tracker.reopen`."""
@@ -132,23 +132,23 @@ class JiraTracker:
 
     async def _move(self, ticket: Ticket, *, is_done: bool) -> None:
         url = f"{self._api}/issue/{ticket.key}/transitions"
-        offered = await self._desk.ask("GET", url, None, _Transitions)
+        offered = await self._client.fetch("GET", url, None, _Transitions)
         for transition in offered.transitions:
             if _is_done(transition.to) == is_done:
-                await self._desk.tell("POST", url, {"transition": {"id": transition.id}})
+                await self._client.request("POST", url, {"transition": {"id": transition.id}})
                 return
-        wanted = "closed" if is_done else "open"
-        raise Rejected(f"the workflow of {ticket.key} has no way to a state that is {wanted}")
+        state = "closed" if is_done else "open"
+        raise DeliveryRejected(f"the workflow of {ticket.key} has no way to a state that is {state}")
 
     def _ticket(self, key: str, *, is_open: bool, is_new: bool) -> Ticket:
         return Ticket(key, f"{self._config.url}/browse/{key}", is_open, is_new)
 
 
-def document(lines: list[str], heading: str = "") -> dict[str, object]:
+def _build_document(lines: list[str], heading: str = "") -> dict[str, object]:
     """Lines as a block of code in Atlassian's format: texts are nodes, so nothing in them is markup."""
     code = {"type": "codeBlock", "content": [{"type": "text", "text": "\n".join(lines)}]}
-    said = [{"type": "paragraph", "content": [{"type": "text", "text": heading}]}] if heading else []
-    return {"type": "doc", "version": 1, "content": [*said, code]}
+    intro = [{"type": "paragraph", "content": [{"type": "text", "text": heading}]}] if heading else []
+    return {"type": "doc", "version": 1, "content": [*intro, code]}
 
 
 def _is_done(status: _Status) -> bool:

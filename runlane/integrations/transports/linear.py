@@ -13,20 +13,20 @@ from uuid import UUID
 from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
-from runlane.integrations.transports.config import BaseUrl, Credential, Form
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.http_requests import Answer
+from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.http_requests import OutboundResponse
 from runlane.integrations.transports.tickets import (
-    Answered,
-    Desk,
-    Finding,
     ModelT,
     Ticket,
+    TicketContent,
     TicketTransport,
-    fenced,
-    read,
+    TrackerClient,
+    TrackerError,
+    format_code_block,
+    parse_response,
 )
-from runlane.integrations.transports.transport import Rejected, Sent
+from runlane.integrations.transports.transport import DeliveryRejected, SendResult
 
 API_URL: Final = "https://api.linear.app/graphql"
 CLOSED_STATES: Final = ("completed", "canceled")
@@ -62,14 +62,14 @@ mutation($id: String!, $state: String!) { issueUpdate(id: $id, input: {stateId: 
 """
 
 
-class LinearConfig(Form):
+class LinearConfig(TransportConfig):
     """The team that issues are made for."""
 
     team_id: UUID
     api_url: BaseUrl = API_URL
 
 
-class LinearSecrets(Form):
+class LinearSecrets(TransportConfig):
     """An API key."""
 
     token: Credential
@@ -97,16 +97,16 @@ class _Id(BaseModel):
     id: str
 
 
-class _Found(BaseModel):
+class _SearchResult(BaseModel):
     issues: _Nodes[_Issue]
 
 
-class _IssueOf(BaseModel):
+class _IssuePayload(BaseModel):
     issue: _Issue
 
 
-class _Made(BaseModel):
-    made: _IssueOf = Field(alias="issueCreate")
+class _CreateResult(BaseModel):
+    created: _IssuePayload = Field(alias="issueCreate")
 
 
 class _Comments(BaseModel):
@@ -117,7 +117,7 @@ class _States(BaseModel):
     states: _Nodes[_Id] = Field(alias="workflowStates")
 
 
-class _Nothing(BaseModel):
+class _Ignored(BaseModel):
     pass
 
 
@@ -137,7 +137,7 @@ class _Errors(BaseModel):
     errors: list[_Error] = []
 
 
-def linear_transport(reach: Reach) -> TicketTransport[LinearConfig, LinearSecrets]:
+def linear_transport(reach: EgressPolicy) -> TicketTransport[LinearConfig, LinearSecrets]:
     """Transport of kind `linear`."""
     return TicketTransport(reach, LinearConfig, LinearSecrets, LinearTracker)
 
@@ -148,38 +148,42 @@ class LinearTracker:
     def __init__(
         self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
     ) -> None:
-        self._desk = Desk(client, at, {"Authorization": secrets.token}, (secrets.token,), _sent)
+        self._client = TrackerClient(
+            client, at, {"Authorization": secrets.token}, (secrets.token,), _to_result
+        )
         self._at = at
         self._config = config
 
-    async def find(self, finding: Finding) -> Ticket | None:
+    async def find(self, finding: TicketContent) -> Ticket | None:
         """As `Tracker.find`."""
-        found = await self._ask(_FIND, {"id": self._id(finding.mark)}, _Found)
+        found = await self._execute(_FIND, {"id": self._id(finding.marker)}, _SearchResult)
         if not found.issues.nodes:
             return None
         issue = found.issues.nodes[0]
-        return _ticket(issue, is_new=finding.event_mark in (issue.description or ""))
+        return _ticket(issue, is_new=finding.event_marker in (issue.description or ""))
 
-    async def open(self, finding: Finding) -> Ticket:
+    async def open(self, finding: TicketContent) -> Ticket:
         """As `Tracker.open`."""
         issue = {
-            "id": self._id(finding.mark),
+            "id": self._id(finding.marker),
             "teamId": str(self._config.team_id),
             "title": finding.title,
-            "description": fenced(finding.lines()),
+            "description": format_code_block(finding.lines()),
         }
-        return _ticket((await self._ask(_OPEN, {"input": issue}, _Made)).made.issue, is_new=True)
+        return _ticket(
+            (await self._execute(_OPEN, {"input": issue}, _CreateResult)).created.issue, is_new=True
+        )
 
-    async def has_comment(self, ticket: Ticket, finding: Finding) -> bool:
+    async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         """As `Tracker.has_comment`."""
-        asked = {"id": self._id(finding.event_mark)}
-        return bool((await self._ask(_COMMENTS, asked, _Comments)).comments.nodes)
+        variables = {"id": self._id(finding.event_marker)}
+        return bool((await self._execute(_COMMENTS, variables, _Comments)).comments.nodes)
 
-    async def comment(self, ticket: Ticket, finding: Finding) -> None:
+    async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """As `Tracker.comment`."""
-        body = f"{finding.notice.title}\n\n{fenced(finding.lines())}"
-        comment = {"id": self._id(finding.event_mark), "issueId": ticket.key, "body": body}
-        await self._ask(_COMMENT, {"input": comment}, _Nothing)
+        body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
+        comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": body}
+        await self._execute(_COMMENT, {"input": comment}, _Ignored)
 
     async def reopen(self, ticket: Ticket) -> None:
         """As `Tracker.reopen`."""
@@ -190,23 +194,23 @@ class LinearTracker:
         await self._move(ticket, "completed")
 
     async def _move(self, ticket: Ticket, state_type: str) -> None:
-        asked = {"team": str(self._config.team_id), "type": state_type}
-        states = (await self._ask(_STATES, asked, _States)).states.nodes
+        variables = {"team": str(self._config.team_id), "type": state_type}
+        states = (await self._execute(_STATES, variables, _States)).states.nodes
         if not states:
-            raise Rejected(f"the team has no state of type {state_type}")
-        await self._ask(_MOVE, {"id": ticket.key, "state": states[0].id}, _Nothing)
+            raise DeliveryRejected(f"the team has no state of type {state_type}")
+        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Ignored)
 
-    async def _ask(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
-        answer = await self._desk.tell(
+    async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
+        response = await self._client.request(
             "POST", self._config.api_url, {"query": query.strip(), "variables": variables}
         )
-        if _errors(answer):
-            raise Answered(_sent(answer, self._at))
-        return read(model, read(_Reply, answer.body).data)
+        if _errors(response):
+            raise TrackerError(_to_result(response, self._at))
+        return parse_response(model, parse_response(_Reply, response.body).data)
 
-    def _id(self, mark: str) -> str:
+    def _id(self, marker: str) -> str:
         """An id in the one form that Linear takes; teams are apart, since ids are Linear's as a whole."""
-        digest = sha256(f"{self._config.team_id}/{mark}".encode()).digest()
+        digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))
 
 
@@ -214,16 +218,16 @@ def _ticket(issue: _Issue, *, is_new: bool) -> Ticket:
     return Ticket(issue.id, issue.url, issue.state.type not in CLOSED_STATES, is_new)
 
 
-def _errors(answer: Answer) -> list[_Error]:
+def _errors(response: OutboundResponse) -> list[_Error]:
     try:
-        return _Errors.model_validate_json(answer.body).errors
+        return _Errors.model_validate_json(response.body).errors
     except ValidationError:
         return []
 
 
-def _sent(answer: Answer, at: datetime) -> Sent:
-    codes = [error.extensions.code for error in _errors(answer)]
+def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
+    codes = [error.extensions.code for error in _errors(response)]
     if not codes:
-        return answer.sent(at)
-    told = next((_STATUS[code] for code in codes if code in _STATUS), None)
-    return answer.sent(at, status=told or (_OTHER_ERROR if answer.is_success else answer.status))
+        return response.to_result(at)
+    status = next((_STATUS[code] for code in codes if code in _STATUS), None)
+    return response.to_result(at, status=status or (_OTHER_ERROR if response.is_success else response.status))

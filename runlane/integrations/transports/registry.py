@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from runlane.integrations.model import Kind
-from runlane.integrations.transports.egress_policy import Reach
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.github import github_transport
 from runlane.integrations.transports.jira import jira_transport
 from runlane.integrations.transports.linear import linear_transport
@@ -13,13 +13,13 @@ from runlane.integrations.transports.transport import Transport
 from runlane.integrations.transports.webhook import WebhookTransport
 
 
-def transports(reach: Reach) -> Mapping[Kind, Transport]:
+def build_transports(policy: EgressPolicy) -> Mapping[IntegrationKind, Transport]:
     """All transports of a process, under its rules of where endpoints may be."""
     return {
-        Kind.WEBHOOK: WebhookTransport(reach),
-        Kind.SLACK: SlackTransport(reach),
-        Kind.TELEGRAM: TelegramTransport(reach),
-        Kind.GITHUB: github_transport(reach),
-        Kind.JIRA: jira_transport(reach),
-        Kind.LINEAR: linear_transport(reach),
+        IntegrationKind.WEBHOOK: WebhookTransport(policy),
+        IntegrationKind.SLACK: SlackTransport(policy),
+        IntegrationKind.TELEGRAM: TelegramTransport(policy),
+        IntegrationKind.GITHUB: github_transport(policy),
+        IntegrationKind.JIRA: jira_transport(policy),
+        IntegrationKind.LINEAR: linear_transport(policy),
     }

@@ -11,12 +11,17 @@ from typing import Final
 import orjson
 from httpx2 import AsyncClient
 
-from runlane.integrations.transports.config import EndpointUrl, Form, check, stored
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.formatting import Notice, notice_of
-from runlane.integrations.transports.http_requests import Answer, Call, exchange, one_attempt
-from runlane.integrations.transports.masking import hidden_parts
-from runlane.integrations.transports.transport import Endpoint, Gone, Message, Sent
+from runlane.integrations.transports.config import EndpointUrl, TransportConfig, check, parse_stored
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.formatting import MessageText, format_message
+from runlane.integrations.transports.http_requests import (
+    OutboundRequest,
+    OutboundResponse,
+    attempt_timeout,
+    send_request,
+)
+from runlane.integrations.transports.masking import find_sensitive_parts
+from runlane.integrations.transports.transport import Endpoint, EndpointGone, OutboundMessage, SendResult
 
 MAX_HEADER: Final = 150
 MAX_FIELD: Final = 2_000
@@ -27,11 +32,11 @@ _ESCAPES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;"}
 _GONE: Final = ("channel_is_archived", "no_service", "no_team", "invalid_token", "team_disabled")
 
 
-class SlackConfig(Form):
+class SlackConfig(TransportConfig):
     """Nothing: the address says the channel."""
 
 
-class SlackSecrets(Form):
+class SlackSecrets(TransportConfig):
     """The address of the incoming webhook is the credential."""
 
     url: EndpointUrl
@@ -40,43 +45,45 @@ class SlackSecrets(Form):
 class SlackTransport:
     """Transport of kind `slack`."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: EgressPolicy) -> None:
         self._reach = reach
 
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
         """As `Transport.validate`."""
         check(self._reach, (SlackConfig, config), (SlackSecrets, secrets))
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """As `Transport.send`. Slack knows no repetition: if an answer is lost, two messages are seen."""
-        url = stored(SlackSecrets, endpoint.secrets, self._reach).url
-        async with one_attempt():
-            answer = await exchange(
+        url = parse_stored(SlackSecrets, endpoint.secrets, self._reach).url
+        async with attempt_timeout():
+            answer = await send_request(
                 client,
-                Call(
+                OutboundRequest(
                     method="POST",
                     url=url,
                     headers={"Content-Type": "application/json"},
-                    body=orjson.dumps(render(notice_of(message))),
-                    hidden=(url, *hidden_parts(url)),
+                    body=orjson.dumps(render(format_message(message))),
+                    sensitive=(url, *find_sensitive_parts(url)),
                 ),
             )
         return _judged(answer, at)
 
 
-def render(notice: Notice) -> dict[str, object]:
+def render(content: MessageText) -> dict[str, object]:
     """The body of a message: blocks, and a text for where blocks are not shown."""
-    fields = [_text(f"{name}\n{value}", MAX_FIELD) for name, value in notice.facts]
+    fields = [_text(f"{name}\n{value}", MAX_FIELD) for name, value in content.facts]
     return {
-        "text": escape(notice.title, MAX_TEXT),
+        "text": escape(content.title, MAX_TEXT),
         "mrkdwn": False,
         # what a hostile host wrote must not be fetched for a preview
         "unfurl_links": False,
         "unfurl_media": False,
         "blocks": [
-            {"type": "header", "text": _text(notice.title, MAX_HEADER)},
+            {"type": "header", "text": _text(content.title, MAX_HEADER)},
             {"type": "section", "fields": fields},
-            {"type": "context", "elements": [_text(notice.footer, MAX_TEXT)]},
+            {"type": "context", "elements": [_text(content.footer, MAX_TEXT)]},
         ],
     }
 
@@ -86,10 +93,10 @@ def escape(text: str, limit: int) -> str:
     escaped = [_ESCAPES.get(character, character) for character in text]
     if sum(map(len, escaped)) <= limit:
         return "".join(escaped)
-    kept, room = [], limit - 1
+    kept, remaining = [], limit - 1
     for piece in escaped:
-        room -= len(piece)
-        if room < 0:
+        remaining -= len(piece)
+        if remaining < 0:
             break
         kept.append(piece)
     return "".join(kept) + "…"
@@ -99,8 +106,8 @@ def _text(text: str, limit: int) -> dict[str, object]:
     return {"type": "plain_text", "text": escape(text, limit), "emoji": False}
 
 
-def _judged(answer: Answer, at: datetime) -> Sent:
+def _judged(answer: OutboundResponse, at: datetime) -> SendResult:
     told = answer.body[:200].decode("utf-8", errors="replace").strip()
     if told in _GONE:
-        raise Gone(f"Slack: {told}")
-    return answer.sent(at)
+        raise EndpointGone(f"Slack: {told}")
+    return answer.to_result(at)

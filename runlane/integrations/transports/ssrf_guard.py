@@ -19,8 +19,8 @@ from typing import Final, TypeAlias
 import httpcore2
 import httpx2
 
-from runlane.integrations.transports.egress_policy import Reach, Unfit, permit_port
-from runlane.integrations.transports.transport import CONNECT_S, TOTAL_S, Rejected
+from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint, check_port
+from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S, CONNECT_TIMEOUT_S, DeliveryRejected
 from runlane.tools.addresses import parse_address
 
 Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
@@ -32,15 +32,17 @@ MAX_ADDRESSES: Final = 3
 RESOLVER_THREADS: Final = 64
 """Names that are resolved at once."""
 
-MAX_HEAD_BYTES: Final = 64 * 1024
+MAX_HEADER_BYTES: Final = 64 * 1024
 """Bytes that come before the body of an answer, with all answers that only announce it (1xx)."""
 
-_HEAD_AT_ONCE: Final = 8 * 1024
+_HEADER_READ_BYTES: Final = 8 * 1024
 
 _HEADERS: Final = {"User-Agent": "Runlane", "Accept": "*/*", "Accept-Encoding": "identity"}
 
 
-def open_client(reach: Reach, ca_file: str = "", resolve: Resolve | None = None) -> httpx2.AsyncClient:
+def open_client(
+    policy: EgressPolicy, ca_file: str = "", resolve: Resolve | None = None
+) -> httpx2.AsyncClient:
     """A client whose every connection passes the guard. Close it when the process ends.
 
     `ca_file`: certificates of authorities that are trusted besides those of the system.
@@ -52,13 +54,13 @@ def open_client(reach: Reach, ca_file: str = "", resolve: Resolve | None = None)
     if ca_file:
         context.load_verify_locations(ca_file)
     return httpx2.AsyncClient(
-        transport=GuardedTransport(reach, context, resolve or SystemResolver()),
+        transport=GuardedTransport(policy, context, resolve or SystemResolver()),
         # one jar would carry what one workspace's endpoint sets to that of another on the same host
         cookies=CookieJar(DefaultCookiePolicy(allowed_domains=[])),
         headers=_HEADERS,
         follow_redirects=False,
         trust_env=False,
-        timeout=httpx2.Timeout(TOTAL_S, connect=CONNECT_S),
+        timeout=httpx2.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
     )
 
 
@@ -72,7 +74,7 @@ class SystemResolver:
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(RESOLVER_THREADS, thread_name_prefix="resolve")
-        self._asking: dict[str, asyncio.Future[Sequence[str]]] = {}
+        self._lookups: dict[str, asyncio.Future[Sequence[str]]] = {}
 
     async def __call__(self, host: str, port: int) -> Sequence[str]:
         """Resolves one name.
@@ -80,26 +82,26 @@ class SystemResolver:
         Raises:
             OSError: it leads nowhere, or nobody says.
         """
-        asking = self._asking.get(host)
-        if asking is None:
-            asking = asyncio.get_running_loop().run_in_executor(self._threads, _ask, host, port)
-            self._asking[host] = asking
-            asking.add_done_callback(lambda _: self._asking.pop(host, None))
-        return await asyncio.shield(asking)  # who has waited long enough leaves it to the others
+        lookup = self._lookups.get(host)
+        if lookup is None:
+            lookup = asyncio.get_running_loop().run_in_executor(self._threads, _resolve_blocking, host, port)
+            self._lookups[host] = lookup
+            lookup.add_done_callback(lambda _: self._lookups.pop(host, None))
+        return await asyncio.shield(lookup)  # who has waited long enough leaves it to the others
 
 
-def _ask(host: str, port: int) -> Sequence[str]:
-    answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(str(where[0]) for *_, where in answers))
+def _resolve_blocking(host: str, port: int) -> Sequence[str]:
+    records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in records))
 
 
 class GuardedTransport(httpx2.AsyncBaseTransport):
     """HTTP over connections that the guard makes; plain `http` to the allowed networks only."""
 
-    def __init__(self, reach: Reach, context: ssl.SSLContext, resolve: Resolve) -> None:
+    def __init__(self, policy: EgressPolicy, context: ssl.SSLContext, resolve: Resolve) -> None:
         self._pools = {
-            "https": _pool(context, GuardedBackend(reach, resolve, is_inside=False)),
-            "http": _pool(context, GuardedBackend(reach, resolve, is_inside=True)),
+            "https": _pool(context, GuardedBackend(policy, resolve, internal_only=False)),
+            "http": _pool(context, GuardedBackend(policy, resolve, internal_only=True)),
         }
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
@@ -111,10 +113,10 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
         url = request.url
         pool = self._pools.get(url.scheme)
         if pool is None or url.userinfo:
-            raise Rejected("neither https nor http, or with a user in the address")
-        awaited = _awaited.set(_Head())
+            raise DeliveryRejected("neither https nor http, or with a user in the address")
+        token = _header_budget.set(_HeaderBudget())
         try:
-            answer = await pool.handle_async_request(
+            response = await pool.handle_async_request(
                 httpcore2.Request(
                     method=request.method,
                     url=httpcore2.URL(
@@ -126,9 +128,12 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
                 )
             )
         finally:
-            _awaited.reset(awaited)
+            _header_budget.reset(token)
         return httpx2.Response(
-            answer.status, headers=answer.headers, stream=_Stream(answer), extensions=answer.extensions
+            response.status,
+            headers=response.headers,
+            stream=_ResponseStream(response),
+            extensions=response.extensions,
         )
 
     async def aclose(self) -> None:
@@ -140,10 +145,10 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
 class GuardedBackend(httpcore2.AsyncNetworkBackend):
     """Connections to judged addresses. `is_inside`: only to those of the allowed networks."""
 
-    def __init__(self, reach: Reach, resolve: Resolve, *, is_inside: bool) -> None:
-        self._reach = reach
+    def __init__(self, policy: EgressPolicy, resolve: Resolve, *, internal_only: bool) -> None:
+        self._policy = policy
         self._resolve = resolve
-        self._is_inside = is_inside
+        self._internal_only = internal_only
         self._sockets = httpcore2.AnyIOBackend()
 
     async def connect_tcp(
@@ -160,24 +165,24 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             Rejected: one of the addresses, or the port, may not be contacted.
             httpcore2.ConnectError, httpcore2.ConnectTimeout: no connection.
         """
-        whole = CONNECT_S if timeout is None else timeout
+        timeout_s = CONNECT_TIMEOUT_S if timeout is None else timeout
         try:
-            async with asyncio.timeout(whole):
-                addresses = await self._judged(host, port)
-                return await self._first(addresses, port, whole, socket_options)
+            async with asyncio.timeout(timeout_s):
+                addresses = await self._resolve_allowed(host, port)
+                return await self._connect_first(addresses, port, timeout_s, socket_options)
         except TimeoutError as error:
             raise httpcore2.ConnectTimeout("no connection in time") from error
 
-    async def _judged(self, host: str, port: int) -> Sequence[str]:
+    async def _resolve_allowed(self, host: str, port: int) -> Sequence[str]:
         try:
-            permit_port(port)
-        except Unfit as error:
-            raise Rejected(str(error)) from error
+            check_port(port)
+        except ForbiddenEndpoint as error:
+            raise DeliveryRejected(str(error)) from error
         addresses = await self._addresses(host, port)
-        if not all(self._reach.allows(address, is_inside=self._is_inside) for address in addresses):
+        if not all(self._policy.allows(address, internal_only=self._internal_only) for address in addresses):
             # which address it is tells what our resolver knows of the inside
-            raise Rejected(f"{host} leads to an address that may not be contacted")
-        await self._refuse_own(host, port, addresses)
+            raise DeliveryRejected(f"{host} leads to an address that may not be contacted")
+        await self._reject_platform_servers(host, port, addresses)
         return addresses[:MAX_ADDRESSES]
 
     async def _addresses(self, host: str, port: int) -> Sequence[str]:
@@ -191,45 +196,45 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             raise httpcore2.ConnectError("its name leads to no address")
         return addresses
 
-    async def _refuse_own(self, host: str, port: int, addresses: Sequence[str]) -> None:
+    async def _reject_platform_servers(self, host: str, port: int, addresses: Sequence[str]) -> None:
         """Our own servers often stand in networks that are allowed; they are known by address and port."""
-        for own_host in (known for known, known_port in self._reach.own if known_port == port):
+        for own_host in (known for known, known_port in self._policy.platform_servers if known_port == port):
             with suppress(OSError, UnicodeError):  # what has no address now cannot be what was resolved
                 own = [own_host] if parse_address(own_host) else await self._resolve(own_host, port)
                 if own_host == host or set(own) & set(addresses):
-                    raise Rejected(f"{host}:{port} is a server of the platform")
+                    raise DeliveryRejected(f"{host}:{port} is a server of the platform")
 
-    async def _first(
+    async def _connect_first(
         self,
         addresses: Sequence[str],
         port: int,
-        whole: float,
+        timeout_s: float,
         socket_options: Iterable[httpcore2.SOCKET_OPTION] | None,
     ) -> httpcore2.AsyncNetworkStream:
-        fault: Exception = httpcore2.ConnectError("no connection")
+        last_error: Exception = httpcore2.ConnectError("no connection")
         for address in addresses:
             try:
-                return _HeadBound(
+                return _HeaderLimitedStream(
                     await self._sockets.connect_tcp(
-                        address, port, whole / len(addresses), socket_options=socket_options
+                        address, port, timeout_s / len(addresses), socket_options=socket_options
                     )
                 )
             except (httpcore2.ConnectError, httpcore2.ConnectTimeout) as error:
-                fault = error
-        raise fault
+                last_error = error
+        raise last_error
 
 
 @dataclass(slots=True)
-class _Head:
+class _HeaderBudget:
     """What is left of the bytes that may come before the body of the answer that is waited for."""
 
-    room: int = MAX_HEAD_BYTES
+    remaining: int = MAX_HEADER_BYTES
 
 
-_awaited: ContextVar[_Head | None] = ContextVar("awaited", default=None)
+_header_budget: ContextVar[_HeaderBudget | None] = ContextVar("awaited", default=None)
 
 
-class _HeadBound(httpcore2.AsyncNetworkStream):
+class _HeaderLimitedStream(httpcore2.AsyncNetworkStream):
     """A connection that ends when too much comes before a body.
 
     The library reads answers that only announce another one without end, and each costs more than its bytes.
@@ -240,12 +245,12 @@ class _HeadBound(httpcore2.AsyncNetworkStream):
 
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ASYNC109
         """As the library's; raises `httpcore2.ReadError` when the room is used up."""
-        head = _awaited.get()
-        if head is None:
+        budget = _header_budget.get()
+        if budget is None:
             return await self._inner.read(max_bytes, timeout)
-        data = await self._inner.read(min(max_bytes, _HEAD_AT_ONCE), timeout)
-        head.room -= len(data)
-        if head.room < 0:
+        data = await self._inner.read(min(max_bytes, _HEADER_READ_BYTES), timeout)
+        budget.remaining -= len(data)
+        if budget.remaining < 0:
             raise httpcore2.ReadError("too much before the body of its answer")
         return data
 
@@ -264,23 +269,23 @@ class _HeadBound(httpcore2.AsyncNetworkStream):
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> httpcore2.AsyncNetworkStream:
         """As the library's; what is read by TLS is bound likewise."""
-        return _HeadBound(await self._inner.start_tls(ssl_context, server_hostname, timeout))
+        return _HeaderLimitedStream(await self._inner.start_tls(ssl_context, server_hostname, timeout))
 
     def get_extra_info(self, info: str) -> object:
         """As the library's."""
         return self._inner.get_extra_info(info)
 
 
-class _Stream(httpx2.AsyncByteStream):
-    def __init__(self, answer: httpcore2.Response) -> None:
-        self._answer = answer
+class _ResponseStream(httpx2.AsyncByteStream):
+    def __init__(self, response: httpcore2.Response) -> None:
+        self._response = response
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        async for part in self._answer.aiter_stream():
+        async for part in self._response.aiter_stream():
             yield part
 
     async def aclose(self) -> None:
-        await self._answer.aclose()
+        await self._response.aclose()
 
 
 def _pool(context: ssl.SSLContext, backend: httpcore2.AsyncNetworkBackend) -> httpcore2.AsyncConnectionPool:

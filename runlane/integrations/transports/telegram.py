@@ -12,17 +12,17 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationError
 
-from runlane.integrations.transports.config import BaseUrl, Form, check, stored
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.formatting import Notice, notice_of
+from runlane.integrations.transports.config import BaseUrl, TransportConfig, check, parse_stored
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.formatting import MessageText, format_message
 from runlane.integrations.transports.http_requests import (
     MAX_RETRY_AFTER_S,
-    Answer,
-    Call,
-    exchange,
-    one_attempt,
+    OutboundRequest,
+    OutboundResponse,
+    attempt_timeout,
+    send_request,
 )
-from runlane.integrations.transports.transport import Endpoint, Gone, Message, Sent
+from runlane.integrations.transports.transport import Endpoint, EndpointGone, OutboundMessage, SendResult
 
 API_URL: Final = "https://api.telegram.org"
 MAX_MESSAGE: Final = 4_096
@@ -33,7 +33,7 @@ _GONE: Final = frozenset({401, 403, 404})
 _ChatName = Annotated[str, StringConstraints(pattern=r"^@[A-Za-z][A-Za-z0-9_]{3,63}$")]
 
 
-class TelegramConfig(Form):
+class TelegramConfig(TransportConfig):
     """The chat, by its number or as `@channel`, and the thread in it."""
 
     chat_id: Annotated[int, Field(strict=True)] | _ChatName
@@ -41,7 +41,7 @@ class TelegramConfig(Form):
     api_url: BaseUrl = API_URL
 
 
-class TelegramSecrets(Form):
+class TelegramSecrets(TransportConfig):
     """The bot's token."""
 
     token: Annotated[str, StringConstraints(pattern=r"^[0-9]{3,20}:[A-Za-z0-9_-]{20,100}$")]
@@ -62,59 +62,61 @@ class _Reply(BaseModel):
 class TelegramTransport:
     """Transport of kind `telegram`."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: EgressPolicy) -> None:
         self._reach = reach
 
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
         """As `Transport.validate`."""
         check(self._reach, (TelegramConfig, config), (TelegramSecrets, secrets))
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """As `Transport.send`. Telegram knows no repetition: if an answer is lost, two messages are seen."""
-        config = stored(TelegramConfig, endpoint.config, self._reach)
-        token = stored(TelegramSecrets, endpoint.secrets, self._reach).token
-        async with one_attempt():
-            answer = await exchange(
+        config = parse_stored(TelegramConfig, endpoint.config, self._reach)
+        token = parse_stored(TelegramSecrets, endpoint.secrets, self._reach).token
+        async with attempt_timeout():
+            response = await send_request(
                 client,
-                Call(
+                OutboundRequest(
                     method="POST",
                     url=f"{config.api_url}/bot{token}/sendMessage",
                     headers={"Content-Type": "application/json"},
-                    body=orjson.dumps(_body(config, notice_of(message))),
-                    hidden=(token, token.partition(":")[2]),
+                    body=orjson.dumps(_body(config, format_message(message))),
+                    sensitive=(token, token.partition(":")[2]),
                 ),
             )
-        return _judged(answer, at)
+        return _to_result(response, at)
 
 
-def render(notice: Notice) -> str:
+def render(content: MessageText) -> str:
     """The notice as Telegram's HTML, in lines that are left out whole when there is no room for them.
 
     Values stand as code: nothing in them is a mention or a link.
     """
     lines = [
-        f"<b>{escape(notice.title)}</b>",
-        *(f"<b>{escape(name)}:</b> <code>{escape(value)}</code>" for name, value in notice.facts),
-        f"<i>{escape(notice.footer)}</i>",
+        f"<b>{escape(content.title)}</b>",
+        *(f"<b>{escape(name)}:</b> <code>{escape(value)}</code>" for name, value in content.facts),
+        f"<i>{escape(content.footer)}</i>",
     ]
     kept: list[str] = []
-    room = MAX_MESSAGE - _units("\n…")
+    remaining = MAX_MESSAGE - _utf16_length("\n…")
     for line in lines:
-        room -= _units(line) + 1
-        if room < 0:
+        remaining -= _utf16_length(line) + 1
+        if remaining < 0:
             return "\n".join([*kept, "…"])
         kept.append(line)
     return "\n".join(kept)
 
 
-def _units(text: str) -> int:
+def _utf16_length(text: str) -> int:
     return len(text.encode("utf-16-le")) // 2
 
 
-def _body(config: TelegramConfig, notice: Notice) -> dict[str, object]:
+def _body(config: TelegramConfig, content: MessageText) -> dict[str, object]:
     body: dict[str, object] = {
         "chat_id": config.chat_id,
-        "text": render(notice),
+        "text": render(content),
         "parse_mode": "HTML",
         # what a hostile host wrote must not be fetched for a preview
         "link_preview_options": {"is_disabled": True},
@@ -124,20 +126,22 @@ def _body(config: TelegramConfig, notice: Notice) -> dict[str, object]:
     return body
 
 
-def _judged(answer: Answer, at: datetime) -> Sent:
-    reply = _reply(answer)
-    status = answer.status if reply.ok else max(answer.status, reply.error_code)
+def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
+    reply = _parse_reply(response)
+    status = response.status if reply.ok else max(response.status, reply.error_code)
     if status in _GONE:
-        raise Gone(f"Telegram answered {status}", excerpt=answer.excerpt)
-    sent = answer.sent(at, status=status)
+        raise EndpointGone(f"Telegram answered {status}", excerpt=response.excerpt)
+    result = response.to_result(at, status=status)
     if reply.parameters.retry_after is None:
-        return sent
-    return Sent(sent.status, float(min(reply.parameters.retry_after, MAX_RETRY_AFTER_S)), sent.excerpt)
+        return result
+    return SendResult(
+        result.status, float(min(reply.parameters.retry_after, MAX_RETRY_AFTER_S)), result.excerpt
+    )
 
 
-def _reply(answer: Answer) -> _Reply:
+def _parse_reply(response: OutboundResponse) -> _Reply:
     try:
-        return _Reply.model_validate_json(answer.body)
+        return _Reply.model_validate_json(response.body)
     except ValidationError:
         # what is not Telegram's is no success, whatever its status says
-        return _Reply(ok=False, error_code=502 if answer.is_success else answer.status)
+        return _Reply(ok=False, error_code=502 if response.is_success else response.status)

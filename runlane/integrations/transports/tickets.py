@@ -14,12 +14,23 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
-from runlane.integrations.model import TEST
-from runlane.integrations.transports.config import Form, FormT, check, stored
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.formatting import Notice, notice_of, plain
-from runlane.integrations.transports.http_requests import Answer, Call, exchange, one_attempt
-from runlane.integrations.transports.transport import Endpoint, Message, Rejected, Sent, Unreachable
+from runlane.integrations.model import TEST_EVENT
+from runlane.integrations.transports.config import ConfigT, TransportConfig, check, parse_stored
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.formatting import MessageText, format_message, sanitize_text
+from runlane.integrations.transports.http_requests import (
+    OutboundRequest,
+    OutboundResponse,
+    attempt_timeout,
+    send_request,
+)
+from runlane.integrations.transports.transport import (
+    DeliveryRejected,
+    Endpoint,
+    EndpointUnreachable,
+    OutboundMessage,
+    SendResult,
+)
 
 DETECTED: Final = "vulnerability.detected"
 REOPENED: Final = "vulnerability.reopened"
@@ -29,37 +40,37 @@ RESOLVED: Final = "vulnerability.resolved"
 MAX_SUMMARY: Final = 200
 """Characters of a ticket's title."""
 
-MAX_TRACKER_ANSWER_BYTES: Final = 1024 * 1024
+MAX_TRACKER_RESPONSE_BYTES: Final = 1024 * 1024
 """Bytes that are read of a tracker's answer: a list of comments is longer than what others say."""
 
-MAX_MARKED: Final = 36
+MAX_MARKER_ID: Final = 36
 """Characters of an id in a mark: labels of GitHub have 50."""
 
-_DONE: Final = 200
+_OK: Final = 200
 _WHOLE_SECONDS: Final = len("2026-12-01T08:30:00")
-_NO_MARK: Final = re.compile(r"[^A-Za-z0-9-]")
+_NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 _BACKTICKS: Final = re.compile(r"`+")
 
-SecretsT = TypeVar("SecretsT", bound=Form)
+SecretsT = TypeVar("SecretsT", bound=TransportConfig)
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class TicketContent:
     """What a ticket is about. All texts are plain and of one line."""
 
-    mark: str
+    marker: str
     """Same for each event of the finding, unlike that of any other; letters, digits and hyphens."""
-    event_mark: str
+    event_marker: str
     """Same at each attempt of one event."""
     since: str
     """When it happened, in whole seconds: before anything that was said about it."""
     title: str
-    notice: Notice
+    text: MessageText
 
     def lines(self) -> list[str]:
         """The facts, and the mark of the event."""
-        return [*(f"{name}: {value}" for name, value in self.notice.facts), self.event_mark]
+        return [*(f"{name}: {value}" for name, value in self.text.facts), self.event_marker]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,18 +87,18 @@ class Ticket:
 
 
 class Tracker(Protocol):
-    """How one tracker does it. Each raises `Answered` for an answer that ends the attempt."""
+    """How one tracker does it. Each raises `TrackerError` for an answer that ends the attempt."""
 
-    async def find(self, finding: Finding) -> Ticket | None:
+    async def find(self, finding: TicketContent) -> Ticket | None:
         """The ticket of the finding, open or closed."""
 
-    async def open(self, finding: Finding) -> Ticket:
+    async def open(self, finding: TicketContent) -> Ticket:
         """Makes the ticket."""
 
-    async def has_comment(self, ticket: Ticket, finding: Finding) -> bool:
+    async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         """Whether this event was commented on already."""
 
-    async def comment(self, ticket: Ticket, finding: Finding) -> None:
+    async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """Says that the finding is there again."""
 
     async def reopen(self, ticket: Ticket) -> None:
@@ -97,80 +108,82 @@ class Tracker(Protocol):
         """Closes an open ticket."""
 
 
-class Answered(Exception):
+class TrackerError(Exception):
     """The tracker gave an answer that ends the attempt; it is no fault of ours and judged like any other."""
 
-    def __init__(self, sent: Sent) -> None:
-        super().__init__(f"answered {sent.status}")
-        self.sent = sent
+    def __init__(self, result: SendResult) -> None:
+        super().__init__(f"answered {result.status}")
+        self.result = result
 
 
 @dataclass(frozen=True, slots=True)
-class Desk:
-    """Calls of one attempt. `sent_of` says what an answer means that is no success."""
+class TrackerClient:
+    """Calls of one attempt. `to_result` says what an answer means that is no success."""
 
     client: AsyncClient
     at: datetime
     headers: Mapping[str, str] = field(repr=False)
-    hidden: tuple[str, ...] = field(repr=False)
-    sent_of: Callable[[Answer, datetime], Sent] = lambda answer, at: answer.sent(at)
+    sensitive: tuple[str, ...] = field(repr=False)
+    to_result: Callable[[OutboundResponse, datetime], SendResult] = lambda response, at: response.to_result(
+        at
+    )
 
-    async def ask(self, method: str, url: str, body: object, model: type[ModelT]) -> ModelT:
+    async def fetch(self, method: str, url: str, body: object, model: type[ModelT]) -> ModelT:
         """One call whose answer is read by a model.
 
         Raises:
             Answered: it was not taken.
             Unreachable: no answer, or none of this tracker's.
         """
-        answer = await self.tell(method, url, body)
-        return read(model, answer.body)
+        response = await self.request(method, url, body)
+        return parse_response(model, response.body)
 
-    async def tell(self, method: str, url: str, body: object = None) -> Answer:
+    async def request(self, method: str, url: str, body: object = None) -> OutboundResponse:
         """One call.
 
         Raises:
             Answered: it was not taken.
             Unreachable: no answer.
         """
-        answer = await exchange(
+        response = await send_request(
             self.client,
-            Call(
+            OutboundRequest(
                 method=method,
                 url=url,
                 headers={"Content-Type": "application/json", **self.headers},
                 body=b"" if body is None else orjson.dumps(body),
-                hidden=self.hidden,
-                max_answer_bytes=MAX_TRACKER_ANSWER_BYTES,
+                sensitive=self.sensitive,
+                max_response_bytes=MAX_TRACKER_RESPONSE_BYTES,
             ),
         )
-        if not answer.is_success:
-            raise Answered(self.sent_of(answer, self.at))
-        return answer
+        if not response.is_success:
+            raise TrackerError(self.to_result(response, self.at))
+        return response
 
 
-def read(model: type[ModelT], answer: bytes | Mapping[str, object]) -> ModelT:
+def parse_response(model: type[ModelT], response: bytes | Mapping[str, object]) -> ModelT:
     """An answer, or a part of one, as a model.
 
     Raises:
         Unreachable: it is not what this tracker answers.
     """
     try:
-        if isinstance(answer, bytes):
-            return model.model_validate_json(answer)
-        return model.model_validate(answer)
+        if isinstance(response, bytes):
+            return model.model_validate_json(response)
+        return model.model_validate(response)
     except ValidationError:
-        raise Unreachable("the answer is not the one of this tracker") from None  # the cause shows it
+        raise EndpointUnreachable("the answer is not the one of this tracker") from None  # the cause shows it
 
 
-class TicketTransport(Generic[FormT, SecretsT]):
+class TicketTransport(Generic[ConfigT, SecretsT]):
     """Transport of the kinds that make tickets."""
 
     def __init__(
         self,
-        reach: Reach,
-        config: type[FormT],
+        reach: EgressPolicy,
+        config: type[ConfigT],
         secrets: type[SecretsT],
-        tracker: Callable[[AsyncClient, datetime, FormT, SecretsT], Tracker],
+        tracker: Callable[[AsyncClient, datetime, ConfigT, SecretsT], Tracker],
     ) -> None:
         self._reach = reach
         self._config = config
@@ -181,46 +194,50 @@ class TicketTransport(Generic[FormT, SecretsT]):
         """As `Transport.validate`."""
         check(self._reach, (self._config, config), (self._secrets, secrets))
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """As `Transport.send`; a repetition finds what the first attempt did, and does the rest.
 
         A test looks for a ticket that is not there: it proves address, credential and project.
         """
-        if message.type not in {DETECTED, REOPENED, RESOLVED, TEST}:
-            return Sent(_DONE, excerpt="nothing about a ticket")
-        finding = finding_of(message)
-        config = stored(self._config, endpoint.config, self._reach)
-        secrets = stored(self._secrets, endpoint.secrets, self._reach)
-        async with one_attempt():
+        if message.type not in {DETECTED, REOPENED, RESOLVED, TEST_EVENT}:
+            return SendResult(_OK, excerpt="nothing about a ticket")
+        finding = _build_content(message)
+        config = parse_stored(self._config, endpoint.config, self._reach)
+        secrets = parse_stored(self._secrets, endpoint.secrets, self._reach)
+        async with attempt_timeout():
             try:
-                ticket = await _follow(self._tracker(client, at, config, secrets), message.type, finding)
-            except Answered as answered:
-                return answered.sent
-        return Sent(_DONE, ticket_ref=ticket.ref, is_new_ticket=ticket.is_new) if ticket else Sent(_DONE)
+                ticket = await _sync_ticket(self._tracker(client, at, config, secrets), message.type, finding)
+            except TrackerError as error:
+                return error.result
+        return (
+            SendResult(_OK, ticket_ref=ticket.ref, is_new_ticket=ticket.is_new) if ticket else SendResult(_OK)
+        )
 
 
-def finding_of(message: Message) -> Finding:
+def _build_content(message: OutboundMessage) -> TicketContent:
     """The finding of an event.
 
     Raises:
         Rejected: the event is about several.
     """
     if message.digest_count != 1:
-        raise Rejected("a digest has no ticket: it is about several findings")
+        raise DeliveryRejected("a digest has no ticket: it is about several findings")
     body, payload = message.body, message.body.get("payload")
     fields = payload if isinstance(payload, Mapping) else {}
     severity, check_id = fields.get("severity", "unknown"), fields.get("check_id", "finding")
-    where = fields.get("url") or fields.get("asset_id") or ""
-    return Finding(
-        mark=f"runlane-{_NO_MARK.sub('', str(body.get('resourceId')))[:MAX_MARKED]}",
-        event_mark=f"runlane-event-{message.event_id}",
+    location = fields.get("url") or fields.get("asset_id") or ""
+    return TicketContent(
+        marker=f"runlane-{_NON_MARKER_CHARACTER.sub('', str(body.get('resourceId')))[:MAX_MARKER_ID]}",
+        event_marker=f"runlane-event-{message.event_id}",
         since=f"{str(body.get('occurredAt'))[:_WHOLE_SECONDS]}Z",
-        title=plain(f"[{severity}] {check_id} {where}", MAX_SUMMARY),
-        notice=notice_of(message),
+        title=sanitize_text(f"[{severity}] {check_id} {location}", MAX_SUMMARY),
+        text=format_message(message),
     )
 
 
-async def _follow(tracker: Tracker, event_type: str, finding: Finding) -> Ticket | None:
+async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent) -> Ticket | None:
     """Brings the finding's ticket to where the event leads; None if there is none."""
     ticket = await tracker.find(finding)
     if event_type == RESOLVED and ticket is not None and ticket.is_open:
@@ -232,7 +249,7 @@ async def _follow(tracker: Tracker, event_type: str, finding: Finding) -> Ticket
     return ticket
 
 
-async def _say_it_is_back(tracker: Tracker, ticket: Ticket, finding: Finding) -> None:
+async def _say_it_is_back(tracker: Tracker, ticket: Ticket, finding: TicketContent) -> None:
     # first the comment: an attempt that ends between the two is then repeated as a whole
     if not await tracker.has_comment(ticket, finding):
         await tracker.comment(ticket, finding)
@@ -240,7 +257,7 @@ async def _say_it_is_back(tracker: Tracker, ticket: Ticket, finding: Finding) ->
         await tracker.reopen(ticket)
 
 
-def fenced(lines: list[str]) -> str:
+def format_code_block(lines: list[str]) -> str:
     """Lines as a block of code in Markdown: nothing in them is a mention, a link or the end of the block."""
     longest = max((len(run) for line in lines for run in _BACKTICKS.findall(line)), default=0)
     fence = "`" * max(3, longest + 1)

@@ -12,37 +12,37 @@ from uuid import UUID
 from httpx2 import AsyncClient
 
 from runlane.core.errors import Refused, Unavailable
-from runlane.integrations.model import Kind
+from runlane.integrations.model import IntegrationKind
 
-CONNECT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 5.0
 """Seconds for a connection."""
 
-TOTAL_S: Final = 15.0
+ATTEMPT_TIMEOUT_S: Final = 15.0
 """Seconds for one attempt, everything included."""
 
-MAX_ANSWER_BYTES: Final = 64 * 1024
+MAX_RESPONSE_BYTES: Final = 64 * 1024
 """Bytes of an answer that are read."""
 
 MAX_EXCERPT: Final = 2_048
 """Characters of an answer that are kept, without credentials."""
 
 
-class Unreachable(Unavailable):
+class EndpointUnreachable(Unavailable):
     """The endpoint gave no answer; a later attempt may get one."""
 
     default_code = "integration.unreachable"
 
 
-class Rejected(Refused):
+class DeliveryRejected(Refused):
     """The endpoint, or the guard, will not take this however often it is sent."""
 
     default_code = "integration.rejected"
 
 
-class Gone(Refused):
+class EndpointGone(Refused):
     """The endpoint says that it is not there any more: nothing is to be sent to it again.
 
-    `excerpt`: as in `Sent`. It is shown to fewer people than an error is.
+    `excerpt`: as in `SendResult`. It is shown to fewer people than an error is.
     """
 
     default_code = "integration.gone"
@@ -54,16 +54,16 @@ class Gone(Refused):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where to send. `signing`: keys to sign with, the newest first; several while one replaces another."""
+    """Where to send. `signing_keys`: keys to sign with, the newest first; several while one replaces another."""
 
-    kind: Kind
+    kind: IntegrationKind
     config: Mapping[str, object]
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
-    signing: tuple[str, ...] = field(default=(), repr=False)
+    signing_keys: tuple[str, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class OutboundMessage:
     """What to send. `body` has the ten outbound fields and is the same at each attempt, as is `event_id`.
 
     `sequence`: place on the bus. `digest_count`: how many events of its type it stands for, with itself.
@@ -77,7 +77,7 @@ class Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class SendResult:
     """What came back. `status`: of HTTP, or the one that says the same where an answer is 200 with an error.
 
     `retry_after_s`: how long the endpoint wants to be left alone. `excerpt`: the start of its answer, without
@@ -102,7 +102,9 @@ class Transport(Protocol):
             Invalid: `integration.config`, with every fault by its path.
         """
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """Makes one attempt, `at` being its time. A repetition is known by `message.event_id`.
 
         Raises:

@@ -9,12 +9,12 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import AfterValidator, ConfigDict, Field, RootModel, StringConstraints, model_validator
 
-from runlane.integrations.transports.config import EndpointUrl, Form, check, stored
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.http_requests import Call, exchange, one_attempt
-from runlane.integrations.transports.masking import hidden_parts
-from runlane.integrations.transports.transport import Endpoint, Message, Rejected, Sent
-from runlane.integrations.transports.webhook_signing import MalformedKey, signed_headers
+from runlane.integrations.transports.config import EndpointUrl, TransportConfig, check, parse_stored
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.http_requests import OutboundRequest, attempt_timeout, send_request
+from runlane.integrations.transports.masking import find_sensitive_parts
+from runlane.integrations.transports.transport import DeliveryRejected, Endpoint, OutboundMessage, SendResult
+from runlane.integrations.transports.webhook_signing import MalformedKey, sign_webhook
 
 HEADER_PREFIX: Final = "header."
 """The secret `header.X-Api-Key` is the value of the header `X-Api-Key`."""
@@ -29,7 +29,7 @@ _DENIED: Final = frozenset(
 _DENIED_PREFIXES: Final = ("webhook-", "runlane-", "proxy-")
 
 
-class WebhookConfig(Form):
+class WebhookConfig(TransportConfig):
     """Where to send."""
 
     url: EndpointUrl
@@ -63,22 +63,24 @@ class WebhookSecrets(RootModel[Annotated[dict[HeaderName, HeaderValue], Field(ma
 class WebhookTransport:
     """Transport of kind `webhook`."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: EgressPolicy) -> None:
         self._reach = reach
 
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
         """As `Transport.validate`."""
         check(self._reach, (WebhookConfig, config), (WebhookSecrets, secrets))
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """As `Transport.send`. What is signed is what is sent, byte by byte."""
-        config = stored(WebhookConfig, endpoint.config, self._reach)
-        secrets = stored(WebhookSecrets, endpoint.secrets, self._reach).root
+        config = parse_stored(WebhookConfig, endpoint.config, self._reach)
+        secrets = parse_stored(WebhookSecrets, endpoint.secrets, self._reach).root
         body = orjson.dumps(message.body)
-        async with one_attempt():
-            answer = await exchange(
+        async with attempt_timeout():
+            answer = await send_request(
                 client,
-                Call(
+                OutboundRequest(
                     method="POST",
                     url=config.url,
                     headers={
@@ -88,13 +90,13 @@ class WebhookTransport:
                         **_signed(endpoint, message, at, body),
                     },
                     body=body,
-                    hidden=(*secrets.values(), *endpoint.signing, *hidden_parts(config.url)),
+                    sensitive=(*secrets.values(), *endpoint.signing_keys, *find_sensitive_parts(config.url)),
                 ),
             )
-        return answer.sent(at)
+        return answer.to_result(at)
 
 
-def _place(message: Message) -> dict[str, str]:
+def _place(message: OutboundMessage) -> dict[str, str]:
     """What a receiver needs to put events into order, and to know a digest; it is no part of the body."""
     return {
         "runlane-sequence": str(message.sequence),
@@ -102,10 +104,10 @@ def _place(message: Message) -> dict[str, str]:
     }
 
 
-def _signed(endpoint: Endpoint, message: Message, at: datetime, body: bytes) -> dict[str, str]:
-    if not endpoint.signing:
-        raise Rejected("the webhook has no signing key")
+def _signed(endpoint: Endpoint, message: OutboundMessage, at: datetime, body: bytes) -> dict[str, str]:
+    if not endpoint.signing_keys:
+        raise DeliveryRejected("the webhook has no signing key")
     try:
-        return signed_headers(endpoint.signing, str(message.event_id), at, body)
+        return sign_webhook(endpoint.signing_keys, str(message.event_id), at, body)
     except MalformedKey as error:
-        raise Rejected(str(error)) from error
+        raise DeliveryRejected(str(error)) from error

@@ -21,12 +21,12 @@ class MalformedKey(ValueError):
     """The text is no signing key. Its own text does not show it."""
 
 
-def new_key() -> str:
+def generate_signing_key() -> str:
     """A random signing key."""
     return KEY_PREFIX + base64.b64encode(os.urandom(_NEW_KEY_BYTES)).decode()
 
 
-def key_bytes(key: str) -> bytes:
+def decode_signing_key(key: str) -> bytes:
     """The bytes of a signing key.
 
     Raises:
@@ -42,17 +42,19 @@ def key_bytes(key: str) -> bytes:
     return decoded
 
 
-def signed_headers(keys: Sequence[str], event_id: str, at: datetime, body: bytes) -> dict[str, str]:
+def sign_webhook(keys: Sequence[str], event_id: str, at: datetime, body: bytes) -> dict[str, str]:
     """The three headers that tell a receiver who sent exactly this body, one signature for each key.
 
     Raises:
         MalformedKey: one is none.
     """
-    moment = str(int(at.timestamp()))
-    content = b".".join((event_id.encode(), moment.encode(), body))
-    signatures = (base64.b64encode(hmac.digest(key_bytes(key), content, sha256)).decode() for key in keys)
+    timestamp = str(int(at.timestamp()))
+    content = b".".join((event_id.encode(), timestamp.encode(), body))
+    signatures = (
+        base64.b64encode(hmac.digest(decode_signing_key(key), content, sha256)).decode() for key in keys
+    )
     return {
         "webhook-id": event_id,
-        "webhook-timestamp": moment,
+        "webhook-timestamp": timestamp,
         "webhook-signature": " ".join(f"v1,{signature}" for signature in signatures),
     }

@@ -32,7 +32,7 @@ from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.registry.targets.selection import Selection, selected
+from runlane.registry.targets.selection import TargetSelection, source_from_selection
 
 MISSED_AT_ONCE: Final = 200
 """Fires of one schedule that one sweep writes down; the next goes on behind them."""
@@ -255,7 +255,7 @@ async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequen
     run, workspace_id = schedule["run"], schedule["workspace_id"]
     for run_id in others:
         await cancel_run(conn, workspace_id, run_id, AuditContext(reason="the next fire of its schedule"))
-    selection = Selection(
+    selection = TargetSelection(
         [UUID(each) for each in run["targets"]], [UUID(each) for each in run["groups"]], run["tags"]
     )
     found = await find_definition(conn, workspace_id, run["definition"])
@@ -263,7 +263,7 @@ async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequen
         workspace_id=workspace_id,
         definition=found.definition.with_config(run["config"]),
         target_ids=(),
-        source=selected(selection),
+        source=source_from_selection(selection),
         name=schedule["name"],
         priority=Priority(run["priority"]),
         created_by=asked.requested_by or schedule["created_by"],

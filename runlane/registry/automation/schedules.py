@@ -29,7 +29,7 @@ from runlane.events.payloads import ScheduleCreated, ScheduleDeleted, ScheduleUp
 from runlane.registry.automation.schedule_spec import MAX_SCHEDULES, spec_faults, timing_of
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.targets.selection import keep_groups, missing_targets
+from runlane.registry.targets.selection import find_missing_targets, pin_groups
 
 NEXT_FIRES: Final = 5
 """Coming fires that an answer lists."""
@@ -303,13 +303,13 @@ async def _checked(conn: Connection, wanted: NewSchedule, now: datetime) -> dict
         found.definition.with_config(config)  # type: ignore[arg-type]
     except Invalid as error:
         faults.update(error.fields or {"definition": error.detail})
-    missing = await missing_targets(conn, wanted.workspace_id, [UUID(each) for each in targets])  # type: ignore[attr-defined]
+    missing = await find_missing_targets(conn, wanted.workspace_id, [UUID(each) for each in targets])  # type: ignore[attr-defined]
     if missing:
         faults["targets"] = "not in this workspace: " + ", ".join(str(each) for each in missing[:5])
     if not (targets or groups or tags):
         faults["targets"] = "targets, groups or tags are required"
     try:
-        run["groups"] = [str(each) for each in await keep_groups(conn, wanted.workspace_id, groups)]  # type: ignore[arg-type]
+        run["groups"] = [str(each) for each in await pin_groups(conn, wanted.workspace_id, groups)]  # type: ignore[arg-type]
     except NotFound as error:
         faults["groups"] = error.detail
     if faults:

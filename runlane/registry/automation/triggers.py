@@ -21,7 +21,7 @@ from runlane.events.payloads import TriggerStopped
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.definitions.trigger_queue import EVENT, TOO_FAR
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
-from runlane.registry.targets.selection import Source, in_group
+from runlane.registry.targets.selection import TargetSource, in_group_sql
 
 GATHER_S: Final = 30
 """From the first event to the run: what comes meanwhile is in the same run."""
@@ -95,7 +95,7 @@ WHERE {EVENT} = taken.event
   AND (NOT o.entry ? 'groups' OR EXISTS (
     SELECT FROM target_groups named
     WHERE named.workspace_id = t.workspace_id AND o.entry -> 'groups' ? named.name
-      AND {in_group("t", "named.id")}))
+      AND {in_group_sql("t", "named.id")}))
   AND (NOT o.entry ? 'projects' OR EXISTS (
     SELECT FROM projects p
     WHERE p.id = taken.project_id AND p.deleted_at IS NULL AND o.entry -> 'projects' ? p.name))
@@ -141,7 +141,7 @@ async def start(conn: Connection, gathered: Mapping[str, object]) -> UUID | None
         definition_version=definition["version"],
         project_id=which[2],
         hops=which[1],
-        source=Source(_TAKEN, which, taken=_TAKE.format(definition="$3", hops="$4", project="$5::uuid")),
+        source=TargetSource(_TAKEN, which, cte=_TAKE.format(definition="$3", hops="$4", project="$5::uuid")),
     )
     return (await start_run(conn, request)).run_id
 

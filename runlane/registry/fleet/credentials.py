@@ -21,7 +21,7 @@ from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads import WorkerCredentialRotated
 from runlane.registry.fleet.service import Presented, Worker, WorkerStatus, new_token
-from runlane.workspaces.api_keys import digest
+from runlane.workspaces.api_keys import hash_secret
 
 OVERLAP_S: Final = 120.0
 """Longer than a poll at the gateway (75 s), so that no open call is cut by a rotation."""
@@ -112,7 +112,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes, most_days
     require_newest(worker)
     token = new_token(worker.worker_id)
     issued = await conn.fetchval(
-        _ISSUE, worker.worker_id, digest(token, pepper), worker.require_incarnation(), most_days
+        _ISSUE, worker.worker_id, hash_secret(token, pepper), worker.require_incarnation(), most_days
     )
     if issued is None:
         raise Conflict("nobody has asked for a new credential", code=names.ROTATION_NOT_DUE_CODE)
@@ -121,7 +121,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes, most_days
 
 async def replace_token(conn: Connection, worker: Worker, presented: str, pepper: bytes) -> None:
     """Makes the token that was issued, and is now presented, the current one; a lost race changes nothing."""
-    row = await conn.fetchrow(_REPLACE, worker.worker_id, digest(presented, pepper), OVERLAP_S)
+    row = await conn.fetchrow(_REPLACE, worker.worker_id, hash_secret(presented, pepper), OVERLAP_S)
     if row is None or worker.workspace_id is None:
         return
     payload = WorkerCredentialRotated(

@@ -44,8 +44,8 @@ from runlane.events.payloads import (
 from runlane.registry.fleet import polls, routing
 from runlane.registry.fleet.routing import call_blocked, call_stranded, look_after
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.registry.targets.networks import keep_name
-from runlane.workspaces.api_keys import digest
+from runlane.registry.targets.networks import pin_network_by_id
+from runlane.workspaces.api_keys import hash_secret
 
 ALIVE_S: Final = 10.0
 """A life that was heard of within this keeps newcomers out."""
@@ -237,7 +237,9 @@ async def enrol(conn: Connection, home: Home, life: Life, pepper: bytes) -> tupl
     Raises:
         NotFound: `network.not_found`, the network was deleted since the key was found valid.
     """
-    network = None if home.network_id is None else await keep_name(conn, home.workspace_id, home.network_id)
+    network = (
+        None if home.network_id is None else await pin_network_by_id(conn, home.workspace_id, home.network_id)
+    )
     worker_id: UUID = await conn.fetchval("SELECT uuidv7()")
     token = new_token(worker_id)
     (row,) = await conn.fetch(
@@ -246,7 +248,7 @@ async def enrol(conn: Connection, home: Home, life: Life, pepper: bytes) -> tupl
         "shared" if home.workspace_id is None else "workspace",
         home.workspace_id,
         life.name,
-        digest(token, pepper),
+        hash_secret(token, pepper),
         life.incarnation,
         list(life.toolsets),
         dict(life.slots),
@@ -366,7 +368,7 @@ def worker_id_in(presented: str) -> UUID | None:
 
 
 def _checked(row: Record | None, presented: str, pepper: bytes) -> Worker:
-    given = digest(presented, pepper)
+    given = hash_secret(presented, pepper)
     # Compared even when nothing was found: the time of the answer must not tell which workers exist.
     found = [kind for kind in Presented if hmac.compare_digest(given, _stored(row, kind))]
     if row is None or not found:

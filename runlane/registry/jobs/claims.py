@@ -30,7 +30,7 @@ from runlane.registry.lifecycle.states import CLAIM_CAP, JOBS, JobVerb, Outcome
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import Room
 from runlane.tools import Toolset
-from runlane.workspaces.secrets import reveal
+from runlane.workspaces.secrets import decrypt_secrets
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,7 +313,7 @@ async def with_secrets(
     )
     if workspace_id is None:
         raise NotFound("no such dispatch", code="dispatch.not_found")
-    revealed = await reveal(conn, keyring, workspace_id, wanted)
+    revealed = await decrypt_secrets(conn, keyring, workspace_id, wanted)
     if not revealed.missing:
         return replace(answer, secrets=revealed.values)
     await stage(conn, _failed(request, answer, revealed.missing))

@@ -19,8 +19,8 @@ from runlane.db import commands, locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies.blackout_windows import Once, Policy, Weekly, check_window, open_until
-from runlane.registry.targets.networks import keep_network
-from runlane.registry.targets.selection import in_group, keep_groups
+from runlane.registry.targets.networks import pin_network
+from runlane.registry.targets.selection import in_group_sql, pin_groups
 
 MAX_WINDOWS: Final = 100
 """Of a workspace."""
@@ -101,7 +101,7 @@ def covers(job: str, *, first: int) -> str:
   OR num_nonnulls({group}::uuid, {tag}::text) > 0 AND EXISTS (
     SELECT FROM targets t
     WHERE t.workspace_id = {job}.workspace_id AND t.id = {job}.target_id
-      AND (t.tags @> ARRAY[{tag}::text] OR {in_group("t", group)})))"""
+      AND (t.tags @> ARRAY[{tag}::text] OR {in_group_sql("t", group)})))"""
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
@@ -149,10 +149,10 @@ async def add_window(conn: Connection, wanted: NewWindow, audit: AuditContext) -
     if sum(each is not None for each in (wanted.target_id, wanted.group, wanted.tag, wanted.network)) > 1:
         detail = "a window is about one target, one group, one tag, one network or the whole workspace"
         raise Invalid(detail, code="blackout.about", fields={"target_id": detail})
-    groups = await keep_groups(conn, workspace_id, [wanted.group] if wanted.group is not None else [])
+    groups = await pin_groups(conn, workspace_id, [wanted.group] if wanted.group is not None else [])
     network_id = None
     if wanted.network is not None:
-        network_id = await keep_network(conn, workspace_id, wanted.network)
+        network_id = await pin_network(conn, workspace_id, wanted.network)
     if wanted.target_id and not await conn.fetchval(_IS_TARGET, workspace_id, wanted.target_id):
         raise NotFound("no such target", code="target.not_found")
     await locks.lock(conn, f"blackouts/{workspace_id}")

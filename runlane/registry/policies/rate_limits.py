@@ -34,7 +34,7 @@ from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUse
 from runlane.registry.policies import exclusions
-from runlane.registry.targets.networks import keep_name
+from runlane.registry.targets.networks import pin_network_by_id
 from runlane.tools.workloads import limit_s, need_per_s, probes_of
 
 _LOWEST: Final = """
@@ -135,7 +135,7 @@ async def set_rate(conn: Connection, wanted: NewRate, audit: AuditContext) -> Ma
     if wanted.target_id and not await conn.fetchval(_IS_TARGET, workspace_id, wanted.target_id):
         raise NotFound("no such target", code="target.not_found")
     if wanted.network_id:
-        await keep_name(conn, workspace_id, wanted.network_id)
+        await pin_network_by_id(conn, workspace_id, wanted.network_id)
     where = (workspace_id, wanted.target_id, wanted.network_id)
     if workspace_id is not None:
         await locks.lock(conn, f"rate_rules/{workspace_id}")

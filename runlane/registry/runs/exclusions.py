@@ -29,7 +29,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.policies import exclusions
 from runlane.registry.runs import cancel
-from runlane.registry.targets.networks import keep_network
+from runlane.registry.targets.networks import pin_network
 from runlane.tools.exclusions import ExclusionKind, parse_exclusion
 
 MAX_EXCLUSIONS: Final = 500
@@ -100,7 +100,7 @@ async def add_exclusion(conn: Connection, wanted: NewExclusion, audit: AuditCont
         raise NotFound("no such target", code="target.not_found")
     network_id = None
     if wanted.workspace_id is not None and wanted.network is not None:
-        network_id = await keep_network(conn, wanted.workspace_id, wanted.network)
+        network_id = await pin_network(conn, wanted.workspace_id, wanted.network)
     await locks.lock(conn, f"exclusions/{wanted.workspace_id}")
     where = (wanted.workspace_id, wanted.target_id, network_id, parsed.kind, parsed.value)
     same = await conn.fetchrow(_SAME, *where)

@@ -45,7 +45,7 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.registry.runs.service import run_started
 from runlane.registry.runs.start import ADMITTED_AT_ONCE, IMMEDIATE_TRY_S, StartRun, write_run
-from runlane.registry.targets.selection import of_run
+from runlane.registry.targets.selection import source_from_run
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +271,7 @@ async def _write(
         workspace_id=run["workspace_id"],
         definition=definition,
         target_ids=(),
-        source=of_run(run["id"]),
+        source=source_from_run(run["id"]),
         name=run["name"],
         priority=list(Priority)[run["priority"]],
         kind=run["kind"],

@@ -22,7 +22,13 @@ from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import RUNS, Priority, RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.rate_limits import require_time
-from runlane.registry.targets.selection import Selection, Source, find_groups, missing_targets, selected
+from runlane.registry.targets.selection import (
+    TargetSelection,
+    TargetSource,
+    find_groups,
+    find_missing_targets,
+    source_from_selection,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +49,7 @@ class StartRun:
     definition_version: int | None = None
     project_id: UUID | None = None
     hops: int = 0
-    source: Source | None = None
+    source: TargetSource | None = None
     """Where the targets come from; None: those that must be there."""
 
 
@@ -177,10 +183,10 @@ async def _equipped(conn: Connection, request: StartRun) -> StartRun:
 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
-    if await missing_targets(conn, request.workspace_id, request.target_ids):
+    if await find_missing_targets(conn, request.workspace_id, request.target_ids):
         raise NotFound("a target is not in this workspace", code="target.not_found")
-    source = request.source or selected(Selection(targets=request.target_ids))
-    taken = f"WITH taken AS ({source.taken})\n" if source.taken else ""
+    source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
+    taken = f"WITH taken AS ({source.cte})\n" if source.cte else ""
     statement = _TARGETS.format(taken=taken, query=source.query, most=MAX_TARGETS)
     written = await conn.execute(statement, request.workspace_id, run_id, *source.values)
     count = int(written.rpartition(" ")[2])
@@ -293,7 +299,7 @@ async def start_of(conn: Connection, request: RunRequest) -> StartRun:
         created_by=request.created_by,
         definition_id=found.definition_id,
         definition_version=found.version,
-        source=selected(Selection(request.targets, groups, request.tags)),
+        source=source_from_selection(TargetSelection(request.targets, groups, request.tags)),
     )
 
 

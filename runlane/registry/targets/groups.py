@@ -20,7 +20,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import target_group_members, target_groups, targets
-from runlane.registry.targets.selection import OF_GROUP, missing_targets
+from runlane.registry.targets.selection import GROUP_TARGETS, find_missing_targets
 from runlane.tools.target_files import check_tags
 from runlane.tools.targets import parse_target
 
@@ -35,7 +35,7 @@ MEMBER_ORDERS: Final[Orders] = {"value": (targets.c.value, targets.c.id), "creat
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class MemberSelection:
     """Targets that come into a group or leave it: by id, by spelling, and all that have any of these tags."""
 
     targets: Sequence[UUID] = ()
@@ -44,7 +44,7 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupEdit:
+class GroupUpdate:
     """What a caller wants changed, and the version that this was made from. None: it stays."""
 
     version: int
@@ -118,7 +118,7 @@ DELETE FROM target_group_members WHERE workspace_id = $1 AND group_id = $2 AND t
 
 _COUNTS: Final = f"""
 SELECT (SELECT count(*)::int FROM target_group_members WHERE workspace_id = $1 AND group_id = $2) AS members,
-       (SELECT count(*)::int FROM ({OF_GROUP}) inside) AS targets
+       (SELECT count(*)::int FROM ({GROUP_TARGETS}) inside) AS targets
 """
 
 
@@ -142,8 +142,8 @@ async def create_group(
     return await _counted(conn, row)
 
 
-async def edit_group(
-    conn: Connection, workspace_id: UUID, group_id: UUID, edit: GroupEdit
+async def update_group(
+    conn: Connection, workspace_id: UUID, group_id: UUID, edit: GroupUpdate
 ) -> dict[str, object]:
     """Renames a group or gives it another rule; what refers to it goes on to.
 
@@ -182,7 +182,7 @@ async def delete_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> 
 
 
 async def add_members(
-    conn: Connection, workspace_id: UUID, group_id: UUID, members: Members
+    conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
 ) -> dict[str, object]:
     """Takes targets into a group in one statement, however many; those in it already stay.
 
@@ -192,7 +192,7 @@ async def add_members(
     """
     row = await _hold(conn, workspace_id, group_id)
     values = await _spellings(conn, workspace_id, members)
-    missing = [str(each) for each in await missing_targets(conn, workspace_id, members.targets)]
+    missing = [str(each) for each in await find_missing_targets(conn, workspace_id, members.targets)]
     missing += [each["value"] for each in await conn.fetch(_UNKNOWN, workspace_id, values)]
     if missing:
         detail = f"{len(missing)} are no targets of this workspace: {', '.join(sorted(missing)[:5])}"
@@ -201,7 +201,7 @@ async def add_members(
 
 
 async def remove_members(
-    conn: Connection, workspace_id: UUID, group_id: UUID, members: Members
+    conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
 ) -> dict[str, object]:
     """Takes members out of a group; what is not in it is passed over. What its rule takes in stays in.
 
@@ -232,7 +232,7 @@ async def list_groups(conn: Connection, workspace_id: UUID, page: PageRequest) -
     return await fetch_page(conn, statement, ORDERS, page)
 
 
-async def list_targets_of(
+async def list_group_targets(
     conn: Connection, workspace_id: UUID, group_id: UUID, page: PageRequest
 ) -> Page[dict[str, object]]:
     """Targets that are in a group now."""
@@ -257,7 +257,7 @@ async def _hold(conn: Connection, workspace_id: UUID, group_id: UUID) -> Record:
     return row
 
 
-async def _spellings(conn: Connection, workspace_id: UUID, members: Members) -> list[str]:
+async def _spellings(conn: Connection, workspace_id: UUID, members: MemberSelection) -> list[str]:
     """What is said by spelling, in the one spelling of a target; what can be none is kept, and not found."""
     if not (members.targets or members.values or members.tags):
         raise Invalid("say targets, values or tags", code="group.no_member", fields={"targets": "empty"})
@@ -276,7 +276,7 @@ def _spelt(values: Sequence[str], networks: Sequence[str]) -> list[str]:
 
 
 async def _change_members(
-    conn: Connection, row: Record, statement: str, said: tuple[Members, Sequence[str]]
+    conn: Connection, row: Record, statement: str, said: tuple[MemberSelection, Sequence[str]]
 ) -> dict[str, object]:
     members, values = said
     workspace_id, group_id = row["workspace_id"], row["id"]

@@ -32,7 +32,7 @@ ORDERS: Final[Orders] = {"created_at": (networks.c.id,), "name": (networks.c.nam
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkEdit:
+class NetworkUpdate:
     """What a caller wants changed, and the version that this was made from. None: it stays."""
 
     version: int
@@ -41,7 +41,7 @@ class NetworkEdit:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class AddressSpace:
     """Where a target is to be, and which addresses may be targets there."""
 
     network_id: UUID | None
@@ -150,8 +150,8 @@ async def create_network(
     return await _done(conn, row, audit, AuditAction.NETWORK_CREATE)
 
 
-async def edit_network(
-    conn: Connection, workspace_id: UUID, network_id: UUID, edit: NetworkEdit, audit: AuditContext
+async def update_network(
+    conn: Connection, workspace_id: UUID, network_id: UUID, edit: NetworkUpdate, audit: AuditContext
 ) -> dict[str, object]:
     """Renames a network or gives it other CIDRs, which count for what is claimed from then on.
 
@@ -216,7 +216,7 @@ async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest)
     return await fetch_page(conn, statement, ORDERS, page)
 
 
-async def keep_network(conn: Connection, workspace_id: UUID, network: str) -> UUID:
+async def pin_network(conn: Connection, workspace_id: UUID, network: str) -> UUID:
     """The network of this name or id, which is not deleted before the transaction of the caller ends.
 
     Raises:
@@ -225,7 +225,7 @@ async def keep_network(conn: Connection, workspace_id: UUID, network: str) -> UU
     return _id(await _named(conn, workspace_id, network))
 
 
-async def keep_name(conn: Connection, workspace_id: UUID | None, network_id: UUID) -> str:
+async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network_id: UUID) -> str:
     """The name of this network, which is not deleted before the transaction of the caller ends.
 
     Raises:
@@ -237,12 +237,12 @@ async def keep_name(conn: Connection, workspace_id: UUID | None, network_id: UUI
     return name
 
 
-async def reach_of(conn: Connection, workspace_id: UUID, network: str | None) -> Reach:
-    """What may be a target in the network of this name or id, or outside of any (None). As `keep_network`."""
+async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
+    """What may be a target in the network of this name or id, or outside of any (None). As `pin_network`."""
     if network is None:
-        return Reach(None, await conn.fetchval(_NOWHERE, workspace_id) or ())
+        return AddressSpace(None, await conn.fetchval(_NOWHERE, workspace_id) or ())
     row = await _named(conn, workspace_id, network)
-    return Reach(_id(row), row["cidrs"])
+    return AddressSpace(_id(row), row["cidrs"])
 
 
 async def _named(conn: Connection, workspace_id: UUID, network: str) -> Record:

@@ -15,7 +15,7 @@ from runlane.db.connection import Connection
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class TargetSelection:
     """Targets by id, groups by id, and tags; what is deleted by then is left out."""
 
     targets: Sequence[UUID] = ()
@@ -24,18 +24,18 @@ class Selection:
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class TargetSource:
     """Where the targets of a run come from: a query of `target_id`.
 
-    `$1` is the workspace, `$3` the first value. `taken` is a statement that the query reads from.
+    `$1` is the workspace, `$3` the first value. `cte` is a statement that the query reads from.
     """
 
     query: str
     values: tuple[object, ...]
-    taken: str | None = None
+    cte: str | None = None
 
 
-def in_group(target: str, group: str) -> str:
+def in_group_sql(target: str, group: str) -> str:
     """SQL: whether a target (the alias of its row) is in the group of this id (an expression)."""
     return f"""EXISTS (
   SELECT FROM target_groups g
@@ -44,7 +44,7 @@ def in_group(target: str, group: str) -> str:
       SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = {target}.id)))"""
 
 
-_OF_GROUPS: Final = """
+_BY_GROUP: Final = """
 SELECT t.id AS target_id FROM target_groups g
 JOIN target_group_members m ON m.group_id = g.id
 JOIN targets t ON t.id = m.target_id AND t.deleted_at IS NULL
@@ -65,13 +65,13 @@ SELECT id AS target_id FROM targets
 WHERE workspace_id = $1 AND tags && {value}::text[] AND deleted_at IS NULL
 """
 
-_OF_RUN: Final = """
+_BY_RUN: Final = """
 SELECT r.target_id FROM run_targets r
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
 WHERE r.workspace_id = $1 AND r.run_id = $3
 """
 
-OF_GROUP: Final = _OF_GROUPS.format(value="ARRAY[$2::uuid]")
+GROUP_TARGETS: Final = _BY_GROUP.format(value="ARRAY[$2::uuid]")
 """Targets of one group: `$1` the workspace, `$2` the group."""
 
 _MISSING: Final = """
@@ -79,7 +79,7 @@ SELECT id FROM unnest($2::uuid[]) u (id)
 WHERE NOT EXISTS (SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = u.id AND t.deleted_at IS NULL)
 """
 
-_GROUPS: Final = """
+_RESOLVE_GROUPS: Final = """
 SELECT u.name, g.id FROM unnest($2::text[]) u (name)
 LEFT JOIN target_groups g ON g.workspace_id = $1 AND (g.name = u.name OR g.id::text = lower(u.name))
 """
@@ -89,23 +89,25 @@ SELECT id FROM target_groups WHERE workspace_id = $1 AND id = ANY($2::uuid[]) OR
 """
 
 
-def selected(selection: Selection) -> Source:
+def source_from_selection(selection: TargetSelection) -> TargetSource:
     """The targets of a selection; what it does not say costs nothing."""
-    said: list[tuple[str, list[UUID] | list[str]]] = [(_BY_ID, list(selection.targets))]
+    parts: list[tuple[str, list[UUID] | list[str]]] = [(_BY_ID, list(selection.targets))]
     if selection.tags:
-        said.append((_BY_TAG, list(selection.tags)))
+        parts.append((_BY_TAG, list(selection.tags)))
     if selection.groups:
-        said.append((_OF_GROUPS, list(selection.groups)))
-    query = "UNION".join(part.format(value=f"${number}") for number, (part, _) in enumerate(said, 3))
-    return Source(query, tuple(values for _, values in said))
+        parts.append((_BY_GROUP, list(selection.groups)))
+    query = "UNION".join(part.format(value=f"${number}") for number, (part, _) in enumerate(parts, 3))
+    return TargetSource(query, tuple(values for _, values in parts))
 
 
-def of_run(run_id: UUID) -> Source:
+def source_from_run(run_id: UUID) -> TargetSource:
     """The targets of another run that are still there."""
-    return Source(_OF_RUN, (run_id,))
+    return TargetSource(_BY_RUN, (run_id,))
 
 
-async def missing_targets(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]) -> list[UUID]:
+async def find_missing_targets(
+    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
+) -> list[UUID]:
     """Those of these targets that are not in the workspace."""
     if not target_ids:
         return []
@@ -120,14 +122,14 @@ async def find_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str
     """
     if not groups:
         return []
-    rows = await conn.fetch(_GROUPS, workspace_id, list(groups))
+    rows = await conn.fetch(_RESOLVE_GROUPS, workspace_id, list(groups))
     if missing := sorted({row["name"] for row in rows if row["id"] is None}):
         detail = f"no such group: {', '.join(missing[:5])}"
         raise NotFound(detail, code="group.not_found", fields={"groups": detail})
     return sorted({row["id"] for row in rows})
 
 
-async def keep_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
+async def pin_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
     """The same for what goes on to be about them: none is deleted until the caller's transaction has ended.
 
     Raises:

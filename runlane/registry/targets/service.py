@@ -34,14 +34,19 @@ from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads import TargetCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
-from runlane.registry.targets.networks import Reach, keep_network, reach_of
-from runlane.registry.targets.selection import Selection, find_groups, missing_targets, selected
+from runlane.registry.targets.networks import AddressSpace, get_address_space, pin_network
+from runlane.registry.targets.selection import (
+    TargetSelection,
+    find_groups,
+    find_missing_targets,
+    source_from_selection,
+)
 from runlane.tools.target_files import MAX_TAGS, Fault, FileFormat, check_tags, read_targets
 from runlane.tools.targets import parse_target
 
 
 @dataclass(frozen=True, slots=True)
-class Tagging:
+class TagUpdate:
     """Which targets (groups by name or id), and which tags they get and lose."""
 
     targets: Sequence[UUID] = ()
@@ -73,7 +78,7 @@ SELECT count(*)::int AS changed, coalesce(max(tags), 0) AS most FROM changed
 _MOMENT: Final = "SELECT clock_timestamp()"
 
 
-async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, audit: AuditContext) -> int:
+async def update_tags(conn: Connection, workspace_id: UUID, wanted: TagUpdate, audit: AuditContext) -> int:
     """Gives tags to targets and takes others from them; answers how many changed. Repeatable.
 
     Raises:
@@ -84,11 +89,11 @@ async def retag(conn: Connection, workspace_id: UUID, wanted: Tagging, audit: Au
     add, remove = list(check_tags(wanted.add)), list(check_tags(wanted.remove))
     if not (add or remove) or not (wanted.targets or wanted.groups or wanted.tags):
         raise Invalid("say which targets, and add or remove", code="targets.none", fields={"add": "empty"})
-    if missing := await missing_targets(conn, workspace_id, wanted.targets):
+    if missing := await find_missing_targets(conn, workspace_id, wanted.targets):
         detail = f"not in this workspace: {', '.join(str(each) for each in missing[:5])}"
         raise NotFound(detail, code="target.not_found", fields={"targets": detail})
     groups = await find_groups(conn, workspace_id, wanted.groups)
-    source = selected(Selection(wanted.targets, groups, wanted.tags))
+    source = source_from_selection(TargetSelection(wanted.targets, groups, wanted.tags))
     statement = _RETAG.format(source=source.query)
     (done,) = await conn.fetch(statement, workspace_id, {"add": add, "remove": remove}, *source.values)
     if done["most"] > MAX_TAGS:
@@ -119,7 +124,7 @@ RETURNING id, kind, value, old.id IS NULL AS is_new
 
 
 @dataclass(frozen=True, slots=True)
-class GivenFile:
+class ImportRequest:
     """A file of targets, all in the internal network of this name or id, or in none."""
 
     text: str
@@ -128,7 +133,7 @@ class GivenFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Imported:
+class ImportResult:
     """What an import did. `known` were targets already, of which `tagged` got more tags."""
 
     added: int
@@ -138,19 +143,19 @@ class Imported:
 
 
 async def import_targets(
-    conn: Connection, workspace_id: UUID, given: GivenFile, actor: Actor | None = None
-) -> Imported:
+    conn: Connection, workspace_id: UUID, given: ImportRequest, actor: Actor | None = None
+) -> ImportResult:
     """Adds the targets of a file in their one spelling, in the transaction of the caller. Repeatable.
 
     Raises:
         Invalid: `targets.too_many`.
         NotFound: `network.not_found`.
     """
-    reach = await reach_of(conn, workspace_id, given.network)
+    reach = await get_address_space(conn, workspace_id, given.network)
     read = partial(read_targets, is_bound=reach.is_bound)
     file = await to_thread(read, given.text, given.format, reach.cidrs)  # others have their turn meanwhile
     if file.faults:
-        return Imported(0, 0, 0, file.faults)
+        return ImportResult(0, 0, 0, file.faults)
     rows = await conn.fetch(
         _UPSERT,
         workspace_id,
@@ -177,7 +182,7 @@ async def import_targets(
     )
     event = EVENT_CATALOG.target.created.name
     await trigger_queue.gather(conn, workspace_id, event, [row["id"] for row in added])
-    return Imported(len(added), len(file.targets) - len(added), len(rows) - len(added), ())
+    return ImportResult(len(added), len(file.targets) - len(added), len(rows) - len(added), ())
 
 
 # The rows of runs before those of targets and jobs, as everybody does; whoever admits jobs holds the first.
@@ -197,7 +202,7 @@ WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL
 FOR UPDATE NOWAIT
 """
 
-_JOBS: Final = f"""
+_LOCK_LIVE_JOBS: Final = f"""
 SELECT id, status = {IN_PROGRESS} AS is_in_progress FROM jobs
 WHERE run_id = ANY($1::uuid[]) AND {LIVE_JOB} AND target_id = $2
 ORDER BY id
@@ -225,7 +230,7 @@ async def move_target(
         Conflict: `target.duplicate`, it is a target there already; `target.busy`, jobs of it are in progress,
             a run about it begins, or others are at work on it at this moment.
     """
-    reach = await reach_of(conn, workspace_id, network)
+    reach = await get_address_space(conn, workspace_id, network)
     runs = [row["id"] for row in await conn.fetch(_HOLD_RUNS, workspace_id, target_id)]
     held = await _hold(conn, _HOLD, workspace_id, target_id)
     if not held:
@@ -236,7 +241,7 @@ async def move_target(
     parse_target(target["value"], reach.cidrs, is_bound=reach.is_bound)
     if [row["id"] for row in await conn.fetch(_RUNS, workspace_id, target_id)] != runs:
         raise Conflict("a run about it begins or ends at this moment: try again", code="target.busy")
-    jobs = await _hold(conn, _JOBS, runs, target_id)
+    jobs = await _hold(conn, _LOCK_LIVE_JOBS, runs, target_id)
     if any(job["is_in_progress"] for job in jobs):
         raise Conflict("jobs of it are in progress: wait for them or cancel them", code="target.busy")
     moved = await _move(conn, target_id, reach)
@@ -261,7 +266,7 @@ async def _hold(conn: Connection, statement: str, *arguments: object) -> list[Re
         raise Conflict("others are at work on it at this moment: try again", code="target.busy") from error
 
 
-async def _move(conn: Connection, target_id: UUID, reach: Reach) -> Record:
+async def _move(conn: Connection, target_id: UUID, reach: AddressSpace) -> Record:
     try:
         (row,) = await conn.fetch(_MOVE, target_id, reach.network_id)
     except asyncpg.UniqueViolationError as error:
@@ -316,7 +321,7 @@ async def add_target(
         NotFound: `network.not_found`.
         Conflict: `target.duplicate`.
     """
-    reach = await reach_of(conn, workspace_id, new.network)
+    reach = await get_address_space(conn, workspace_id, new.network)
     try:
         target = parse_target(new.text, reach.cidrs, is_bound=reach.is_bound)
     except Invalid as error:
@@ -356,7 +361,7 @@ async def list_targets(
     if wanted.tags:
         statement = statement.where(targets.c.tags.contains(list(wanted.tags)))
     if wanted.network is not None:
-        network_id = await keep_network(conn, workspace_id, wanted.network)
+        network_id = await pin_network(conn, workspace_id, wanted.network)
         statement = statement.where(targets.c.network_id == network_id)
     return await fetch_page(conn, statement, ORDERS, page)
 

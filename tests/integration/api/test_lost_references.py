@@ -153,7 +153,7 @@ async def test_reference_that_only_its_foreign_key_refuses_is_a_conflict_and_no_
     async def holds_nothing(*_: object) -> str:
         return "site"
 
-    monkeypatch.setattr(rate_limits, "keep_name", holds_nothing)
+    monkeypatch.setattr(rate_limits, "pin_network_by_id", holds_nothing)
     before = await counts(pool)
 
     answer = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})

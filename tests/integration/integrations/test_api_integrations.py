@@ -20,8 +20,8 @@ from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import Severity
 from runlane.integrations import secrets
-from runlane.integrations.replay import Past, backfill
-from runlane.integrations.secrets import MAX_REPLACED, Place, open_secrets
+from runlane.integrations.replay import BackfillFilter, backfill
+from runlane.integrations.secrets import MAX_RETIRED_KEYS, IntegrationRef, decrypt_secrets
 from runlane.settings import Settings
 from runlane.worker import RUNNER, run_deliveries
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api, served
@@ -124,9 +124,9 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
     assert SECRET not in stored[0]["all"]
     async with pool.acquire() as conn:
         keyring = Keyring.from_passphrases(api.settings.secret_key_texts)
-        left = await open_secrets(conn, _place(caller, made), keyring)
+        left = await decrypt_secrets(conn, _place(caller, made), keyring)
     assert left.secrets == {}
-    assert left.signing == (made["signing_key"],)
+    assert left.signing_keys == (made["signing_key"],)
 
 
 @pytest.mark.parametrize(
@@ -163,15 +163,15 @@ async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rota
         f"{PATH}/{made['id']}", json={"secrets": {}}, headers={"If-Match": '"3"'}
     )
     async with pool.acquire() as conn:
-        all_of_them = (await open_secrets(conn, place, keyring)).signing
+        all_of_them = (await decrypt_secrets(conn, place, keyring)).signing_keys
         await conn.execute("UPDATE integration_secrets SET expires_at = now() WHERE expires_at IS NOT NULL")
-        later = (await open_secrets(conn, place, keyring)).signing
-    more = [await caller.http.post(path) for _ in range(MAX_REPLACED + 1)]
+        later = (await decrypt_secrets(conn, place, keyring)).signing_keys
+    more = [await caller.http.post(path) for _ in range(MAX_RETIRED_KEYS + 1)]
 
     assert edited.status_code == 200
     assert all_of_them == (rotated[1], rotated[0], made["signing_key"])
     assert later == (rotated[1],)
-    assert [answer.status_code for answer in more[:-1]] == [200] * MAX_REPLACED
+    assert [answer.status_code for answer in more[:-1]] == [200] * MAX_RETIRED_KEYS
     assert_problem(more[-1], 409, "integration.too_many_keys")
 
 
@@ -181,8 +181,8 @@ async def test_keys_of_secrets_are_rotated_for_integrations_too(
     made = await connected(caller)
     newer = Keyring.from_passphrases(["newer " * 8, *api.settings.secret_key_texts])
     async with pool.acquire() as conn, conn.transaction():
-        rotated = [await secrets.rotate(conn, newer) for _ in range(2)]
-        opened = await open_secrets(conn, _place(caller, made), Keyring.from_passphrases(["newer " * 8]))
+        rotated = [await secrets.reencrypt_secrets(conn, newer) for _ in range(2)]
+        opened = await decrypt_secrets(conn, _place(caller, made), Keyring.from_passphrases(["newer " * 8]))
 
     assert rotated == [2, 0]
     assert opened.secrets == {"header.X-Token": SECRET}
@@ -295,7 +295,7 @@ async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
 ) -> None:
     old = [cancelled(caller.workspace_id) for _ in range(25)]
     await number(pool, old)
-    past = Past(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
+    past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
     async with ways_of(api, caller) as ways:
         hook = await ways.connect(NOWHERE)
         found = []
@@ -381,5 +381,5 @@ def _reached(target: Receiver, number: int) -> bool:
     return [request.json["type"] for request in target.received].count("job.cancelled") == number
 
 
-def _place(caller: Caller, made: dict[str, object]) -> Place:
-    return Place(caller.workspace_id, UUID(str(made["id"])))
+def _place(caller: Caller, made: dict[str, object]) -> IntegrationRef:
+    return IntegrationRef(caller.workspace_id, UUID(str(made["id"])))

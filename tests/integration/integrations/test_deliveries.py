@@ -11,15 +11,15 @@ import structlog.testing
 from httpx2 import AsyncClient
 from standardwebhooks import Webhook
 
-from activities.deliveries import DeliveryActivities, Outbound
+from activities.deliveries import DeliveryActivities, SenderResources
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import Severity
 from runlane.integrations import sender as integration_sender
 from runlane.integrations import service as integration_service
-from runlane.integrations.model import BREAKS_AFTER, Answer, Kind
-from runlane.integrations.secrets import open_secrets
-from runlane.integrations.transports.transport import Endpoint, Message, Sent
+from runlane.integrations.model import BREAKER_THRESHOLD, DeliveryOutcome, IntegrationKind
+from runlane.integrations.secrets import decrypt_secrets
+from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.maintenance.model import Part
 from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled
 from tests.support.bus.receivers import Received, receiver, sender
@@ -35,7 +35,9 @@ class Broken:
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
         """Passes."""
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """Breaks."""
         raise ValueError("of no use to anybody")
 
@@ -65,7 +67,7 @@ async def test_a_disabled_endpoint_has_noted_what_it_missed(ways: DeliveryWorld,
     hook = await ways.connect(NOWHERE)
     await ways.hear(cancelled(ways.workspace_id))
     async with pool.acquire() as conn, conn.transaction():
-        await integration_service.disable(conn, ways.place(hook), AuditContext())
+        await integration_service.disable_integration(conn, ways.place(hook), AuditContext())
 
     await ways.hear(cancelled(ways.workspace_id))
 
@@ -83,7 +85,7 @@ async def test_deliveries_are_signed_logged_and_settled_once(ways: DeliveryWorld
 
     [request] = served.received
     async with pool.acquire() as conn:
-        signing = (await open_secrets(conn, ways.place(hook), ways.keyring)).signing
+        signing = (await decrypt_secrets(conn, ways.place(hook), ways.keyring)).signing_keys
     assert Webhook(signing[0]).verify(request.body, dict(request.headers))["type"] == "job.cancelled"
     assert request.headers["webhook-id"] == str(event.id)
     assert await ways.states(hook) == ["delivered/1/200"]
@@ -169,7 +171,7 @@ async def test_five_days_of_failures_disable_and_enabling_probes_with_one(
         assert (disabled["status"], disabled["disabled_reason"]) == ("disabled", "failing")
 
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.enable(conn, ways.place(hook), AuditContext())
+            await integration_service.enable_integration(conn, ways.place(hook), AuditContext())
         await ways.hear(*(cancelled(ways.workspace_id) for _ in range(3)))
         assert len((await ways.take(hook)).deliveries) == 1
         await ways.let_time_pass(hook)
@@ -193,7 +195,7 @@ async def test_an_endpoint_that_keeps_failing_is_left_alone_and_probed_by_one(wa
 
     assert len(served.received) == 9
     assert broken["paused_until"] is not None
-    assert int(str(broken["failures"])) >= BREAKS_AFTER
+    assert int(str(broken["failures"])) >= BREAKER_THRESHOLD
 
 
 async def test_ordered_endpoint_gets_nothing_before_what_is_still_tried(ways: DeliveryWorld) -> None:
@@ -221,9 +223,11 @@ async def test_what_a_sender_has_taken_and_not_settled_is_sent_again_later(
         await ways.let_time_pass(hook)
         assert await ways.deliver(hook) == 1
         # the one that was thought dead comes after all
-        late = integration_sender.Attempted(lost.deliveries[0], Answer.TROUBLED, 1, error="late")
+        late = integration_sender.DeliveryAttempt(
+            lost.deliveries[0], DeliveryOutcome.TROUBLED, 1, error="late"
+        )
         async with pool.acquire() as conn, conn.transaction():
-            await integration_sender.settle(conn, lost.place, [late])
+            await integration_sender.finalize_attempts(conn, lost.ref, [late])
 
     assert await ways.states(hook) == ["delivered/2/200"]
     assert (await ways.endpoint(hook))["failures"] == 0
@@ -236,7 +240,7 @@ async def test_endpoint_disconnected_between_gets_nothing_and_keeps_no_secret(
         hook = await ways.connect(served.url)
         await ways.hear(cancelled(ways.workspace_id))
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.disconnect(conn, ways.place(hook), AuditContext())
+            await integration_service.delete_integration(conn, ways.place(hook), AuditContext())
         await ways.hear(cancelled(ways.workspace_id))
         assert await ways.deliver(hook) == 0
 
@@ -249,7 +253,7 @@ async def test_a_transport_that_breaks_costs_its_delivery_an_attempt_and_no_more
     ways: DeliveryWorld, pool: Pool
 ) -> None:
     async with sender() as (client, _):
-        outbound = Outbound(client, {Kind.WEBHOOK: Broken()}, ways.keyring)
+        outbound = SenderResources(client, {IntegrationKind.WEBHOOK: Broken()}, ways.keyring)
         broken = replace(ways, activities=DeliveryActivities(pool, outbound))
         hook = await ways.connect(NOWHERE)
         await ways.hear(cancelled(ways.workspace_id))
@@ -335,7 +339,7 @@ async def test_taking_reads_no_delivery_that_has_ended(ways: DeliveryWorld, pool
     await ways.hear(cancelled(ways.workspace_id))
     await pool.execute("ANALYZE deliveries")
 
-    for statement in (integration_sender._TAKE_ANY, integration_sender._TAKE_FIRST):
+    for statement in (integration_sender._CLAIM_UNORDERED, integration_sender._CLAIM_ORDERED):
         async with pool.acquire() as conn:
             transaction = conn.transaction()
             await transaction.start()

@@ -15,14 +15,14 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 from temporalio.worker import Worker
 
-from activities.deliveries import DeliveryActivities, Outbound
+from activities.deliveries import DeliveryActivities, SenderResources
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.inventory_payloads import VulnerabilityChanged
-from runlane.integrations.model import LONGEST_BREAK, MAX_LOSSES, PAUSES, Kind
-from runlane.integrations.transports.transport import Endpoint, Message, Sent
+from runlane.integrations.model import MAX_BREAKER_DELAY, MAX_LOSSES, RETRY_DELAYS, IntegrationKind
+from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.settings import Settings
 from runlane.worker import RUNNER
 from tests.support.api_harness import ApiWorld, Caller
@@ -45,7 +45,9 @@ class Leaky:
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
         """Passes."""
 
-    async def send(self, client: AsyncClient, endpoint: Endpoint, message: Message, at: datetime) -> Sent:
+    async def send(
+        self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
+    ) -> SendResult:
         """Breaks."""
         raise ValueError(f"cannot make anything of {endpoint.config['url']}")
 
@@ -61,10 +63,10 @@ async def test_senders_that_end_before_they_have_an_answer_cost_a_delivery_no_at
     async with receiver(lambda _request: Reply(statuses[-1])) as served:
         hook = await ways.connect(served.url)
         await ways.hear(cancelled(ways.workspace_id))
-        for _ in range(len(PAUSES) + 1):  # as many as it has attempts
+        for _ in range(len(RETRY_DELAYS) + 1):  # as many as it has attempts
             await ways.take(hook)
             await ways.let_time_pass(hook)
-        for _ in range(len(PAUSES)):
+        for _ in range(len(RETRY_DELAYS)):
             await ways.deliver(hook)
             await ways.let_time_pass(hook)
         assert await pool.fetchval("SELECT state FROM deliveries") == "pending"
@@ -73,7 +75,7 @@ async def test_senders_that_end_before_they_have_an_answer_cost_a_delivery_no_at
 
     row = await pool.fetchrow("SELECT state, attempts, losses, claimed_at FROM deliveries")
     assert row is not None
-    assert tuple(row) == ("delivered", 2 * (len(PAUSES) + 1), len(PAUSES) + 1, None)
+    assert tuple(row) == ("delivered", 2 * (len(RETRY_DELAYS) + 1), len(RETRY_DELAYS) + 1, None)
 
 
 async def test_a_delivery_that_ends_each_of_its_senders_is_given_up_unsent(
@@ -155,7 +157,9 @@ async def test_a_lost_key_fails_attempts_with_its_name_and_leaves_the_endpoint_a
     ways: DeliveryWorld, pool: Pool
 ) -> None:
     async with receiver(always(200)) as served, sender() as (client, _):
-        outbound = Outbound(client, ways.activities._outbound.transports, Keyring(), chance=lambda: 0.5)
+        outbound = SenderResources(
+            client, ways.activities._resources.transports, Keyring(), jitter=lambda: 0.5
+        )
         without = replace(ways, activities=DeliveryActivities(pool, outbound))
         hook = await ways.connect(served.url)
         await ways.hear(cancelled(ways.workspace_id))
@@ -163,17 +167,17 @@ async def test_a_lost_key_fails_attempts_with_its_name_and_leaves_the_endpoint_a
         assert await without.deliver(hook) == 0  # it does not go round and round
         paused = await pool.fetchval("SELECT held_until - clock_timestamp() FROM integrations")
         error = await pool.fetchval("SELECT error FROM deliveries")
-        for _ in range(len(PAUSES)):
+        for _ in range(len(RETRY_DELAYS)):
             await ways.let_time_pass(hook)
             await without.deliver(hook)
 
-        assert await ways.states(hook) == [f"failed/{len(PAUSES) + 1}/-"]
+        assert await ways.states(hook) == [f"failed/{len(RETRY_DELAYS) + 1}/-"]
         await ways.hear(cancelled(ways.workspace_id))  # and with its key all is well again
         await ways.let_time_pass(hook)
         await ways.deliver(hook)
 
     assert "Add it back to RUNLANE_SECRET_KEYS" in error
-    assert paused > 0.9 * LONGEST_BREAK
+    assert paused > 0.9 * MAX_BREAKER_DELAY
     assert (await ways.states(hook))[1] == "delivered/1/200"
     assert "integration.delivery.failed" in await ways.told()
 
@@ -206,7 +210,7 @@ async def test_nothing_that_is_kept_of_a_delivery_shows_the_address_of_its_endpo
 
     async with receiver(echo) as served, sender() as (client, _):
         url = f"{served.url}/services/{TOKEN}?key={TOKEN}"
-        outbound = Outbound(client, {Kind.WEBHOOK: Leaky()}, ways.keyring)
+        outbound = SenderResources(client, {IntegrationKind.WEBHOOK: Leaky()}, ways.keyring)
         broken = replace(ways, activities=DeliveryActivities(pool, outbound))
         hooks = [await ways.connect(url) for _ in range(3)]
         await pool.execute(
@@ -237,8 +241,11 @@ async def test_what_a_chat_answers_is_kept_without_credentials_and_apart_from_it
     said = orjson.dumps({"ok": False, "error_code": 403, "description": f"kicked: {secret}"})
     async with receiver(always(403, said)) as served:
         chats = {
-            Kind.SLACK: ({}, {"url": f"{served.url}/services/T0/B0/{TOKEN}"}),
-            Kind.TELEGRAM: ({"chat_id": 7, "api_url": served.url}, {"token": f"123456:{TOKEN}{TOKEN}"}),
+            IntegrationKind.SLACK: ({}, {"url": f"{served.url}/services/T0/B0/{TOKEN}"}),
+            IntegrationKind.TELEGRAM: (
+                {"chat_id": 7, "api_url": served.url},
+                {"token": f"123456:{TOKEN}{TOKEN}"},
+            ),
         }
         for kind, (config, secrets) in chats.items():
             chat = await ways.connect_as(kind, config, secrets)
@@ -270,7 +277,7 @@ async def test_a_ticket_whose_address_no_row_takes_is_made_once(ways: DeliveryWo
 
     async with receiver(respond) as served:
         config = {"repository": "acme/app", "api_url": served.url}
-        tracker = await ways.connect_as(Kind.GITHUB, config, {"token": TOKEN})
+        tracker = await ways.connect_as(IntegrationKind.GITHUB, config, {"token": TOKEN})
         await ways.hear(detected(ways.workspace_id))
         assert await ways.deliver(tracker) == 1
 
@@ -319,7 +326,7 @@ async def test_turns_of_workflows_take_their_places_in_the_name_of_the_workspace
         await ways.hear(cancelled(workspace_id), cancelled(other))
         for hook, owner in hooks.items():
             if owner == other:
-                await until(lambda: len(ways.activities._room._waiting) == 2)
+                await until(lambda: len(ways.activities._semaphore._waiting) == 2)
             await start_deliveries(temporal, f"{names.DELIVER_PREFIX}{hook}", str(owner))
         await until(lambda: len(well.received) == 1)
         assert len(dead.received) == 1
@@ -347,7 +354,7 @@ async def test_a_ticket_that_is_opened_again_or_closed_is_not_told_as_created(
     back, gone = (_like(event, name) for name in ("reopened", "resolved"))
     async with receiver(tracker.answer) as served:
         config = {"url": served.url, "email": "me@acme.test", "project": "SEC"}
-        hook = await ways.connect_as(Kind.JIRA, config, {"token": "token-of-jira"})
+        hook = await ways.connect_as(IntegrationKind.JIRA, config, {"token": "token-of-jira"})
         tracker.lost_after = "create"
         for each in (event, gone, back):
             await ways.hear(each)

@@ -8,9 +8,9 @@ from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events.payloads import FindingSeverity
 from runlane.integrations import service as integration_service
-from runlane.integrations.deliveries import KNOWN
+from runlane.integrations.deliveries import EXISTING_DELIVERIES
 from runlane.integrations.model import DIGEST_ABOVE
-from runlane.integrations.replay import Past, backfill
+from runlane.integrations.replay import BackfillFilter, backfill
 from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled, detected
 from tests.support.bus.inboxes import number
 from tests.support.bus.receivers import receiver
@@ -90,7 +90,7 @@ async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
     old = [cancelled(ways.workspace_id, run_id) for _ in range(DIGEST_ABOVE + 5)]
     await number(pool, old)
     hook, other = await ways.connect(NOWHERE), await ways.connect(NOWHERE)
-    past = Past(await pool.fetchval("SELECT now() - interval '1 hour'"))
+    past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"))
     async with pool.acquire() as conn, conn.transaction():
         await backfill(conn, ways.place(hook), past, AuditContext())
 
@@ -108,7 +108,7 @@ async def test_what_comes_after_an_endpoint_was_switched_off_and_on_is_in_a_dige
 ) -> None:
     async with receiver(answering(200)) as served:
         hook, run_id = await ways.connect(served.url), uuid4()
-        for act in (integration_service.disable, integration_service.enable):
+        for act in (integration_service.disable_integration, integration_service.enable_integration):
             await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(10)))
             async with ways.pool.acquire() as conn, conn.transaction():
                 await act(conn, ways.place(hook), AuditContext())
@@ -132,7 +132,7 @@ async def test_what_an_endpoint_was_given_is_looked_up_without_reading_its_log(
     )
     await pool.execute("ANALYZE deliveries")
 
-    rows = await pool.fetch(f"EXPLAIN {KNOWN}", hooks, [uuid4() for _ in range(200)])
+    rows = await pool.fetch(f"EXPLAIN {EXISTING_DELIVERIES}", hooks, [uuid4() for _ in range(200)])
 
     plan = "\n".join(row[0] for row in rows)
     assert "deliveries_integration_id_event_id_replay_key" in plan

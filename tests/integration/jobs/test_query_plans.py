@@ -94,7 +94,7 @@ async def test_looking_for_live_jobs_does_not_read_finished_ones(pool: Pool, man
 async def test_move_of_a_target_and_a_look_at_a_worker_read_no_finished_jobs(
     pool: Pool, workspace_id: UUID, many_finished: UUID
 ) -> None:
-    moved = await plan(pool, target_service._JOBS, [many_finished], uuid4())
+    moved = await plan(pool, target_service._LOCK_LIVE_JOBS, [many_finished], uuid4())
     shown = await plan(pool, queries._HELD, workspace_id, uuid4())
 
     assert "jobs_live" in moved

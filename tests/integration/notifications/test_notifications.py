@@ -20,7 +20,7 @@ from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.notifications import rules
 from runlane.notifications import service as notification_service
-from runlane.notifications.model import FIRST_IDS, MOST_ALONE, Mute, how_many_fit
+from runlane.notifications.model import DIGEST_THRESHOLD, MAX_DIGEST_IDS, MuteScope, count_within_row_limit
 from runlane.notifications.rules import NewMute, NewRule
 from runlane.settings import Settings
 from runlane.workspaces import api_keys
@@ -80,13 +80,13 @@ async def test_cancel_of_a_large_run_makes_one_digest_for_each_recipient(
     for name in ("ann", "ben"):
         (digest,) = await inbox(pool, name)
         assert (digest["is_digest"], digest["events"], digest["run_id"]) == (True, 10_000, run_id)
-        assert len(digest["event_ids"]) == FIRST_IDS
+        assert len(digest["event_ids"]) == MAX_DIGEST_IDS
 
 
 async def test_all_of_a_large_audience_are_told_once_in_portions(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notification_service, "MOST_AT_ONCE", 100)
+    monkeypatch.setattr(notification_service, "MAX_ROWS_PER_BATCH", 100)
     other = await insert_workspace(pool, "other")
     await pool.execute(
         "INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)"
@@ -128,7 +128,7 @@ async def test_turn_of_the_lane_writes_no_more_than_one_portion_however_many_are
     monkeypatch: pytest.MonkeyPatch,
     is_healing: bool,
 ) -> None:
-    monkeypatch.setattr(notification_service, "MOST_AT_ONCE", 50)
+    monkeypatch.setattr(notification_service, "MAX_ROWS_PER_BATCH", 50)
     await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('notifications')")
     await pool.execute(
         "INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)"
@@ -161,15 +161,15 @@ def test_what_one_act_has_set_off_fits_one_turn_whatever_it_is_told_of(workspace
     caused = [BusEvent(cancelled(workspace_id, run_id), n, datetime.now(UTC)) for n in range(500)]
     alone = [BusEvent(failed(workspace_id), n, datetime.now(UTC)) for n in range(500)]
 
-    assert how_many_fit(caused, sizes, 100) == 500
-    assert how_many_fit(alone, sizes, 1_000) == 10
-    assert how_many_fit(alone, sizes, 1) == 1
+    assert count_within_row_limit(caused, sizes, 100) == 500
+    assert count_within_row_limit(alone, sizes, 1_000) == 10
+    assert count_within_row_limit(alone, sizes, 1) == 1
 
 
 async def test_key_of_one_more_name_than_may_be_told_of_events_is_refused(
     pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api_keys, "MAX_READERS", 2)
+    monkeypatch.setattr(api_keys, "MAX_RECIPIENTS", 2)
     for name in ("ann", "ben", "ann"):
         await add_key(pool, settings, workspace_id, name)
     await add_key(pool, settings, workspace_id, "host", ["worker:join"])
@@ -187,7 +187,7 @@ async def test_digests_of_findings_are_of_one_run_each_and_as_loud_as_their_loud
     await save(pool, NewRule(workspace_id, "all", ["vulnerability"], Severity.LOW))
     runs = (uuid4(), uuid4())
     for run_id in runs:
-        await tell(pool, [detected(workspace_id, run_id, "low") for _ in range(MOST_ALONE + 5)])
+        await tell(pool, [detected(workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD + 5)])
     await tell(pool, [detected(workspace_id, runs[0], "critical"), detected(workspace_id, runs[1], "medium")])
 
     digests = [row for row in await inbox(pool, "ann") if row["is_digest"]]
@@ -211,9 +211,9 @@ async def test_what_exceeds_twenty_a_minute_goes_into_a_digest_that_is_unread_ag
     await tell(pool, [failed(workspace_id, uuid4())])
 
     rows = await inbox(pool, "ann")
-    assert [row["events"] for row in rows] == [1] * MOST_ALONE + [80, 1]
+    assert [row["events"] for row in rows] == [1] * DIGEST_THRESHOLD + [80, 1]
     assert [row["read_at"] is None for row in rows[-3:]] == [False, True, True]
-    assert rows[MOST_ALONE]["seq"] > before
+    assert rows[DIGEST_THRESHOLD]["seq"] > before
 
 
 async def test_digest_that_nothing_joined_for_a_minute_takes_in_no_more(
@@ -275,8 +275,8 @@ async def test_what_is_muted_is_told_to_nobody_until_the_mute_is_over(
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        wanted = NewMute(workspace_id, Mute(type="job"), timedelta(hours=1))
-        await rules.mute(conn, wanted, AuditContext())
+        wanted = NewMute(workspace_id, MuteScope(type="job"), timedelta(hours=1))
+        await rules.create_mute(conn, wanted, AuditContext())
 
     await tell(pool, [failed(workspace_id)])
     assert await inbox(pool, "ann") == []
@@ -328,7 +328,7 @@ async def test_what_is_alike_is_found_by_its_index_among_many_that_are_not(
     await pool.execute("ANALYZE notifications")
 
     rows = await pool.fetch(
-        f"EXPLAIN (COSTS OFF) {notification_service._PLACES}",
+        f"EXPLAIN (COSTS OFF) {notification_service._DIGEST_STATE}",
         [workspace_id], ["ann"], ["k1"], [timedelta(minutes=1)], timedelta(minutes=1), 20, timedelta(hours=1),
     )  # fmt: skip
 

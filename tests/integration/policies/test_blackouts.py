@@ -15,7 +15,7 @@ from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
 from runlane.registry.policies.blackout_windows import Once, Policy
 from runlane.registry.policies.blackouts import NewWindow, add_window, hold_dispatched, remove_window
 from runlane.registry.runs.explain import why_job
-from runlane.registry.targets.groups import Members, add_members, create_group, remove_members
+from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
 from tests.support.api_harness import ApiWorld, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, Shape, dispatched_run
 from tests.support.scanner.scan_host import Done, enrol
@@ -101,7 +101,7 @@ async def test_window_of_a_group_or_tag_holds_what_is_in_it_and_frees_it(
         tags = ["shop", "eu"] if about == "rule" else []
         group = await create_group(conn, workspace_id, "shops", tags)
         if about == "group":
-            members = Members(values=["a.test"])
+            members = MemberSelection(values=["a.test"])
             await add_members(conn, workspace_id, UUID(str(group["id"])), members)
         wanted = NewWindow(
             workspace_id,
@@ -179,7 +179,7 @@ async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed
 ) -> None:
     """It waited for the end of a window that was gone."""
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    members = Members(values=["a.test", "b.test"])
+    members = MemberSelection(values=["a.test", "b.test"])
     async with pool.acquire() as conn, conn.transaction():
         group_id = UUID(str((await create_group(conn, workspace_id, "shops", []))["id"]))
         await add_members(conn, workspace_id, group_id, members)

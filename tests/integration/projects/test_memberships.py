@@ -19,9 +19,9 @@ from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import AssetDiscovered
 from runlane.projects import membership
-from runlane.projects.membership import About
-from runlane.projects.model import Rule, RuleKind
-from runlane.projects.service import ProjectEdit, create_project, delete_project, edit_project
+from runlane.projects.membership import AssetChange
+from runlane.projects.model import MembershipRule, RuleKind
+from runlane.projects.service import ProjectUpdate, create_project, delete_project, update_project
 from runlane.registry.automation import triggers
 from runlane.settings import Settings
 from tests.support.bus.event_bus import lane, produce, relay, running
@@ -51,7 +51,7 @@ class Seen:
     is_gone: bool
 
 
-def fits(rule: Rule, seen: Seen) -> bool:
+def fits(rule: MembershipRule, seen: Seen) -> bool:
     """The model: whether a rule fits an asset."""
     match rule.kind:
         case RuleKind.DOMAIN:
@@ -82,12 +82,16 @@ SEEN = st.builds(
     st.booleans(),
 )
 RULES = st.one_of(
-    st.builds(Rule, st.just(RuleKind.DOMAIN), st.sampled_from(("a.test", "b.a.test", "test"))),
-    st.builds(Rule, st.just(RuleKind.CIDR), st.sampled_from(("192.0.2.0/25", "2001:db8::/32", "0.0.0.0/0"))),
-    st.builds(Rule, st.just(RuleKind.TAG), st.sampled_from(TAGS)),
-    st.builds(Rule, st.just(RuleKind.PORT), st.sampled_from(("80", "443"))),
-    st.builds(Rule, st.just(RuleKind.TECHNOLOGY), st.sampled_from(("nginx", "php"))),
-    st.builds(Rule, st.just(RuleKind.SEVERITY), st.sampled_from(LEVELS)),
+    st.builds(MembershipRule, st.just(RuleKind.DOMAIN), st.sampled_from(("a.test", "b.a.test", "test"))),
+    st.builds(
+        MembershipRule,
+        st.just(RuleKind.CIDR),
+        st.sampled_from(("192.0.2.0/25", "2001:db8::/32", "0.0.0.0/0")),
+    ),
+    st.builds(MembershipRule, st.just(RuleKind.TAG), st.sampled_from(TAGS)),
+    st.builds(MembershipRule, st.just(RuleKind.PORT), st.sampled_from(("80", "443"))),
+    st.builds(MembershipRule, st.just(RuleKind.TECHNOLOGY), st.sampled_from(("nginx", "php"))),
+    st.builds(MembershipRule, st.just(RuleKind.SEVERITY), st.sampled_from(LEVELS)),
 )
 SCOPES = st.lists(RULES, min_size=1, max_size=3)
 
@@ -127,7 +131,7 @@ async def write(pool: Pool, workspace_id: UUID, seen: Seen) -> UUID:
     return asset_id
 
 
-async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[Rule]) -> UUID:
+async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[MembershipRule]) -> UUID:
     """Makes a project."""
     async with pool.acquire() as conn, conn.transaction():
         made = await create_project(conn, workspace_id, name, rules, AuditContext())
@@ -137,7 +141,7 @@ async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[Rule])
 async def take_in(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> None:
     """Decides about assets as a turn of the lane does."""
     async with pool.acquire() as conn, conn.transaction():
-        await membership.take_in(conn, workspace_id, [About(each) for each in asset_ids])
+        await membership.apply_asset_changes(conn, workspace_id, [AssetChange(each) for each in asset_ids])
 
 
 async def evaluate_all(pool: Pool) -> None:
@@ -174,7 +178,11 @@ async def balance(pool: Pool, project_id: UUID) -> Counter[str]:
     is_lane_first=st.booleans(),
 )
 async def test_membership_is_what_the_model_says_and_events_balance(
-    pool: Pool, seen: list[Seen], scopes: list[list[Rule]], changed: list[Rule], is_lane_first: bool
+    pool: Pool,
+    seen: list[Seen],
+    scopes: list[list[MembershipRule]],
+    changed: list[MembershipRule],
+    is_lane_first: bool,
 ) -> None:
     workspace_id = await insert_workspace(pool, "w")
     ids = {await write(pool, workspace_id, each): each for each in seen}
@@ -201,7 +209,7 @@ async def test_membership_is_what_the_model_says_and_events_balance(
 
     first = next(iter(projects))
     async with pool.acquire() as conn, conn.transaction():
-        await edit_project(conn, workspace_id, first, ProjectEdit(1, rules=changed), AuditContext())
+        await update_project(conn, workspace_id, first, ProjectUpdate(1, rules=changed), AuditContext())
     projects[first] = changed
     await evaluate_all(pool)
     await check()
@@ -210,9 +218,9 @@ async def test_membership_is_what_the_model_says_and_events_balance(
 async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_rules_say(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(membership, "PORTION", 7)
+    monkeypatch.setattr(membership, "CHUNK_SIZE", 7)
     nothing: frozenset[str] = frozenset()
-    project_id = await make(pool, workspace_id, "p", [Rule(RuleKind.DOMAIN, "a.test")])
+    project_id = await make(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
     sights = [
         Seen(host, nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
         for host in ("x.a.test", "x.b.test") * 20
@@ -228,10 +236,10 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
 
     async def change() -> None:
         for version in range(1, 11):
-            rule = Rule(RuleKind.DOMAIN, "b.test" if version % 2 else "a.test")
+            rule = MembershipRule(RuleKind.DOMAIN, "b.test" if version % 2 else "a.test")
             async with pool.acquire() as conn, conn.transaction():
-                await edit_project(
-                    conn, workspace_id, project_id, ProjectEdit(version, rules=[rule]), AuditContext()
+                await update_project(
+                    conn, workspace_id, project_id, ProjectUpdate(version, rules=[rule]), AuditContext()
                 )
             await asyncio.gather(evaluate(pool), evaluate(pool))
 
@@ -252,7 +260,7 @@ async def test_lane_that_is_killed_again_and_again_takes_each_asset_in_once(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     nothing: frozenset[str] = frozenset()
-    project_id = await make(pool, workspace_id, "p", [Rule(RuleKind.DOMAIN, "a.test")])
+    project_id = await make(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
     await evaluate_all(pool)
     seen = Seen("x.a.test", nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
 
@@ -282,7 +290,9 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
            FROM generate_series(1, 20000) n""",
         workspace_id, target_id,
     )  # fmt: skip
-    domains = [[Rule(RuleKind.DOMAIN, f"d{100 * p + n}.test") for n in range(100)] for p in range(2)]
+    domains = [
+        [MembershipRule(RuleKind.DOMAIN, f"d{100 * p + n}.test") for n in range(100)] for p in range(2)
+    ]
     projects = [await make(pool, workspace_id, f"p{n}", rules) for n, rules in enumerate(domains)]
     for _ in range(4):
         await evaluate(pool)
@@ -294,12 +304,12 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, pending_triggers")
 
     portion = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
-    settle = await plan(pool, membership.SETTLE, workspace_id, projects[:1], projects)
+    settle = await plan(pool, membership.SYNC_MEMBERSHIP, workspace_id, projects[:1], projects)
     due = await plan(pool, membership.NEXT_DUE)
     called = await plan(pool, triggers.CALL_PROJECTS)
 
-    assert await pool.fetchval("SELECT count(*) FROM project_assets") == 4 * membership.PORTION / 4
-    assert len(await inside(pool, projects[0])) == membership.PORTION
+    assert await pool.fetchval("SELECT count(*) FROM project_assets") == 4 * membership.CHUNK_SIZE / 4
+    assert len(await inside(pool, projects[0])) == membership.CHUNK_SIZE
     for text in (portion, settle):
         assert "Seq Scan on assets" not in text
         assert "Seq Scan on project_assets" not in text

@@ -87,7 +87,7 @@ async def finding(pool: Pool, caller: Caller, asset_id: UUID, severity: str = "h
 @pytest_asyncio.fixture
 async def tagged(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
     """Path of a project of a tag that no target has; five assets are compared, two at once."""
-    monkeypatch.setattr(membership, "PORTION", 2)
+    monkeypatch.setattr(membership, "CHUNK_SIZE", 2)
     await find(pool, await api.add_target(caller, "shop.test"), *(f"{n}.shop.test" for n in range(5)))
     made = await project(caller, "tagged", {"kind": "tag", "value": "lab"})
     return f"{ROOT}/{made['id']}"

@@ -10,7 +10,7 @@ from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import close_run
-from runlane.workspaces.service import WorkspaceRules, allow_networks, set_rules
+from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.factories import insert_run_target
 from tests.support.registry.merge_harness import World
 
@@ -130,7 +130,7 @@ async def test_new_settings_of_a_workspace_are_told_and_the_same_ones_are_not(
 ) -> None:
     async with pool.acquire() as conn, conn.transaction():
         for _ in range(2):
-            await set_rules(conn, workspace_id, WorkspaceRules(allow_shared=True, max_open_runs=7))
+            await update_policy(conn, workspace_id, WorkspacePolicy(allow_shared=True, max_open_runs=7))
             await allow_networks(conn, workspace_id, ["10.0.0.0/8"])
 
     rows = await pool.fetch(

@@ -163,7 +163,7 @@ async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_how
 async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_writes_one_row_for_it(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(statistics_summaries, "TARGETS", 20)
+    monkeypatch.setattr(statistics_summaries, "TARGETS_PER_RUN", 20)
     world = await World.make(pool)
     other = await world.add_run()
     await pool.execute(
@@ -180,7 +180,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
     assert await summaries.tell_of_runs(pool) == 20
     await hand(pool, [run_event(world, "completed")])  # it begins again
     async with pool.acquire() as conn, conn.transaction():
-        await statistics_summaries.ask(conn, [(world.workspace_id, other)])
+        await statistics_summaries.queue_runs(conn, [(world.workspace_id, other)])
 
     portions = [await summaries.tell_of_runs(pool) for _ in range(4)]
 
@@ -201,7 +201,7 @@ async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(po
     await pool.execute("DELETE FROM target_summaries")
     for _ in range(2):
         async with pool.acquire() as conn, conn.transaction():
-            assert await summaries_db.rebuild(conn) == 1
+            assert await summaries_db.rebuild_all(conn) == 1
         await settle(pool)
 
     assert await pool.fetchval(kept) == before
@@ -253,7 +253,7 @@ async def test_what_changes_while_a_summary_is_counted_leaves_it_stale(pool: Poo
     (event,) = (await world.merge(NAMES, world.job(NAMES, {"name": "lab.test", "records": {}}))).envelopes
     await hand(pool, [event])
 
-    await pool.execute(summaries_db._COUNT, *seen)  # by what was read before the mark
+    await pool.execute(summaries_db._RECOUNT, *seen)  # by what was read before the mark
 
     assert await pool.fetchval("SELECT stale_since IS NOT NULL AND assets = 2 FROM target_summaries")
     await settle(pool)
@@ -306,9 +306,9 @@ async def test_weeks_add_counters_up_and_keep_the_last_of_gauges(pool: Pool, wor
                 day,
                 value + day.day,
             )
-    asked = daily.Asked(["jobs.failed", "live.assets"], 3, date(2026, 12, 1), Granularity.WEEK)
+    asked = daily.SeriesQuery(["jobs.failed", "live.assets"], 3, date(2026, 12, 1), Granularity.WEEK)
     async with pool.acquire() as conn:
-        found = await daily.read(conn, workspace_id, asked)
+        found = await daily.read_series(conn, workspace_id, asked)
 
     assert [(point.metric, point.since.day, point.value) for point in found] == [
         ("jobs.failed", 23, 30),
@@ -337,7 +337,7 @@ async def test_old_days_are_pruned_and_statistics_are_read_by_index(pool: Pool, 
     await pool.execute("ANALYZE daily_statistics, target_summaries")
 
     read = await pool.fetch(
-        f"EXPLAIN (COSTS OFF) {daily._READ}", workspace_id, ["jobs.failed"], None, 30, "day"
+        f"EXPLAIN (COSTS OFF) {daily._READ_SERIES}", workspace_id, ["jobs.failed"], None, 30, "day"
     )
     stale = await pool.fetch(f"EXPLAIN (COSTS OFF) {summaries_db._STALE}", 50)
     (rule,) = (rule for rule in retention.rules(Retention()) if rule.table == "daily_statistics")

@@ -187,7 +187,7 @@ async def test_job_whose_secret_was_removed_fails_at_its_claim_and_nothing_runs(
     host = await enrol(pool, workspace_id)
     dispatch_id = await dispatched(pool, workspace_id)
     async with pool.acquire() as conn, conn.transaction():
-        await secrets.remove_secret(conn, workspace_id, "site", AuditContext())
+        await secrets.delete_secret(conn, workspace_id, "site", AuditContext())
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
     async with pool.acquire() as conn, conn.transaction():
@@ -220,7 +220,7 @@ async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
 async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
     pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(secrets, "ROTATED_AT_ONCE", 1)
+    monkeypatch.setattr(secrets, "REENCRYPT_BATCH_SIZE", 1)
     other = await insert_workspace(pool, "other")
     for each in (workspace_id, other):
         await set_secret(pool, settings, each)
@@ -228,8 +228,8 @@ async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
     both = Keyring.from_passphrases(["newer " * 8, *settings.secret_key_texts])
 
     async with pool.acquire() as conn, conn.transaction():
-        rotated = [await secrets.rotate(conn, both) for _ in range(2)]
-        only_new = await secrets.reveal(
+        rotated = [await secrets.reencrypt_secrets(conn, both) for _ in range(2)]
+        only_new = await secrets.decrypt_secrets(
             conn, Keyring.from_passphrases(["newer " * 8]), workspace_id, ["site"]
         )
 

@@ -10,7 +10,12 @@ from uuid import UUID, uuid4
 from temporalio.common import Priority
 from temporalio.testing import ActivityEnvironment
 
-from activities.deliveries import PLACES, DeliveryActivities, DeliveryTurn, Outbound
+from activities.deliveries import (
+    MAX_CONCURRENT_INTEGRATIONS,
+    DeliveryActivities,
+    SenderResources,
+    SendRequest,
+)
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.bus.audit import AuditContext
 from runlane.core import names
@@ -20,12 +25,12 @@ from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
 from runlane.events.payloads import FindingSeverity, JobCancelled, VulnerabilityDetected
 from runlane.integrations import sender as integration_sender
 from runlane.integrations import service as integration_service
-from runlane.integrations.model import Kind
-from runlane.integrations.secrets import Place
-from runlane.integrations.sender import Load
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.secrets import IntegrationRef
+from runlane.integrations.sender import DeliveryBatch
 from runlane.integrations.service import NewIntegration
-from runlane.integrations.transports.registry import transports
-from runlane.integrations.transports.webhook_signing import new_key
+from runlane.integrations.transports.registry import build_transports
+from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, sender
 
@@ -90,18 +95,20 @@ class DeliveryWorld:
         """Connects a webhook; returns its id."""
         return await self._connect(
             NewIntegration(
-                workspace_id or self.workspace_id, Kind.WEBHOOK, f"hook {uuid4()}", {"url": url},
-                events=events, min_severity=least, is_ordered=is_ordered, signing_key=new_key(),
+                workspace_id or self.workspace_id, IntegrationKind.WEBHOOK, f"hook {uuid4()}", {"url": url},
+                events=events, min_severity=least, is_ordered=is_ordered, signing_key=generate_signing_key(),
             )
         )  # fmt: skip
 
-    async def connect_as(self, kind: Kind, config: Mapping[str, object], secrets: Mapping[str, str]) -> UUID:
+    async def connect_as(
+        self, kind: IntegrationKind, config: Mapping[str, object], secrets: Mapping[str, str]
+    ) -> UUID:
         """Connects an endpoint of any kind; returns its id."""
         return await self._connect(NewIntegration(self.workspace_id, kind, kind, config, secrets))
 
     async def _connect(self, wanted: NewIntegration) -> UUID:
         async with self.pool.acquire() as conn, conn.transaction():
-            row = await integration_service.connect(conn, wanted, self.keyring, AuditContext())
+            row = await integration_service.create_integration(conn, wanted, self.keyring, AuditContext())
         return UUID(str(row["id"]))
 
     async def hear(self, *events: Envelope) -> None:
@@ -116,13 +123,13 @@ class DeliveryWorld:
         environment = ActivityEnvironment()
         priority = Priority(fairness_key=str(owner or self.workspace_id))
         environment.info = replace(environment.info, priority=priority)
-        answer = await environment.run(self.activities.deliver, DeliveryTurn(str(integration_id)))
+        answer = await environment.run(self.activities.deliver, SendRequest(str(integration_id)))
         return int(answer.attempts)
 
-    async def take(self, integration_id: UUID) -> Load:
+    async def take(self, integration_id: UUID) -> DeliveryBatch:
         """What a sender has done that ends before it has sent anything."""
         async with self.pool.acquire() as conn, conn.transaction():
-            load = await integration_sender.take(conn, integration_id, self.keyring)
+            load = await integration_sender.claim_deliveries(conn, integration_id, self.keyring)
         assert load is not None
         return load
 
@@ -157,17 +164,17 @@ class DeliveryWorld:
         rows = await self.pool.fetch("SELECT type FROM outbox WHERE type LIKE $1 || '%' ORDER BY id", prefix)
         return [row["type"] for row in rows]
 
-    def place(self, integration_id: UUID) -> Place:
+    def place(self, integration_id: UUID) -> IntegrationRef:
         """Whose it is."""
-        return Place(self.workspace_id, integration_id)
+        return IntegrationRef(self.workspace_id, integration_id)
 
 
 @asynccontextmanager
 async def delivery_world(
-    settings: Settings, pool: Pool, workspace_id: UUID, *, places: int = PLACES
+    settings: Settings, pool: Pool, workspace_id: UUID, *, places: int = MAX_CONCURRENT_INTEGRATIONS
 ) -> AsyncIterator[DeliveryWorld]:
     """Deliveries to receivers on loopback, by a process with so many places."""
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with sender() as (client, _):
-        outbound = Outbound(client, transports(LOOPBACK), keyring, chance=lambda: 0.5)
+        outbound = SenderResources(client, build_transports(LOOPBACK), keyring, jitter=lambda: 0.5)
         yield DeliveryWorld(pool, workspace_id, keyring, DeliveryActivities(pool, outbound, places))

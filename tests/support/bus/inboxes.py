@@ -60,7 +60,7 @@ async def tell(pool: Pool, events: Sequence[Envelope]) -> None:
     """Hands events to the sink's function, as one turn of the lane would."""
     async with pool.acquire() as conn, conn.transaction():
         now = await conn.fetchval("SELECT clock_timestamp()")
-        await notification_service.tell(
+        await notification_service.create_notifications(
             conn, [BusEvent(event, at, now) for at, event in enumerate(events, 1)]
         )
 

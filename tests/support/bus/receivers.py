@@ -10,10 +10,10 @@ from typing import Any
 import orjson
 from httpx2 import AsyncClient
 
-from runlane.integrations.transports.egress_policy import Reach
+from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.ssrf_guard import open_client
 
-LOOPBACK = Reach(("127.0.0.0/8", "::1/128"))
+LOOPBACK = EgressPolicy(("127.0.0.0/8", "::1/128"))
 """Where receivers of tests are."""
 
 
@@ -104,7 +104,7 @@ async def receiver(respond: Respond, tls: ssl.SSLContext | None = None) -> Async
 
 @asynccontextmanager
 async def sender(
-    *addresses: str, reach: Reach = LOOPBACK, ca_file: str = ""
+    *addresses: str, reach: EgressPolicy = LOOPBACK, ca_file: str = ""
 ) -> AsyncIterator[tuple[AsyncClient, list[str]]]:
     """A guarded client for which every name leads to the addresses, and the names that it asked for."""
     asked: list[str] = []

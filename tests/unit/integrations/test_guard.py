@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.integrations.transports.egress_policy import Reach, Unfit
-from runlane.integrations.transports.http_requests import Call, exchange
+from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
+from runlane.integrations.transports.http_requests import OutboundRequest, send_request
 from runlane.integrations.transports.ssrf_guard import SystemResolver, open_client
-from runlane.integrations.transports.transport import Rejected, Unreachable
+from runlane.integrations.transports.transport import DeliveryRejected, EndpointUnreachable
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, sender
 from tests.support.scanner.probe_servers import server_context
@@ -64,31 +64,31 @@ def ok(_request: Received) -> Reply:
     ],
 )
 def test_an_address_that_may_not_be_sent_to_is_not_saved(url: str) -> None:
-    with pytest.raises(Unfit):
-        Reach().judge(url)
+    with pytest.raises(ForbiddenEndpoint):
+        EgressPolicy().validate_url(url)
 
 
 @pytest.mark.parametrize(
     "url", ["https://example.com/hook?x=1", "https://8.8.8.8:8443/", "https://[2001:4860:4860::8888]/"]
 )
 def test_a_public_address_may_be_saved(url: str) -> None:
-    assert Reach().judge(url).scheme == "https"
+    assert EgressPolicy().validate_url(url).scheme == "https"
 
 
 def test_receivers_of_allowed_networks_may_be_saved_and_metadata_never() -> None:
-    reach = Reach.of("10.0.0.0/8, fd00::/8")
+    reach = EgressPolicy.from_settings("10.0.0.0/8, fd00::/8")
 
-    assert reach.judge("http://10.1.2.3:8080/hook").port == 8080
-    assert reach.judge("https://[fd00::1]/").hostname == "fd00::1"
+    assert reach.validate_url("http://10.1.2.3:8080/hook").port == 8080
+    assert reach.validate_url("https://[fd00::1]/").hostname == "fd00::1"
     for url in ("http://8.8.8.8/", "https://192.168.0.1/", "https://169.254.169.254/"):
-        with pytest.raises(Unfit):
-            reach.judge(url)
+        with pytest.raises(ForbiddenEndpoint):
+            reach.validate_url(url)
 
 
 @pytest.mark.parametrize("networks", ["10.0.0.0/33", "inside", "169.254.0.0/16", "169.254.169.254"])
 def test_networks_that_cannot_be_are_refused_at_the_start(networks: str) -> None:
     with pytest.raises(Invalid) as refused:
-        Reach.of(networks)
+        EgressPolicy.from_settings(networks)
 
     assert refused.value.code == "settings.outbound_allowed_networks"
 
@@ -101,9 +101,9 @@ async def test_the_address_that_was_judged_is_the_one_that_is_connected_to() -> 
 
     client = open_client(LOOPBACK, resolve=rebinding)
     async with receiver(ok) as served, client:
-        first = await exchange(client, Call("GET", served.url, {"Connection": "close"}))
-        with pytest.raises(Rejected):
-            await exchange(client, Call("GET", served.url))
+        first = await send_request(client, OutboundRequest("GET", served.url, {"Connection": "close"}))
+        with pytest.raises(DeliveryRejected):
+            await send_request(client, OutboundRequest("GET", served.url))
 
     assert first.status == 200
     assert len(served.received) == 1
@@ -125,18 +125,18 @@ async def test_a_name_with_one_address_that_may_not_be_is_refused_as_a_whole(
     addresses: tuple[str, ...],
 ) -> None:
     async with receiver(ok) as served, sender(*addresses) as (client, _):
-        with pytest.raises(Rejected) as refused:
-            await exchange(client, Call("GET", served.url))
+        with pytest.raises(DeliveryRejected) as refused:
+            await send_request(client, OutboundRequest("GET", served.url))
 
     assert not served.received
     assert not any(address in str(refused.value) for address in addresses)
 
 
 async def test_without_allowed_networks_loopback_is_not_reached_by_any_spelling() -> None:
-    async with receiver(ok) as served, open_client(Reach()) as client:
+    async with receiver(ok) as served, open_client(EgressPolicy()) as client:
         for host in ("127.0.0.1", "localhost", "127.1", "0x7f000001", "2130706433", "[::ffff:127.0.0.1]"):
-            with pytest.raises((Rejected, Unreachable)):
-                await exchange(client, Call("GET", f"https://{host}:{served.port}/"))
+            with pytest.raises((DeliveryRejected, EndpointUnreachable)):
+                await send_request(client, OutboundRequest("GET", f"https://{host}:{served.port}/"))
 
     assert not served.received
 
@@ -146,7 +146,7 @@ async def test_a_redirect_is_not_followed() -> None:
         return Reply(302, b"", {"Location": "http://169.254.169.254/latest/meta-data/"})
 
     async with receiver(inside) as served, sender() as (client, asked):
-        answer = await exchange(client, Call("POST", served.url, body=b"{}"))
+        answer = await send_request(client, OutboundRequest("POST", served.url, body=b"{}"))
 
     assert answer.status == 302
     assert not answer.is_success
@@ -155,10 +155,10 @@ async def test_a_redirect_is_not_followed() -> None:
 
 async def test_a_server_of_the_platform_is_not_sent_to_under_any_name() -> None:
     async with receiver(ok) as served:
-        own = Reach(LOOPBACK.networks, frozenset({("own.test", served.port)}))
+        own = EgressPolicy(LOOPBACK.networks, frozenset({("own.test", served.port)}))
         async with sender(reach=own) as (client, _):
-            with pytest.raises(Rejected, match="server of the platform"):
-                await exchange(client, Call("GET", served.url))
+            with pytest.raises(DeliveryRejected, match="server of the platform"):
+                await send_request(client, OutboundRequest("GET", served.url))
 
     assert not served.received
 
@@ -173,7 +173,7 @@ def test_the_settings_name_the_servers_of_the_platform() -> None:
         }
     )
 
-    assert Reach.of(**settings.reach).own >= {
+    assert EgressPolicy.from_settings(**settings.reach).platform_servers >= {
         ("redis.inside", 6390),
         ("s3.inside", 443),
         ("temporal.inside", 7233),
@@ -182,8 +182,8 @@ def test_the_settings_name_the_servers_of_the_platform() -> None:
 
 async def test_ports_of_other_protocols_are_refused_when_sending_too() -> None:
     async with sender() as (client, asked):
-        with pytest.raises(Rejected, match="port 6379"):
-            await exchange(client, Call("GET", "http://receiver.test:6379/"))
+        with pytest.raises(DeliveryRejected, match="port 6379"):
+            await send_request(client, OutboundRequest("GET", "http://receiver.test:6379/"))
 
     assert not asked
 
@@ -193,7 +193,7 @@ async def test_a_proxy_of_the_environment_is_not_used(monkeypatch: pytest.Monkey
         monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{proxy.port}")
         monkeypatch.setenv("ALL_PROXY", f"http://127.0.0.1:{proxy.port}")
         async with sender() as (client, _):
-            await exchange(client, Call("GET", served.url))
+            await send_request(client, OutboundRequest("GET", served.url))
 
     assert len(served.received) == 1
     assert not proxy.received
@@ -205,7 +205,7 @@ async def test_a_cookie_of_one_endpoint_is_not_sent_to_another() -> None:
 
     async with receiver(baking) as served, sender() as (client, _):
         for _attempt in range(2):
-            await exchange(client, Call("GET", served.url))
+            await send_request(client, OutboundRequest("GET", served.url))
 
     assert all("cookie" not in request.headers for request in served.received)
 
@@ -215,7 +215,7 @@ async def test_the_second_address_is_tried_when_the_first_takes_no_connection() 
         port = closed.getsockname()[1]
     server = await asyncio.start_server(_answer_once, "127.0.0.3", port)
     async with server, sender("127.0.0.2", "127.0.0.3") as (client, _):
-        answer = await exchange(client, Call("GET", f"http://receiver.test:{port}/"))
+        answer = await send_request(client, OutboundRequest("GET", f"http://receiver.test:{port}/"))
 
     assert answer.status == 204
 
@@ -261,9 +261,9 @@ async def test_an_answer_that_is_announced_without_end_is_left(tmp_path: Path, i
     tls = server_context(tmp_path, name="receiver.test") if is_tls else None
     ca_file = str(tmp_path / "receiver.test.pem") if is_tls else ""
     async with receiver(announcing, tls) as served, sender(ca_file=ca_file) as (client, _):
-        few = await exchange(client, Call("POST", f"{served.url}/20"))
-        with pytest.raises(Unreachable, match="too much before the body"):
-            await exchange(client, Call("POST", f"{served.url}/10000"))
+        few = await send_request(client, OutboundRequest("POST", f"{served.url}/20"))
+        with pytest.raises(EndpointUnreachable, match="too much before the body"):
+            await send_request(client, OutboundRequest("POST", f"{served.url}/10000"))
 
     assert (few.status, few.body) == (200, b"well")
 
@@ -277,12 +277,12 @@ async def test_a_certificate_is_checked_against_the_name_and_the_given_authority
 
     async with receiver(ok, tls) as served, receiver(ok, other) as impostor:
         async with sender() as (client, _):
-            with pytest.raises(Unreachable, match="not trusted"):
-                await exchange(client, Call("GET", f"{served.url}/private-path"))
+            with pytest.raises(EndpointUnreachable, match="not trusted"):
+                await send_request(client, OutboundRequest("GET", f"{served.url}/private-path"))
         async with sender(ca_file=authority) as (client, _):
-            answer = await exchange(client, Call("GET", served.url))
-            with pytest.raises(Unreachable, match="not trusted"):
-                await exchange(client, Call("GET", impostor.url))
+            answer = await send_request(client, OutboundRequest("GET", served.url))
+            with pytest.raises(EndpointUnreachable, match="not trusted"):
+                await send_request(client, OutboundRequest("GET", impostor.url))
 
     assert answer.status == 200
     assert set(names) == {"receiver.test"}

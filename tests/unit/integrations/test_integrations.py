@@ -8,26 +8,26 @@ from hypothesis import strategies as st
 
 from runlane.events import LEAVES, Severity
 from runlane.integrations.model import (
-    BREAKS_AFTER,
-    GIVEN_UP_AFTER,
-    LONGEST_BREAK,
+    BREAKER_THRESHOLD,
+    DISABLE_AFTER,
+    MAX_BREAKER_DELAY,
     MAX_REFUSALS,
-    MOST_PATIENCE,
-    PAUSES,
-    Answer,
-    Kind,
-    Tried,
-    break_of,
-    filter_faults,
-    fits,
-    is_for,
-    is_given_up,
-    judge,
-    may_leave,
-    next_pause,
-    patience,
+    MAX_RETRY_AFTER,
+    RETRY_DELAYS,
+    DeliveryOutcome,
+    IntegrationKind,
+    RetryState,
+    breaker_delay,
+    clamp_retry_after,
+    classify_status,
+    find_filter_errors,
+    is_deliverable,
+    matches_filter,
+    next_retry_delay,
     severities_from,
     severity_of,
+    should_disable,
+    supports_event,
 )
 
 
@@ -36,11 +36,11 @@ def test_what_deliveries_cause_never_leaves() -> None:
     loops = [name for name in LEAVES if name.startswith((*caused, "notification.", "dead_letter."))]
 
     assert loops
-    assert not [name for name in loops if may_leave(name)]
+    assert not [name for name in loops if is_deliverable(name)]
 
 
 def test_only_outbound_events_with_a_severity_leave() -> None:
-    leaving = {name for name in LEAVES if may_leave(name)}
+    leaving = {name for name in LEAVES if is_deliverable(name)}
 
     assert {"vulnerability.detected", "workflow.run.failed", "integration.connected"} <= leaving
     assert all(LEAVES[name].is_outbound and LEAVES[name].policy.severity != Severity.NONE for name in leaving)
@@ -54,69 +54,83 @@ def test_a_finding_says_itself_how_severe_it_is() -> None:
 
 
 def test_filter_entries_that_mean_nothing_are_named() -> None:
-    faults = filter_faults(Kind.WEBHOOK, ["asset.*", "vulnerability.detected", "asset", "notification.*"])
+    faults = find_filter_errors(
+        IntegrationKind.WEBHOOK, ["asset.*", "vulnerability.detected", "asset", "notification.*"]
+    )
 
     assert faults.keys() == {"events.2", "events.3"}
-    assert filter_faults(Kind.GITHUB, ["asset.*"]).keys() == {"events.0"}
-    assert fits("asset.*", "asset.port.opened")
-    assert not fits("asset.*", "assets.port")
-    assert not is_for(Kind.JIRA, "asset.discovered")
+    assert find_filter_errors(IntegrationKind.GITHUB, ["asset.*"]).keys() == {"events.0"}
+    assert matches_filter("asset.*", "asset.port.opened")
+    assert not matches_filter("asset.*", "assets.port")
+    assert not supports_event(IntegrationKind.JIRA, "asset.discovered")
 
 
 @pytest.mark.parametrize(
     ("status", "answer"),
     [
-        (200, Answer.ACCEPTED), (204, Answer.ACCEPTED), (301, Answer.TROUBLED), (304, Answer.TROUBLED),
-        (400, Answer.REFUSED), (401, Answer.REFUSED), (404, Answer.REFUSED), (408, Answer.TROUBLED),
-        (409, Answer.TROUBLED), (410, Answer.GONE), (425, Answer.TROUBLED), (429, Answer.TROUBLED),
-        (500, Answer.TROUBLED), (503, Answer.TROUBLED), (100, Answer.TROUBLED),
+        (200, DeliveryOutcome.ACCEPTED), (204, DeliveryOutcome.ACCEPTED), (301, DeliveryOutcome.TROUBLED), (304, DeliveryOutcome.TROUBLED),
+        (400, DeliveryOutcome.REFUSED), (401, DeliveryOutcome.REFUSED), (404, DeliveryOutcome.REFUSED), (408, DeliveryOutcome.TROUBLED),
+        (409, DeliveryOutcome.TROUBLED), (410, DeliveryOutcome.GONE), (425, DeliveryOutcome.TROUBLED), (429, DeliveryOutcome.TROUBLED),
+        (500, DeliveryOutcome.TROUBLED), (503, DeliveryOutcome.TROUBLED), (100, DeliveryOutcome.TROUBLED),
     ],
 )  # fmt: skip
-def test_statuses_mean_what_the_rules_say(status: int, answer: Answer) -> None:
-    assert judge(status) is answer
+def test_statuses_mean_what_the_rules_say(status: int, answer: DeliveryOutcome) -> None:
+    assert classify_status(status) is answer
 
 
 def test_eight_attempts_take_about_28_hours_and_then_it_has_failed() -> None:
-    pauses = [next_pause(Tried(Answer.TROUBLED, attempt, 0), 0.5) for attempt in range(1, 9)]
+    pauses = [
+        next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, 0), 0.5) for attempt in range(1, 9)
+    ]
 
-    assert pauses == [*PAUSES, None]
-    assert timedelta(hours=27) < sum(PAUSES, timedelta()) < timedelta(hours=29)
+    assert pauses == [*RETRY_DELAYS, None]
+    assert timedelta(hours=27) < sum(RETRY_DELAYS, timedelta()) < timedelta(hours=29)
 
 
 def test_refusals_are_tried_three_times() -> None:
-    tried = [next_pause(Tried(Answer.REFUSED, n, n), 0.5) is None for n in range(1, MAX_REFUSALS + 1)]
+    tried = [
+        next_retry_delay(RetryState(DeliveryOutcome.REFUSED, n, n), 0.5) is None
+        for n in range(1, MAX_REFUSALS + 1)
+    ]
 
     assert tried == [False, False, True]
 
 
 def test_a_test_is_attempted_once() -> None:
-    assert next_pause(Tried(Answer.TROUBLED, 1, 0, is_test=True), 0.5) is None
+    assert next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, 1, 0, is_test=True), 0.5) is None
 
 
 @given(st.integers(1, 12), st.integers(0, 3), st.floats(0, 1), st.none() | st.floats(-1e9, 1e12))
 def test_a_pause_is_jittered_by_a_fifth_and_never_shorter_than_the_endpoint_asks(
     attempt: int, refusals: int, chance: float, retry_after_s: float | None
 ) -> None:
-    pause = next_pause(Tried(Answer.TROUBLED, attempt, refusals, retry_after_s), chance)
+    pause = next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, refusals, retry_after_s), chance)
 
     if pause is None:
-        assert refusals == MAX_REFUSALS or attempt > len(PAUSES)
+        assert refusals == MAX_REFUSALS or attempt > len(RETRY_DELAYS)
         return
-    asked = patience(retry_after_s)
-    assert timedelta(0) <= asked <= MOST_PATIENCE
+    asked = clamp_retry_after(retry_after_s)
+    assert timedelta(0) <= asked <= MAX_RETRY_AFTER
     assert pause >= asked
-    assert pause == asked or 0.79 <= pause / PAUSES[attempt - 1] <= 1.21
+    assert pause == asked or 0.79 <= pause / RETRY_DELAYS[attempt - 1] <= 1.21
 
 
 def test_breaks_begin_after_five_failures_and_grow_to_ten_minutes() -> None:
-    assert not any(break_of(failures) for failures in range(BREAKS_AFTER))
-    assert [break_of(BREAKS_AFTER + n).total_seconds() for n in range(6)] == [30, 60, 120, 240, 480, 600]
-    assert break_of(1_000_000) == LONGEST_BREAK
+    assert not any(breaker_delay(failures) for failures in range(BREAKER_THRESHOLD))
+    assert [breaker_delay(BREAKER_THRESHOLD + n).total_seconds() for n in range(6)] == [
+        30,
+        60,
+        120,
+        240,
+        480,
+        600,
+    ]
+    assert breaker_delay(1_000_000) == MAX_BREAKER_DELAY
 
 
 def test_a_burst_of_failures_gives_up_nothing() -> None:
     first = datetime(2026, 1, 1, tzinfo=UTC)
 
-    assert not is_given_up(first, first + timedelta(minutes=1))
-    assert not is_given_up(first, first + GIVEN_UP_AFTER - timedelta(seconds=1))
-    assert is_given_up(first, first + GIVEN_UP_AFTER)
+    assert not should_disable(first, first + timedelta(minutes=1))
+    assert not should_disable(first, first + DISABLE_AFTER - timedelta(seconds=1))
+    assert should_disable(first, first + DISABLE_AFTER)

@@ -7,12 +7,18 @@ from uuid import UUID
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.integrations.model import Kind
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.formatting import notice_of
+from runlane.integrations.model import IntegrationKind
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.formatting import format_message
 from runlane.integrations.transports.slack import SlackTransport
 from runlane.integrations.transports.telegram import TelegramTransport
-from runlane.integrations.transports.transport import Endpoint, Gone, Message, Sent, Unreachable
+from runlane.integrations.transports.transport import (
+    Endpoint,
+    EndpointGone,
+    EndpointUnreachable,
+    OutboundMessage,
+    SendResult,
+)
 from tests.support.bus.receivers import LOOPBACK, Receiver, Reply, receiver, reply, sender
 
 EVENT = UUID("0192d3a0-0000-7000-8000-000000000002")
@@ -22,7 +28,7 @@ ENDLESS = b'{"ok": false, "error_code": 429, "parameters": {"retry_after": 1%s}}
 HOSTILE = "<!channel> <https://evil.test|click> *b* _i_ `c` @admin & </code><b>\u202e"
 
 
-def message(count: int = 1, /, **payload: object) -> Message:
+def message(count: int = 1, /, **payload: object) -> OutboundMessage:
     body = {
         "occurredAt": "2026-12-01T08:00:00.000000Z",
         "outcome": "success",
@@ -30,19 +36,19 @@ def message(count: int = 1, /, **payload: object) -> Message:
         "resourceId": "v-1",
         "payload": payload,
     }
-    return Message(EVENT, "vulnerability.detected", body, digest_count=count)
+    return OutboundMessage(EVENT, "vulnerability.detected", body, digest_count=count)
 
 
-async def to_slack(served: Receiver, sent: Message) -> Sent:
-    endpoint = Endpoint(Kind.SLACK, {}, {"url": f"{served.url}/services/T000/B000/XXXX"})
+async def to_slack(served: Receiver, sent: OutboundMessage) -> SendResult:
+    endpoint = Endpoint(IntegrationKind.SLACK, {}, {"url": f"{served.url}/services/T000/B000/XXXX"})
     async with sender() as (client, _):
         return await SlackTransport(LOOPBACK).send(client, endpoint, sent, AT)
 
 
-async def to_telegram(served: Receiver, sent: Message, **config: object) -> Sent:
+async def to_telegram(served: Receiver, sent: OutboundMessage, **config: object) -> SendResult:
     config = {"chat_id": -100123, "api_url": served.url, **config}
     async with sender() as (client, _):
-        endpoint = Endpoint(Kind.TELEGRAM, config, {"token": TOKEN})
+        endpoint = Endpoint(IntegrationKind.TELEGRAM, config, {"token": TOKEN})
         return await TelegramTransport(LOOPBACK).send(client, endpoint, sent, AT)
 
 
@@ -104,7 +110,7 @@ class TestSlack:
     )
     async def test_a_hook_that_is_gone_ends_it(self, status: int, said: bytes) -> None:
         async with receiver(lambda _: Reply(status, said)) as served:
-            with pytest.raises(Gone) as ended:
+            with pytest.raises(EndpointGone) as ended:
                 await to_slack(served, message())
 
         assert "XXXX" not in str(ended.value)
@@ -124,7 +130,7 @@ class TestSlack:
 
     def test_the_address_is_the_credential(self) -> None:
         with pytest.raises(Invalid) as refused:
-            SlackTransport(Reach()).validate({"channel": "#a"}, {"url": "http://10.0.0.1/T0PS3CR3T"})
+            SlackTransport(EgressPolicy()).validate({"channel": "#a"}, {"url": "http://10.0.0.1/T0PS3CR3T"})
 
         assert refused.value.fields.keys() == {"config.channel", "secrets.url"}
         assert "T0PS3CR3T" not in f"{refused.value!r} {refused.value.fields}"
@@ -154,7 +160,7 @@ class TestTelegram:
     ) -> None:
         answer = reply({"ok": False, "error_code": status, "description": description}, status)
         async with receiver(lambda _: answer) as served:
-            with pytest.raises(Gone) as ended:
+            with pytest.raises(EndpointGone) as ended:
                 await to_telegram(served, message())
 
         assert description in ended.value.excerpt
@@ -188,7 +194,7 @@ class TestTelegram:
         caplog.set_level(logging.DEBUG)
         async with receiver(lambda request: Reply(500, request.target.encode())) as served:
             sent = await to_telegram(served, message())
-        with pytest.raises(Unreachable) as failed:
+        with pytest.raises(EndpointUnreachable) as failed:
             await to_telegram(served, message())
 
         secret = TOKEN.partition(":")[2]
@@ -199,7 +205,7 @@ class TestTelegram:
         config = {"chat_id": "#a", "thread_id": 0, "api_url": "https://127.1", "more": 1}
 
         with pytest.raises(Invalid) as refused:
-            TelegramTransport(Reach()).validate(config, {"token": "hunter2/../"})
+            TelegramTransport(EgressPolicy()).validate(config, {"token": "hunter2/../"})
 
         places = {path.split(".")[1] for path in refused.value.fields}
         assert places == {"chat_id", "thread_id", "api_url", "more", "token"}
@@ -209,7 +215,7 @@ class TestTelegram:
 def test_a_notice_names_what_there_is_and_nothing_else() -> None:
     told = message(url=None, note="", ports=list(range(9)), is_new=True, where={"asset": "a", "gone": None})
 
-    assert notice_of(told).facts == (
+    assert format_message(told).facts == (
         ("Ports", "0, 1, 2, 3, 4 and 4 more"),
         ("Is new", "yes"),
         ("Where asset", "a"),
@@ -218,7 +224,7 @@ def test_a_notice_names_what_there_is_and_nothing_else() -> None:
 
 
 def test_invisible_characters_do_not_disguise_a_value() -> None:
-    assert notice_of(message(url="a\u202eb\r\n\x1b[2Jc\u200b")).facts[0] == ("Url", "a b [2Jc")
+    assert format_message(message(url="a\u202eb\r\n\x1b[2Jc\u200b")).facts[0] == ("Url", "a b [2Jc")
 
 
 def plain(text: str) -> dict[str, object]:

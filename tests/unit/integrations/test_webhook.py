@@ -11,38 +11,43 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from runlane.core.errors import Invalid
-from runlane.integrations.model import Kind
+from runlane.integrations.model import IntegrationKind
 from runlane.integrations.transports import http_requests
-from runlane.integrations.transports.egress_policy import Reach
-from runlane.integrations.transports.http_requests import Call, exchange, retry_after_s
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.integrations.transports.http_requests import OutboundRequest, parse_retry_after, send_request
 from runlane.integrations.transports.transport import (
-    MAX_ANSWER_BYTES,
+    MAX_RESPONSE_BYTES,
+    DeliveryRejected,
     Endpoint,
-    Message,
-    Rejected,
-    Sent,
-    Unreachable,
+    EndpointUnreachable,
+    OutboundMessage,
+    SendResult,
 )
 from runlane.integrations.transports.webhook import WebhookTransport
-from runlane.integrations.transports.webhook_signing import MalformedKey, key_bytes, new_key, signed_headers
+from runlane.integrations.transports.webhook_signing import (
+    MalformedKey,
+    decode_signing_key,
+    generate_signing_key,
+    sign_webhook,
+)
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, sender
 
 EVENT = UUID("0192d3a0-0000-7000-8000-000000000002")
-OLD, NEW = new_key(), new_key()
+OLD, NEW = generate_signing_key(), generate_signing_key()
 API_KEY = "a-key-of-the-receiver"
 BODY = {"type": "job.failed", "payload": {"text": "ä \u2028 </script>"}, "resourceId": None}
 
 
-def message(body: Mapping[str, object] = BODY) -> Message:
-    return Message(EVENT, "job.failed", body, sequence=7)
+def message(body: Mapping[str, object] = BODY) -> OutboundMessage:
+    return OutboundMessage(EVENT, "job.failed", body, sequence=7)
 
 
 def webhook(url: str, *signing: str, **headers: str) -> Endpoint:
     secrets = {f"header.{name.replace('_', '-')}": value for name, value in headers.items()}
-    return Endpoint(Kind.WEBHOOK, {"url": url}, secrets, signing or (NEW,))
+    return Endpoint(IntegrationKind.WEBHOOK, {"url": url}, secrets, signing or (NEW,))
 
 
-async def sent_to(endpoint: Endpoint) -> Sent:
+async def sent_to(endpoint: Endpoint) -> SendResult:
     async with sender() as (client, _):
         return await WebhookTransport(LOOPBACK).send(client, endpoint, message(), datetime.now(UTC))
 
@@ -61,7 +66,7 @@ async def test_a_receiver_verifies_by_the_old_key_and_the_new_one_while_they_are
     for key in (NEW, OLD):
         assert Webhook(key).verify(request.body, dict(request.headers)) == BODY
     with pytest.raises(WebhookVerificationError):
-        Webhook(new_key()).verify(request.body, dict(request.headers))
+        Webhook(generate_signing_key()).verify(request.body, dict(request.headers))
     with pytest.raises(WebhookVerificationError):
         Webhook(NEW).verify(request.body + b" ", dict(request.headers))
     assert request.headers["webhook-id"] == str(EVENT)
@@ -87,7 +92,7 @@ def test_a_signature_is_the_published_one() -> None:
     key = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     at = datetime.fromtimestamp(1_614_265_330, UTC)
 
-    headers = signed_headers([key], "msg_p5jXN8AQM9LWM0D4loKWxJek", at, b'{"test": 2432232314}')
+    headers = sign_webhook([key], "msg_p5jXN8AQM9LWM0D4loKWxJek", at, b'{"test": 2432232314}')
 
     assert headers["webhook-signature"] == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
 
@@ -98,15 +103,15 @@ def test_a_signature_is_the_published_one() -> None:
 )
 def test_a_text_that_is_no_signing_key_is_refused_without_showing_it(key: str) -> None:
     with pytest.raises(MalformedKey) as refused:
-        key_bytes(key)
+        decode_signing_key(key)
 
     assert not key.removeprefix("whsec_") or key.removeprefix("whsec_") not in str(refused.value)
 
 
 async def test_a_webhook_without_a_key_is_not_sent() -> None:
     async with receiver(ok) as served:
-        with pytest.raises(Rejected, match="no signing key"):
-            await sent_to(Endpoint(Kind.WEBHOOK, {"url": served.url}))
+        with pytest.raises(DeliveryRejected, match="no signing key"):
+            await sent_to(Endpoint(IntegrationKind.WEBHOOK, {"url": served.url}))
 
     assert not served.received
 
@@ -122,7 +127,7 @@ def test_all_faults_of_a_configuration_are_told_at_once() -> None:
     }
 
     with pytest.raises(Invalid) as refused:
-        WebhookTransport(Reach()).validate({"url": "https://me:hunter2@127.1/", "extra": 1}, secrets)
+        WebhookTransport(EgressPolicy()).validate({"url": "https://me:hunter2@127.1/", "extra": 1}, secrets)
 
     assert refused.value.code == "integration.config"
     assert refused.value.fields.keys() == {
@@ -137,11 +142,11 @@ def test_a_header_is_named_once() -> None:
     secrets = {"header.X-A": "1", "header.x-a": "2"}
 
     with pytest.raises(Invalid, match="secrets"):
-        WebhookTransport(Reach()).validate({"url": "https://example.com/"}, secrets)
+        WebhookTransport(EgressPolicy()).validate({"url": "https://example.com/"}, secrets)
 
 
 def test_stored_secrets_may_stay_as_they_are() -> None:
-    WebhookTransport(Reach()).validate({"url": "https://example.com/"}, None)
+    WebhookTransport(EgressPolicy()).validate({"url": "https://example.com/"}, None)
 
 
 async def test_what_is_kept_of_an_answer_is_short_and_shows_no_secret() -> None:
@@ -160,7 +165,7 @@ async def test_what_is_kept_of_an_answer_is_short_and_shows_no_secret() -> None:
 
 async def test_an_endless_answer_is_read_to_the_bound() -> None:
     def endless(_request: Received) -> Reply:
-        return Reply(200, b"x" * (4 * MAX_ANSWER_BYTES), {"Content-Length": "1000000000"})
+        return Reply(200, b"x" * (4 * MAX_RESPONSE_BYTES), {"Content-Length": "1000000000"})
 
     async with receiver(endless) as served:
         sent = await sent_to(webhook(served.url))
@@ -169,25 +174,25 @@ async def test_an_endless_answer_is_read_to_the_bound() -> None:
 
 
 async def test_an_answer_in_very_many_parts_is_not_read_to_its_end() -> None:
-    parts = b"".join(b"1\r\n%b\r\n" % b"x" for _ in range(MAX_ANSWER_BYTES))
+    parts = b"".join(b"1\r\n%b\r\n" % b"x" for _ in range(MAX_RESPONSE_BYTES))
 
     def dripping(_request: Received) -> Reply:
         return Reply(200, parts + b"0\r\n\r\n", {"Transfer-Encoding": "chunked"})
 
     async with receiver(dripping) as served, sender() as (client, _):
-        answer = await exchange(client, Call("POST", served.url))
+        answer = await send_request(client, OutboundRequest("POST", served.url))
 
-    assert answer.is_cut
-    assert len(answer.body) < MAX_ANSWER_BYTES // 8
+    assert answer.is_truncated
+    assert len(answer.body) < MAX_RESPONSE_BYTES // 8
 
 
 async def test_an_endpoint_that_does_not_answer_is_left_after_the_time_of_an_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http_requests, "TOTAL_S", 0.2)
+    monkeypatch.setattr(http_requests, "ATTEMPT_TIMEOUT_S", 0.2)
 
     async with receiver(lambda _request: None) as served:
-        with pytest.raises(Unreachable, match=r"no answer within 0\.2 s"):
+        with pytest.raises(EndpointUnreachable, match=r"no answer within 0\.2 s"):
             await sent_to(webhook(served.url))
 
 
@@ -196,7 +201,7 @@ async def test_no_log_line_or_error_shows_path_or_header(caplog: pytest.LogCaptu
 
     async with receiver(ok) as served:
         await sent_to(webhook(f"{served.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
-    with pytest.raises(Unreachable) as failed:
+    with pytest.raises(EndpointUnreachable) as failed:
         await sent_to(webhook(f"{served.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
 
     told = f"{caplog.text} {_chain(failed.value)}"
@@ -234,7 +239,7 @@ NOW = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
     ],
 )
 def test_retry_after_is_read_in_both_forms(text: str, seconds: float | None) -> None:
-    assert retry_after_s(text, NOW) == seconds
+    assert parse_retry_after(text, NOW) == seconds
 
 
 async def test_how_long_to_wait_comes_back_with_the_status() -> None:

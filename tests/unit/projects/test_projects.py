@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.projects.model import MAX_RULES, Rule, RuleKind, parse_rules
+from runlane.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 
 
 @pytest.mark.parametrize(
@@ -21,30 +21,30 @@ from runlane.projects.model import MAX_RULES, Rule, RuleKind, parse_rules
     ],
 )
 def test_rule_has_one_spelling(kind: RuleKind, said: str, kept: str) -> None:
-    assert parse_rules([Rule(kind, said)]) == ({"rules.0.value": Rule(kind, kept)}, {})
-    assert parse_rules([Rule(kind, kept)]) == ({"rules.0.value": Rule(kind, kept)}, {})
+    assert parse_rules([MembershipRule(kind, said)]) == ({"rules.0.value": MembershipRule(kind, kept)}, {})
+    assert parse_rules([MembershipRule(kind, kept)]) == ({"rules.0.value": MembershipRule(kind, kept)}, {})
 
 
 def test_everything_that_is_wrong_with_rules_is_said_at_once() -> None:
     wrong = [
-        Rule(RuleKind.DOMAIN, "not a name"),
-        Rule(RuleKind.DOMAIN, "192.0.2.1"),
-        Rule(RuleKind.CIDR, "192.0.2.1/24"),
-        Rule(RuleKind.CIDR, "example.com"),
-        Rule(RuleKind.TARGET, "example.com"),
-        Rule(RuleKind.TAG, "Not A Tag"),
-        Rule(RuleKind.PORT, "65536"),
-        Rule(RuleKind.PORT, "²"),
-        Rule(RuleKind.TECHNOLOGY, " "),
-        Rule(RuleKind.SEVERITY, "none"),
+        MembershipRule(RuleKind.DOMAIN, "not a name"),
+        MembershipRule(RuleKind.DOMAIN, "192.0.2.1"),
+        MembershipRule(RuleKind.CIDR, "192.0.2.1/24"),
+        MembershipRule(RuleKind.CIDR, "example.com"),
+        MembershipRule(RuleKind.TARGET, "example.com"),
+        MembershipRule(RuleKind.TAG, "Not A Tag"),
+        MembershipRule(RuleKind.PORT, "65536"),
+        MembershipRule(RuleKind.PORT, "²"),
+        MembershipRule(RuleKind.TECHNOLOGY, " "),
+        MembershipRule(RuleKind.SEVERITY, "none"),
     ]
 
-    kept, faults = parse_rules([Rule(RuleKind.TAG, "shop"), *wrong])
+    kept, faults = parse_rules([MembershipRule(RuleKind.TAG, "shop"), *wrong])
 
-    assert kept == {"rules.0.value": Rule(RuleKind.TAG, "shop")}
+    assert kept == {"rules.0.value": MembershipRule(RuleKind.TAG, "shop")}
     assert list(faults) == [f"rules.{number}.value" for number in range(1, len(wrong) + 1)]
 
 
 def test_project_has_at_least_one_rule_and_not_too_many() -> None:
     assert list(parse_rules([])[1]) == ["rules"]
-    assert list(parse_rules([Rule(RuleKind.PORT, "1")] * (MAX_RULES + 1))[1]) == ["rules"]
+    assert list(parse_rules([MembershipRule(RuleKind.PORT, "1")] * (MAX_RULES + 1))[1]) == ["rules"]

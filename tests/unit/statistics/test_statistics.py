@@ -7,7 +7,15 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.events import LEAVES, BusEvent, Envelope, Lane, is_subscribed
-from runlane.statistics.model import METRICS, READ, Cell, StatisticKind, choose, count, touched
+from runlane.statistics.model import (
+    METRICS,
+    PROJECTED_EVENTS,
+    CounterKey,
+    StatisticKind,
+    count_events,
+    find_affected,
+    select_metrics,
+)
 
 WORKSPACE = UUID(int=1)
 NOON = datetime(2026, 12, 1, 12, 0, tzinfo=UTC)
@@ -20,8 +28,8 @@ def event(name: str, at: datetime = NOON, **data: object) -> BusEvent:
 def test_everything_that_is_counted_is_an_event_that_the_lane_reads_and_that_has_a_producer_or_a_name() -> (
     None
 ):
-    assert set(LEAVES) >= READ
-    assert all(is_subscribed(Lane.PROJECTION, name) for name in READ)
+    assert set(LEAVES) >= PROJECTED_EVENTS
+    assert all(is_subscribed(Lane.PROJECTION, name) for name in PROJECTED_EVENTS)
 
 
 def test_events_count_on_their_own_day_in_utc() -> None:
@@ -29,26 +37,26 @@ def test_events_count_on_their_own_day_in_utc() -> None:
     events = [event("job.completed"), event("job.completed", NOON.astimezone(east)), event("job.failed")]
     events += [event("job.completed", NOON + timedelta(hours=12)), event("worker.joined")]
 
-    assert count(events) == {
-        Cell(WORKSPACE, date(2026, 12, 1), "jobs.completed"): 2,
-        Cell(WORKSPACE, date(2026, 12, 1), "jobs.failed"): 1,
-        Cell(WORKSPACE, date(2026, 12, 2), "jobs.completed"): 1,
+    assert count_events(events) == {
+        CounterKey(WORKSPACE, date(2026, 12, 1), "jobs.completed"): 2,
+        CounterKey(WORKSPACE, date(2026, 12, 1), "jobs.failed"): 1,
+        CounterKey(WORKSPACE, date(2026, 12, 2), "jobs.completed"): 1,
     }
 
 
 def test_findings_count_by_severity_and_one_without_is_refused() -> None:
-    (cell,) = count([event("vulnerability.detected", severity="high")])
+    (cell,) = count_events([event("vulnerability.detected", severity="high")])
 
     assert cell.metric == "findings.detected.high"
     assert METRICS[cell.metric] is StatisticKind.COUNTER
     for severity in (None, "urgent"):
         with pytest.raises(Invalid):
-            count([event("vulnerability.detected", severity=severity)])
+            count_events([event("vulnerability.detected", severity=severity)])
 
 
 def test_events_touch_targets_assets_and_runs_and_one_without_the_id_is_refused() -> None:
     target, asset, run = uuid4(), uuid4(), uuid4()
-    found = touched(
+    found = find_affected(
         [
             event("asset.discovered", target_id=str(target), asset_id=str(asset)),
             event("vulnerability.resolved", asset_id=str(asset)),
@@ -59,15 +67,15 @@ def test_events_touch_targets_assets_and_runs_and_one_without_the_id_is_refused(
 
     assert found == ({(WORKSPACE, target)}, {(WORKSPACE, asset)}, {(WORKSPACE, run)})
     with pytest.raises(Invalid):
-        touched([event("asset.port.opened", asset_id="none")])
+        find_affected([event("asset.port.opened", asset_id="none")])
 
 
 def test_metrics_are_chosen_by_name_or_beginning() -> None:
-    assert choose(["jobs.failed", "live.findings"]) == [
+    assert select_metrics(["jobs.failed", "live.findings"]) == [
         "jobs.failed", "live.findings.critical", "live.findings.high", "live.findings.info",
         "live.findings.low", "live.findings.medium",
     ]  # fmt: skip
-    assert choose([]) == sorted(METRICS)
+    assert select_metrics([]) == sorted(METRICS)
     for word in ("job", "jobs.", "", "jobs.failed.x"):
         with pytest.raises(Invalid):
-            choose([word])
+            select_metrics([word])

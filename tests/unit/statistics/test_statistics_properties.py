@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.events import BusEvent, Envelope
-from runlane.statistics.model import COUNTED, Cell, count, touched
+from runlane.statistics.model import EVENT_COUNTERS, CounterKey, count_events, find_affected
 from runlane.tools.vulnerabilities import Severity
 
 EVENTS = st.builds(
@@ -28,7 +28,7 @@ EVENTS = st.builds(
         datetime(2026, 12, 1, tzinfo=UTC) + timedelta(hours=hours),
     ),
     st.integers(0, 2**64),
-    st.sampled_from(sorted(COUNTED)),
+    st.sampled_from(sorted(EVENT_COUNTERS)),
     st.integers(1, 3),
     st.integers(0, 100),
     st.sampled_from(list(Severity)),
@@ -42,11 +42,11 @@ def test_neither_order_nor_portions_of_events_change_what_they_add_up_to(
     shuffled = random.sample(events, len(events))
     portions = [shuffled[start : start + portion] for start in range(0, len(shuffled), portion)]
 
-    added: Counter[Cell] = Counter()
+    added: Counter[CounterKey] = Counter()
     for each in portions:
-        added += count(each)
+        added += count_events(each)
 
-    assert added == count(events)
+    assert added == count_events(events)
     assert sum(added.values()) == len(events)
     for kind in range(3):
-        assert touched(events)[kind] == set().union(*(touched(each)[kind] for each in portions))
+        assert find_affected(events)[kind] == set().union(*(find_affected(each)[kind] for each in portions))
