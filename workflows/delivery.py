@@ -12,8 +12,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 
 with workflow.unsafe.imports_passed_through():
-    from activities.deliveries import DeliveryActivities
-    from activities.deliveries import SendRequest
+    from activities.deliveries import DeliveryActivities, SendRequest
     from runlane.core import names
 
 MAX_TURNS: Final = 200

@@ -13,7 +13,8 @@ import orjson
 
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
-from runlane.notifications.model import SEVERITY_ORDER, format_text, get_severity, matches_pattern
+from runlane.events.digests import SEVERITY_ORDER, get_severity
+from runlane.notifications.model import format_text, matches_pattern
 
 
 @dataclass(frozen=True, slots=True)

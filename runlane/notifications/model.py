@@ -8,22 +8,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, get_args
+from typing import Final
 from uuid import UUID
 
 from runlane.events import EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
-from runlane.events.payloads import FindingSeverity
-
-SEVERITY_ORDER: Final = tuple(Severity)
-"""Severities, the least first."""
+from runlane.events.digests import DIGEST_THRESHOLD, SEVERITY_ORDER
 
 DEFAULT_RULE: Final = "default"
 """Name of the rule that a workspace has from the start."""
-
-DIGEST_THRESHOLD: Final = 20
-"""A minute, of one recipient, type and run, that come one by one. Source: design, Event bridge."""
-
-DIGEST_WINDOW: Final = timedelta(minutes=1)
 
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest takes in what follows, until none has come for so long."""
@@ -36,8 +28,6 @@ MAX_DIGEST_AGE: Final = timedelta(hours=1)
 
 MAX_DIGEST_IDS: Final = 10
 """Events that a digest names; of the others it has the number."""
-
-_FINDINGS: Final = "vulnerability."
 _DETAILS: Final = ("name", "value", "url", "check_id", "step_id", "reason", "error")
 _MAX_DETAIL: Final = 200
 
@@ -116,15 +106,6 @@ def is_known_pattern(pattern: str) -> bool:
     return any(matches_pattern(name, pattern) and may_notify(name) for name in EVENT_POLICY)
 
 
-def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """How loud an event is: by its policy; a finding by its own severity."""
-    own = data.get("severity")
-    if event_type.startswith(_FINDINGS) and own in get_args(FindingSeverity):
-        return Severity(str(own))
-    policy = EVENT_POLICY.get(event_type)
-    return policy.severity if policy else Severity.NONE
-
-
 def is_own_dead_letter(event: BusEvent) -> bool:
     """Whether an event says that this lane gave one up: to tell that might fail alike, again and again."""
     envelope = event.envelope
@@ -157,13 +138,6 @@ def digest_key(event: BusEvent) -> str:
 def get_cause(event: BusEvent) -> str | None:
     """The act of one person that set this off in many places, if it was one."""
     return event.envelope.attributes.get("cause")
-
-
-def count_individual(events: int, recent: int, *, is_digest_open: bool, is_bulk: bool) -> int:
-    """How many of these events come one by one, of which `recent` like them did in the last minute."""
-    if is_digest_open or is_bulk:
-        return 0
-    return min(events, max(0, DIGEST_THRESHOLD - recent))
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:

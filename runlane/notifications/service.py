@@ -21,21 +21,23 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import notifications
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
 from runlane.events.delivery_payloads import NotificationPayload
+from runlane.events.digests import (
+    DIGEST_THRESHOLD,
+    DIGEST_WINDOW,
+    SEVERITY_ORDER,
+    count_individual,
+    get_severity,
+)
 from runlane.notifications.model import (
     BULK_DIGEST_IDLE,
     DIGEST_IDLE,
-    DIGEST_THRESHOLD,
-    DIGEST_WINDOW,
     MAX_DIGEST_AGE,
     MAX_DIGEST_IDS,
-    SEVERITY_ORDER,
     Audience,
     EventFacts,
-    count_individual,
     count_within_row_limit,
     digest_key,
     get_cause,
-    get_severity,
     is_own_dead_letter,
     select_recipients,
 )

@@ -16,11 +16,11 @@ from runlane.bus import outbox
 from runlane.bus.checkpoints import read_bus
 from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
+from runlane.events.digests import get_severity
 from runlane.integrations.model import is_deliverable, matches_filter
 from runlane.notifications.model import (
     Audience,
     EventFacts,
-    get_severity,
     is_own_dead_letter,
     may_notify,
     select_recipients,

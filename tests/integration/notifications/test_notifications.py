@@ -16,11 +16,12 @@ from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, BusEvent, Severity, envelope, payloads
+from runlane.events.digests import DIGEST_THRESHOLD
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.notifications import rules
 from runlane.notifications import service as notification_service
-from runlane.notifications.model import DIGEST_THRESHOLD, MAX_DIGEST_IDS, MuteScope, count_within_row_limit
+from runlane.notifications.model import MAX_DIGEST_IDS, MuteScope, count_within_row_limit
 from runlane.notifications.rules import NewMute, NewRule
 from runlane.settings import Settings
 from runlane.workspaces import api_keys

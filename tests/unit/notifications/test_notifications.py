@@ -6,17 +6,15 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.events import EVENT_POLICY, BusEvent, Envelope, Severity
+from runlane.events.digests import DIGEST_THRESHOLD, count_individual, get_severity
 from runlane.notifications.model import (
     DEFAULT_RULE,
-    DIGEST_THRESHOLD,
     Audience,
     EventFacts,
     MuteScope,
     RoutingRule,
-    count_individual,
     digest_key,
     format_text,
-    get_severity,
     is_known_pattern,
     is_own_dead_letter,
     may_notify,
