@@ -26,7 +26,7 @@ from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope, scrub_text
 from runlane.registry.definitions import trigger_queue
-from runlane.registry.definitions.trigger_queue import Finder
+from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
 from runlane.registry.inventory import merge
 from runlane.registry.inventory.observations import MergeJob, MergeSummary
@@ -236,8 +236,8 @@ class _Merge:
                 decisions += [_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
         return decisions
 
-    async def _announce(self, finder: Finder, envelopes: Sequence[Envelope]) -> None:
-        await trigger_queue.gather_found(self._conn, finder, envelopes)
+    async def _announce(self, finder: DiscoverySource, envelopes: Sequence[Envelope]) -> None:
+        await trigger_queue.queue_discovery_triggers(self._conn, finder, envelopes)
         await outbox.insert(self._conn, envelopes)
 
     def _of(self, attempt: Attempt) -> Found:
@@ -256,11 +256,11 @@ class _Merge:
         ]
 
 
-def _by_finder(attempts: Sequence[Attempt]) -> Mapping[Finder, list[Attempt]]:
+def _by_finder(attempts: Sequence[Attempt]) -> Mapping[DiscoverySource, list[Attempt]]:
     """Attempts by run and tool: nearly always one, since a run's workflow settles its own batches."""
-    groups: dict[Finder, list[Attempt]] = defaultdict(list)
+    groups: dict[DiscoverySource, list[Attempt]] = defaultdict(list)
     for attempt in attempts:
-        groups[Finder(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
+        groups[DiscoverySource(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
     return groups
 
 

@@ -192,15 +192,15 @@ class RunActivities:
     @activity.defn
     async def load_run(self, request: AdoptInput) -> RunView:
         """Starts or adopts a run from its rows; repeated before the first dispatch, it finds the same."""
-        owner = run_service.Owner(request.workflow_run_id, request.started_at)
+        owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
-            return _run_view(await run_service.load(conn, UUID(request.run_id), owner))
+            return _run_view(await run_service.adopt_run(conn, UUID(request.run_id), owner))
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
         """Reads a run again and which of this workflow's batches lost their worker; changes one flag."""
         async with self._transaction() as conn:
-            return _run_view(await run_service.resync(conn, UUID(ref.run_id), ref.workflow_id))
+            return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 
     @activity.defn
     async def open_step(self, ref: StepRef) -> None:
@@ -253,7 +253,7 @@ class RunActivities:
     async def cancel_run(self, ref: RunRef) -> None:
         """Cancels a run whose workflow was cancelled in Temporal; a closed run stays as it is."""
         async with self._transaction() as conn:
-            read = await run_service.resync(conn, UUID(ref.run_id), ref.workflow_id)
+            read = await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id)
             if not read.is_closed:
                 audit = AuditContext(reason="cancelled in Temporal")
                 await cancel.cancel_run(conn, read.workspace_id, read.run_id, audit)
@@ -307,7 +307,7 @@ class RunActivities:
             await shards.close_shard(conn, ref.workflow_id)
 
 
-def _run_view(read: run_service.RunRead) -> RunView:
+def _run_view(read: run_service.RunState) -> RunView:
     return RunView(
         run_id=str(read.run_id),
         workspace_id=str(read.workspace_id),

@@ -38,8 +38,8 @@ class FireActivities:
     @activity.defn
     async def decide_fire(self, request: FireRequest) -> FireAnswer:
         """Decides a fire. Harmless to repeat: the ledger has one row for it, and that one is answered."""
-        asked = firings.Fire(UUID(request.schedule_id), request.due_at, request.workflow_id)
+        asked = firings.DueFiring(UUID(request.schedule_id), request.due_at, request.workflow_id)
         async with translated(), self._pool.acquire() as conn, conn.transaction():
-            fired = await firings.fire(conn, asked)
+            fired = await firings.process_firing(conn, asked)
         run_id = str(fired.run_id) if fired.run_id is not None else ""
         return FireAnswer(str(fired.outcome or ""), run_id, fired.reason or "")

@@ -109,7 +109,7 @@ class SweepActivities:
             Part.LATE_DELIVERIES: partial(
                 self._pages, deliveries.find_overdue, deliveries.reschedule_senders
             ),
-            Part.MISSED_FIRES: partial(self._pages, firings.find_overdue, firings.note_missed),
+            Part.MISSED_FIRES: partial(self._pages, firings.find_overdue, firings.record_missed),
             Part.OLD_JOBS: partial(
                 self._pages,
                 partial(retention.find_old_jobs, days=keep.jobs_days),

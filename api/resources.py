@@ -9,7 +9,7 @@ from typing import Final
 from temporalio.client import Client
 
 from api.migration_check import MigrationCheck
-from api.runs.starter import Starter
+from api.runs.starter import RunStarter
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
 from api.worker.control import ControlHub
@@ -20,13 +20,13 @@ from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.transport import Transport
 from runlane.notifications.feeds import BusFeed, NotificationFeed
-from runlane.registry.runs.progress import Tallies
+from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.work import Registry
 from runlane.work.packages import load_registry
 from runlane.workspaces.api_keys import check_pepper
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10
@@ -48,11 +48,11 @@ class Resources:
     screenshots: Storage
     temporal: Client
     """Connects when first used: the API serves while Temporal is away."""
-    starter: Starter
+    starter: RunStarter
     control: ControlHub
     pepper: bytes
     keyring: Keyring
-    tallies: Tallies
+    tallies: JobCountCache
     tails: TailHub
     events: FeedHub
     notifications: FeedHub
@@ -87,7 +87,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         temporal = await Client.connect(
             settings.temporal_address, namespace=settings.temporal_namespace, lazy=True
         )
-        starter = Starter(temporal, pool, Limits(**settings.dispatch_limits))
+        starter = RunStarter(temporal, pool, DispatchLimits(**settings.dispatch_limits))
         stack.push_async_callback(starter.close)
         control = ControlHub(pool, grace_s=settings.worker_reconnect_grace_s)
         stack.push_async_callback(control.close)
@@ -111,7 +111,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             control,
             pepper,
             keyring,
-            Tallies(),
+            JobCountCache(),
             tails,
             events,
             notifications,

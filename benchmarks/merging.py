@@ -25,7 +25,7 @@ from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim
 from runlane.registry.jobs.dispatch import NextBatches, next_batches
 from runlane.registry.jobs.staging import Delivery, ObjectRef, StagedMember, stage
 from runlane.registry.lifecycle.states import Outcome
-from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.storage import Storage, StorageConfig, object_key
 from runlane.tools import Category
@@ -35,7 +35,7 @@ LONGEST_S: Final = 3_600
 PROCESS: Final = "results"
 HOST: Final = "big.lab.test"
 
-_OWNER: Final = Owner("bench", datetime(2026, 1, 1, tzinfo=UTC))
+_OWNER: Final = RunOwner("bench", datetime(2026, 1, 1, tzinfo=UTC))
 _PORTS: Final = 60_000
 
 _WORKER: Final = """
@@ -163,7 +163,7 @@ class _Host:
         await conn.execute(_SERVICE, target_id)
         definition = parse_definition({"name": "merging", "jobs": {"only": {"run": kind.tool}}})
         started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "merging"))
-        await load(conn, started.run_id, _OWNER)
+        await adopt_run(conn, started.run_id, _OWNER)
         call = NextBatches(
             run_id=started.run_id,
             workspace_id=workspace_id,

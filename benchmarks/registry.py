@@ -15,7 +15,7 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.seed import ensure_primary_assets
 from runlane.registry.runs.start import StartRun, start_run
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 from workflows.run import RunWorkflow
 from workflows.starters import RunToStart, start_run_workflow
 
@@ -79,8 +79,8 @@ async def measure(
     async with pool.acquire() as conn, conn.transaction():
         started = await start_run(conn, request)
         await conn.execute("UPDATE commands SET done_at = clock_timestamp() WHERE done_at IS NULL")
-    limits = Limits(**platform.settings.dispatch_limits)
-    limits.least_batch = load.batch
+    limits = DispatchLimits(**platform.settings.dispatch_limits)
+    limits.min_batch_size = load.batch
     run = RunToStart(started.run_id, platform.workspace_id, "bench", "bench")
     await start_run_workflow(client, run, limits)
     handle = client.get_workflow_handle_for(RunWorkflow.run, names.run_workflow_id(started.run_id))

@@ -21,7 +21,7 @@ from runlane.work.kinds import Lane
 from runlane.work.packages import load_registry
 from runlane.work.runner.executor import Host, Plan, Slots, Watch
 from runlane.worker import GRACE, connect_database, connect_temporal
-from workflows.starters import ask_for_pump
+from workflows.starters import request_poll
 
 log = structlog.get_logger(__name__)
 
@@ -53,7 +53,7 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
     async def ask(lane: str) -> None:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                await ask_for_pump(client, lane, queue)
+                await request_poll(client, lane, queue)
         except (RPCError, TimeoutError) as error:
             raise Unavailable("Temporal does not answer") from error
 

@@ -271,7 +271,7 @@ class Settings(BaseSettings):
 
     @property
     def dispatch_limits(self) -> dict[str, int]:
-        """Keyword arguments for `workflows.dispatcher.Limits`."""
+        """Keyword arguments for `workflows.dispatcher.DispatchLimits`."""
         return {
             "window": self.dispatch_max_in_flight,
             "budget": self.dispatch_max_per_workflow,

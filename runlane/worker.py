@@ -28,7 +28,7 @@ from runlane.integrations.transports.ssrf_guard import open_client
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from workflows.registration import WORKFLOWS
-from workflows.sweep_schedules import ensure_schedules, make_missing
+from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
 
 log = structlog.get_logger(__name__)
 ConnectedT = TypeVar("ConnectedT")
@@ -106,7 +106,7 @@ async def keep_schedules(settings: Settings) -> None:
     log.info("sweeps_scheduled")
     while True:
         await asyncio.sleep(SCHEDULES_LOOK_S)
-        await _until_there("temporal", lambda: make_missing(client))
+        await _until_there("temporal", lambda: create_missing_schedules(client))
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:

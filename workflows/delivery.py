@@ -15,11 +15,11 @@ with workflow.unsafe.imports_passed_through():
     from activities.deliveries import DeliveryActivities, SendRequest
     from runlane.core import names
 
-MAX_TURNS: Final = 200
+MAX_ITERATIONS: Final = 200
 """Turns of one execution."""
 
-TURN_LIMIT: Final = timedelta(minutes=2)
-HEARTBEAT: Final = timedelta(seconds=10)
+ACTIVITY_TIMEOUT: Final = timedelta(minutes=2)
+HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)
 RETRY: Final = RetryPolicy(
     initial_interval=timedelta(seconds=1), backoff_coefficient=2, maximum_interval=timedelta(seconds=30)
 )
@@ -39,28 +39,28 @@ class DeliverWorkflow:
 
     @workflow.init
     def __init__(self, request: DeliverInput) -> None:
-        self._is_called = True
+        self._nudged = True
 
     @workflow.run
     async def run(self, request: DeliverInput) -> int:
         """Answers how many attempts were made."""
-        attempts = turns = 0
-        while self._is_called:
-            if turns == MAX_TURNS:
+        attempts = iterations = 0
+        while self._nudged:
+            if iterations == MAX_ITERATIONS:
                 workflow.continue_as_new(request)
-            turns, self._is_called = turns + 1, False
-            answer = await workflow.execute_activity_method(
+            iterations, self._nudged = iterations + 1, False
+            result = await workflow.execute_activity_method(
                 DeliveryActivities.deliver,
                 SendRequest(request.integration_id),
                 task_queue=names.DELIVERY_QUEUE,
-                start_to_close_timeout=TURN_LIMIT,
-                heartbeat_timeout=HEARTBEAT,
+                start_to_close_timeout=ACTIVITY_TIMEOUT,
+                heartbeat_timeout=HEARTBEAT_TIMEOUT,
                 retry_policy=RETRY,
             )
-            attempts += answer.attempts
+            attempts += result.attempts
         return attempts
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
         """Asks for one more turn: something is due since the last one began."""
-        self._is_called = True
+        self._nudged = True

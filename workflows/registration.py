@@ -2,10 +2,10 @@
 
 from workflows.delivery import DeliverWorkflow
 from workflows.run import RunWorkflow
-from workflows.schedule_firing import ScheduleFire
+from workflows.schedule_firing import ScheduleFiringWorkflow
 from workflows.shard import StepShard
 from workflows.sweeps import SweepWorkflow
 from workflows.work_lane import WorkLane
 
-WORKFLOWS = [RunWorkflow, StepShard, SweepWorkflow, ScheduleFire, DeliverWorkflow, WorkLane]
+WORKFLOWS = [RunWorkflow, StepShard, SweepWorkflow, ScheduleFiringWorkflow, DeliverWorkflow, WorkLane]
 """What the core worker registers."""

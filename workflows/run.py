@@ -29,13 +29,13 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
     from runlane.registry.jobs.finalization import Ending
     from runlane.registry.lifecycle.states import RUNS, RunStatus, RunVerb, StepStatus
-    from runlane.registry.lifecycle.step_graph import Step, doomed_steps, ready_steps, run_verb
+    from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
     from workflows.shard import ShardInput, StepShard
 
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
-    from workflows.dispatcher import Dispatcher, Limits, RunIdentity
+    from workflows.dispatcher import Dispatcher, DispatchLimits, RunIdentity
 
 RUN_STATUS = SearchAttributeKey.for_keyword(names.SA_RUN_STATUS)
 TOOLS = SearchAttributeKey.for_keyword_list(names.SA_TOOLS)
@@ -47,7 +47,7 @@ class RunInput:
 
     run_id: str
     workspace_id: str
-    limits: Limits = field(default_factory=Limits)
+    limits: DispatchLimits = field(default_factory=DispatchLimits)
 
 
 @dataclass
@@ -77,13 +77,13 @@ class RunWorkflow:
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
         """Runs the steps to the end of the run; cancelled, it cancels the rows first."""
-        self._settling = asyncio.create_task(self._dispatcher.settle_forever())
+        self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         try:
             await self._load()
             while not self._is_closed:
-                await self._turn()
+                await self._iterate()
         except asyncio.CancelledError:
-            await self._cancel_rows()
+            await self._cancel_run()
             await self._stop()
             raise
         await self._stop()
@@ -96,16 +96,16 @@ class RunWorkflow:
         self._nudged = True
         self._dispatcher.changed = True
 
-    async def _turn(self) -> None:
+    async def _iterate(self) -> None:
         if self._nudged:
             await self._resync()
             if self._is_closed:
                 return
         has_unadmitted = await self._admit()
-        work = await self._dispatcher.pump(self._running())
+        work = await self._dispatcher.dispatch(self._running())
         if work.is_superseded:
             # this workflow was reset to an earlier point: it drives the run again, from the rows of now
-            self._dispatcher.forget()
+            self._dispatcher.reset()
             self._shards.clear()
             await self._load()
             return
@@ -121,9 +121,9 @@ class RunWorkflow:
         info = workflow.info()
         adopt = AdoptInput(self._request.run_id, info.run_id, info.workflow_start_time)
         view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.load_run, adopt, summary="Load run state", **policies.ROWS
+            RunActivities.load_run, adopt, summary="Load run state", **policies.TRANSACTION
         )
-        self._see(view)
+        self._apply_state(view)
         self._dispatcher.abandon(view.orphans, Ending.RELEASED)
         tools = sorted({step.tool_id for step in view.steps})
         workflow.upsert_search_attributes([TOOLS.value_set(tools), RUN_STATUS.value_set(view.status)])
@@ -131,13 +131,13 @@ class RunWorkflow:
     async def _resync(self) -> None:
         self._nudged = False
         view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.resync_run, self._ref(), summary="Reload run state", **policies.ROWS
+            RunActivities.resync_run, self._ref(), summary="Reload run state", **policies.TRANSACTION
         )
-        self._see(view)
+        self._apply_state(view)
         self._dispatcher.abandon(view.orphans, Ending.LOST)
-        self._dispatcher.settle_early(view.slow)
+        self._dispatcher.finalize_partial(view.slow)
 
-    def _see(self, view: RunView) -> None:
+    def _apply_state(self, view: RunView) -> None:
         self._steps = {step.step_id: step for step in view.steps}
         self._status = view.status
         self._is_closed = view.is_closed
@@ -160,7 +160,7 @@ class RunWorkflow:
                 RunActivities.admit_chunk,
                 StepRef(self._request.run_id, step_id),
                 summary=f"Create jobs for step {step_id}",
-                **policies.ROWS,
+                **policies.TRANSACTION,
             )
             self._steps[step_id] = replace(step, is_admitted=admitted.is_done)
             if not admitted.is_done and workflow.patched("admit-aside"):
@@ -177,12 +177,12 @@ class RunWorkflow:
             StepRef(self._request.run_id, step_id),
             start_to_close_timeout=policies.ADMIT_START_TO_CLOSE,
             heartbeat_timeout=policies.ADMIT_HEARTBEAT,
-            retry_policy=policies.ROWS["retry_policy"],
+            retry_policy=policies.TRANSACTION["retry_policy"],
             summary=f"Create remaining jobs for step {step_id}",
         )
-        handle.add_done_callback(partial(self._land_admitted, step_id))
+        handle.add_done_callback(partial(self._on_admitted, step_id))
 
-    def _land_admitted(self, step_id: str, ended: asyncio.Task[AdmittedChunk]) -> None:
+    def _on_admitted(self, step_id: str, ended: asyncio.Task[AdmittedChunk]) -> None:
         self._admitting.discard(step_id)
         if not ended.cancelled() and ended.exception() is None:
             step = self._steps[step_id]
@@ -198,37 +198,37 @@ class RunWorkflow:
                 RunActivities.close_step,
                 StepRef(self._request.run_id, step_id),
                 summary=f"Finish step {step_id}",
-                **policies.ROWS,
+                **policies.TRANSACTION,
             )
             self._set_status(step_id, StepStatus(status))
-        moved = await self._move_graph()
+        moved = await self._advance_graph()
         return bool(finished) or moved
 
-    async def _move_graph(self) -> bool:
+    async def _advance_graph(self) -> bool:
         steps = list(self._steps.values())
-        doomed = doomed_steps(steps)
-        if doomed:
-            await self._skip([step.step_id for step in doomed])
+        unreachable = unreachable_steps(steps)
+        if unreachable:
+            await self._skip([step.step_id for step in unreachable])
         ready = ready_steps(list(self._steps.values()))
         for step in ready:
             await workflow.execute_local_activity_method(
                 RunActivities.open_step,
                 StepRef(self._request.run_id, step.step_id),
                 summary=f"Start step {step.step_id}",
-                **policies.ROWS,
+                **policies.TRANSACTION,
             )
             self._set_status(step.step_id, StepStatus.RUNNING)
-        verb = run_verb(list(self._steps.values()))
+        verb = decide_run_end(list(self._steps.values()))
         if verb is not None and self._dispatcher.is_idle and not self._shards:
             await self._close(verb)
-        return bool(doomed or ready or self._is_closed)
+        return bool(unreachable or ready or self._is_closed)
 
     async def _skip(self, step_ids: list[str]) -> None:
         await workflow.execute_local_activity_method(
             RunActivities.skip_steps,
             SkipInput(self._request.run_id, step_ids),
             summary=f"Skip steps: {', '.join(step_ids)}",
-            **policies.ROWS,
+            **policies.TRANSACTION,
         )
         for step_id in step_ids:
             self._set_status(step_id, StepStatus.SKIPPED)
@@ -238,7 +238,7 @@ class RunWorkflow:
             RunActivities.close_run,
             CloseInput(self._request.run_id, verb),
             summary="Finish run",
-            **policies.ROWS,
+            **policies.TRANSACTION,
         )
         # not while jobs of a cancelled step are left: whoever cancels them will nudge
         self._is_closed = RunStatus(self._status) in RUNS.terminal
@@ -256,7 +256,7 @@ class RunWorkflow:
                     RunActivities.open_shards,
                     OpenShardsInput(self._request.run_id, item.step_id, self._request.limits.open_shards),
                     summary=f"Start shards for step {item.step_id}",
-                    **policies.ROWS,
+                    **policies.TRANSACTION,
                 )
                 for number in numbers:
                     await self._start_shard(item.step_id, number)
@@ -274,21 +274,21 @@ class RunWorkflow:
             parent_close_policy=workflow.ParentClosePolicy.TERMINATE,
             static_summary=f"shard {number} of {step_id}",
         )
-        handle.add_done_callback(lambda _: self._land_shard(workflow_id))
+        handle.add_done_callback(lambda _: self._on_shard_done(workflow_id))
 
-    def _land_shard(self, workflow_id: str) -> None:
+    def _on_shard_done(self, workflow_id: str) -> None:
         asyncio.create_task(self._close_shard(workflow_id))  # noqa: RUF006  # its end wakes the main loop
 
     async def _close_shard(self, workflow_id: str) -> None:
         await workflow.execute_local_activity_method(
-            RunActivities.close_shard, ShardRef(workflow_id), summary="Finish shard", **policies.ROWS
+            RunActivities.close_shard, ShardRef(workflow_id), summary="Finish shard", **policies.TRANSACTION
         )
         self._shards.discard(workflow_id)
         self._dispatcher.changed = True
 
-    async def _cancel_rows(self) -> None:
+    async def _cancel_run(self) -> None:
         await workflow.execute_local_activity_method(
-            RunActivities.cancel_run, self._ref(), summary="Cancel run", **policies.ROWS
+            RunActivities.cancel_run, self._ref(), summary="Cancel run", **policies.TRANSACTION
         )
 
     async def _stop(self) -> None:

@@ -15,21 +15,21 @@ from temporalio.common import SearchAttributeKey
 with workflow.unsafe.imports_passed_through():
     from activities.schedules import FireActivities, FireAnswer, FireRequest
     from runlane.core import names
-    from runlane.registry.automation.schedule_spec import FireOutcome
+    from runlane.registry.automation.schedule_spec import FiringOutcome
 
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
-    from workflows.policies import ROWS
+    from workflows.policies import TRANSACTION
 
-NOMINAL: Final = SearchAttributeKey.for_datetime("TemporalScheduledStartTime")
+SCHEDULED_TIME: Final = SearchAttributeKey.for_datetime("TemporalScheduledStartTime")
 """Temporal's own: the time that the schedule says, before any jitter or catching up."""
 
-LOOK: Final = timedelta(minutes=10)
+RECHECK_INTERVAL: Final = timedelta(minutes=10)
 """A fire that waits looks so often, should nobody call."""
 
 
 @dataclass
-class FireInput:
+class FiringInput:
     """Which schedule. `due_at` of a fire that has waited for long."""
 
     schedule_id: str
@@ -37,36 +37,36 @@ class FireInput:
 
 
 @workflow.defn(name=names.SCHEDULE_FIRING_WORKFLOW)
-class ScheduleFire:
+class ScheduleFiringWorkflow:
     """Does one fire."""
 
     @workflow.init
-    def __init__(self, request: FireInput) -> None:
-        self._is_called = True
+    def __init__(self, request: FiringInput) -> None:
+        self._nudged = True
 
     @workflow.run
-    async def run(self, request: FireInput) -> FireAnswer:
+    async def run(self, request: FiringInput) -> FireAnswer:
         """Answers what became of the fire, once that is final."""
-        due_at = request.due_at or _nominal()
-        asked = FireRequest(request.schedule_id, due_at, workflow.info().workflow_id)
+        due_at = request.due_at or _scheduled_time()
+        firing = FireRequest(request.schedule_id, due_at, workflow.info().workflow_id)
         while True:
-            self._is_called = False
-            answer: FireAnswer = await workflow.execute_local_activity_method(
-                FireActivities.decide_fire, asked, **ROWS
+            self._nudged = False
+            result: FireAnswer = await workflow.execute_local_activity_method(
+                FireActivities.decide_fire, firing, **TRANSACTION
             )
-            workflow.set_current_details(answer.outcome)
-            if answer.outcome != FireOutcome.BUFFERED:
-                return answer
+            workflow.set_current_details(result.outcome)
+            if result.outcome != FiringOutcome.BUFFERED:
+                return result
             with suppress(asyncio.TimeoutError):
-                await workflow.wait_condition(lambda: self._is_called, timeout=LOOK)
+                await workflow.wait_condition(lambda: self._nudged, timeout=RECHECK_INTERVAL)
             if workflow.info().is_continue_as_new_suggested():
-                workflow.continue_as_new(FireInput(request.schedule_id, due_at))
+                workflow.continue_as_new(FiringInput(request.schedule_id, due_at))
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
         """Asks to look at the rows: what the fire waits for has ended."""
-        self._is_called = True
+        self._nudged = True
 
 
-def _nominal() -> datetime:
-    return workflow.info().typed_search_attributes.get(NOMINAL) or workflow.info().start_time
+def _scheduled_time() -> datetime:
+    return workflow.info().typed_search_attributes.get(SCHEDULED_TIME) or workflow.info().start_time

@@ -30,53 +30,53 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
-from runlane.registry.automation.schedule_spec import Timing, timing_of
-from runlane.registry.automation.schedules import Plan
-from workflows.schedule_firing import FireInput, ScheduleFire
+from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing
+from runlane.registry.automation.schedules import DesiredSchedule
+from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
 from workflows.starters import WORKSPACE
 
-PAUSED: Final = "paused by its workspace"
+PAUSE_NOTE: Final = "paused by its workspace"
 """Note of a pause that a row says. One with another note is an operator's, and stays."""
 
 
-async def tell_schedule(client: Client, plan: Plan) -> None:
+async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
     """Makes, updates or deletes a schedule, so that it is as planned; a pause set in Temporal itself stays.
 
     Raises:
         temporalio.service.RPCError: Temporal does not answer or refuses.
     """
-    schedule_id = names.schedule_id(plan.schedule_id)
-    if plan.spec is None:
+    schedule_id = names.schedule_id(desired.schedule_id)
+    if desired.spec is None:
         try:
             await client.get_schedule_handle(schedule_id).delete()
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
         return
-    wanted = schedule_of(plan, timing_of(plan.spec, plan.schedule_id))
-    of_workspace = TypedSearchAttributes([SearchAttributePair(WORKSPACE, str(plan.workspace_id))])
+    schedule = build_schedule(desired, parse_timing(desired.spec, desired.schedule_id))
+    attributes = TypedSearchAttributes([SearchAttributePair(WORKSPACE, str(desired.workspace_id))])
     with suppress(ScheduleAlreadyRunningError):
-        await client.create_schedule(schedule_id, wanted, search_attributes=of_workspace)
+        await client.create_schedule(schedule_id, schedule, search_attributes=attributes)
         return
 
-    def update(found: ScheduleUpdateInput) -> ScheduleUpdate:
-        state = _state(found.description.schedule.state, is_paused=plan.is_paused)
-        return ScheduleUpdate(schedule=replace(wanted, state=state))
+    def update(current: ScheduleUpdateInput) -> ScheduleUpdate:
+        state = _state(current.description.schedule.state, is_paused=desired.is_paused)
+        return ScheduleUpdate(schedule=replace(schedule, state=state))
 
     await client.get_schedule_handle(schedule_id).update(update)
 
 
-async def start_fire(client: Client, workflow_id: str, fire: Mapping[str, object]) -> None:
+async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
     """Starts the workflow of a fire that a person wanted and that waits; one that runs is found.
 
     Raises:
         temporalio.service.RPCError: Temporal does not answer or refuses.
     """
-    due_at = datetime.fromisoformat(str(fire["due_at"]))
+    due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
-            ScheduleFire.run,
-            FireInput(str(fire["schedule"]), due_at),
+            ScheduleFiringWorkflow.run,
+            FiringInput(str(payload["schedule"]), due_at),
             id=workflow_id,
             task_queue=names.CORE_QUEUE,
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
@@ -84,30 +84,30 @@ async def start_fire(client: Client, workflow_id: str, fire: Mapping[str, object
         )
 
 
-def schedule_of(plan: Plan, timing: Timing) -> Schedule:
+def build_schedule(desired: DesiredSchedule, timing: ScheduleTiming) -> Schedule:
     """What the schedule of a row should be in Temporal."""
     return Schedule(
         action=ScheduleActionStartWorkflow(
-            ScheduleFire.run,
-            FireInput(str(plan.schedule_id)),
-            id=names.firing_workflow_id(plan.schedule_id),
+            ScheduleFiringWorkflow.run,
+            FiringInput(str(desired.schedule_id)),
+            id=names.firing_workflow_id(desired.schedule_id),
             task_queue=names.CORE_QUEUE,
             static_summary="fire of a schedule",
             typed_search_attributes=TypedSearchAttributes(
-                [SearchAttributePair(WORKSPACE, str(plan.workspace_id))]
+                [SearchAttributePair(WORKSPACE, str(desired.workspace_id))]
             ),
         ),
-        spec=spec_of(timing),
+        spec=build_spec(timing),
         policy=SchedulePolicy(
             overlap=ScheduleOverlapPolicy.ALLOW_ALL,
             catchup_window=timedelta(seconds=timing.catch_up_s),
             pause_on_failure=False,
         ),
-        state=_state(ScheduleState(), is_paused=plan.is_paused),
+        state=_state(ScheduleState(), is_paused=desired.is_paused),
     )
 
 
-def spec_of(timing: Timing) -> ScheduleSpec:
+def build_spec(timing: ScheduleTiming) -> ScheduleSpec:
     """The times of a schedule as Temporal says them."""
     calendar = timing.calendar
     calendars = []
@@ -136,9 +136,9 @@ def _ranges(values: tuple[int, ...]) -> list[ScheduleRange]:
     return [ScheduleRange(value) for value in values]
 
 
-def _state(found: ScheduleState, *, is_paused: bool) -> ScheduleState:
-    if is_paused and not found.paused:
-        return replace(found, paused=True, note=PAUSED)
-    if not is_paused and found.paused and found.note == PAUSED:
-        return replace(found, paused=False, note=None)
-    return found
+def _state(current: ScheduleState, *, is_paused: bool) -> ScheduleState:
+    if is_paused and not current.paused:
+        return replace(current, paused=True, note=PAUSE_NOTE)
+    if not is_paused and current.paused and current.note == PAUSE_NOTE:
+        return replace(current, paused=False, note=None)
+    return current

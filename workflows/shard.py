@@ -17,7 +17,7 @@ with workflow.unsafe.imports_passed_through():
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
-    from workflows.dispatcher import Dispatcher, Limits, RunIdentity
+    from workflows.dispatcher import Dispatcher, DispatchLimits, RunIdentity
 
 
 @dataclass
@@ -27,7 +27,7 @@ class ShardInput:
     run: RunIdentity
     step_id: str
     number: int
-    limits: Limits = field(default_factory=Limits)
+    limits: DispatchLimits = field(default_factory=DispatchLimits)
 
 
 @dataclass
@@ -51,8 +51,8 @@ class StepShard:
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
         """Dispatches the step's jobs; answers how much of the budget it used."""
-        self._settling = asyncio.create_task(self._dispatcher.settle_forever())
-        while not await self._turn():
+        self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
+        while not await self._iterate():
             pass
         if self._is_closed:
             await self._dispatcher.stop()
@@ -64,10 +64,10 @@ class StepShard:
         self._nudged = True
         self._dispatcher.changed = True
 
-    async def _turn(self) -> bool:
+    async def _iterate(self) -> bool:
         if self._nudged:
             await self._resync()
-        work = await self._dispatcher.pump([self._request.step_id])
+        work = await self._dispatcher.dispatch([self._request.step_id])
         if work.is_closed or work.is_superseded or self._is_closed:
             self._is_closed = True
             return True
@@ -81,8 +81,8 @@ class StepShard:
         self._nudged = False
         ref = RunRef(self._request.run.run_id, workflow.info().workflow_id)
         view = await workflow.execute_local_activity_method(
-            RunActivities.resync_run, ref, summary="Reload run state", **policies.ROWS
+            RunActivities.resync_run, ref, summary="Reload run state", **policies.TRANSACTION
         )
         self._is_closed = view.is_closed
         self._dispatcher.abandon(view.orphans, Ending.LOST)
-        self._dispatcher.settle_early(view.slow)
+        self._dispatcher.finalize_partial(view.slow)

@@ -20,7 +20,7 @@ from temporalio.common import (
 
 from runlane.core import names
 from workflows.delivery import DeliverInput, DeliverWorkflow
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 from workflows.run import RUN_STATUS, RunInput, RunWorkflow
 from workflows.work_lane import WorkLane, WorkLaneInput
 
@@ -38,7 +38,7 @@ class RunToStart:
     kind: str
 
 
-async def start_run_workflow(client: Client, run: RunToStart, limits: Limits) -> None:
+async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLimits) -> None:
     """Starts the run's workflow, or finds it running: a second call does nothing.
 
     A run that has ended may be started again; its workflow reads the rows and returns at once.
@@ -84,7 +84,7 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
     )
 
 
-async def ask_for_pump(client: Client, lane: str, queue: str) -> None:
+async def request_poll(client: Client, lane: str, queue: str) -> None:
     """Has a pump run on the worker of a queue, by the workflow of the lane or by a new one. Repeatable.
 
     Raises:

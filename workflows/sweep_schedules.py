@@ -29,11 +29,11 @@ from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
 JITTER: Final = timedelta(minutes=10)
 """By how much daily sweeps are spread."""
 
-LONGEST: Final = timedelta(hours=2)
+EXECUTION_TIMEOUT: Final = timedelta(hours=2)
 """A sweep that takes longer goes on by the next one."""
 
-BEGINS_WITHIN_S: Final = 60.0
-LOOK_S: Final = 0.1
+START_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class SweepState:
     """A sweep as its schedule has it. `last`: workflow id of the newest sweep that was started."""
 
     sweep: Sweep
-    is_there: bool
+    exists: bool
     is_paused: bool = False
     note: str = ""
     last: str = ""
@@ -59,7 +59,7 @@ async def ensure_schedules(client: Client) -> None:
         await _ensure(client, sweep)
 
 
-async def make_missing(client: Client) -> None:
+async def create_missing_schedules(client: Client) -> None:
     """Makes the schedules that are missing, and leaves the others as they are.
 
     Raises:
@@ -67,7 +67,7 @@ async def make_missing(client: Client) -> None:
     """
     for sweep in SWEEPS.values():
         with suppress(ScheduleAlreadyRunningError):
-            await client.create_schedule(names.sweep_schedule_id(sweep.name), schedule_of(sweep))
+            await client.create_schedule(names.sweep_schedule_id(sweep.name), build_schedule(sweep))
 
 
 async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
@@ -80,14 +80,14 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
         found = await client.get_schedule_handle(names.sweep_schedule_id(sweep.name)).describe()
     except RPCError as error:
         if error.status is RPCStatusCode.NOT_FOUND:
-            return SweepState(sweep, is_there=False)
+            return SweepState(sweep, exists=False)
         raise
     state, info = found.schedule.state, found.info
     last = info.recent_actions[-1] if info.recent_actions else None
     started = last.action if last is not None else None
     return SweepState(
         sweep,
-        is_there=True,
+        exists=True,
         is_paused=state.paused,
         note=state.note or "",
         last=started.workflow_id if isinstance(started, ScheduleActionExecutionStartWorkflow) else "",
@@ -108,16 +108,16 @@ async def run_now(client: Client, sweep: Sweep) -> str:
     handle = client.get_schedule_handle(names.sweep_schedule_id(sweep.name))
     before = (await handle.describe()).info.num_actions
     await handle.trigger(overlap=ScheduleOverlapPolicy.BUFFER_ONE)
-    async with asyncio.timeout(BEGINS_WITHIN_S):
+    async with asyncio.timeout(START_TIMEOUT_S):
         while True:
             info = (await handle.describe()).info
             action = info.recent_actions[-1].action if info.recent_actions else None
             if info.num_actions > before and isinstance(action, ScheduleActionExecutionStartWorkflow):
                 return action.workflow_id
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def result_of(client: Client, workflow_id: str) -> SweepResult:
+async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
     """Waits for the end of a sweep; answers what it did.
 
     Raises:
@@ -144,7 +144,7 @@ async def has_failed(client: Client, state: SweepState) -> bool:
     return described.status not in (WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED)
 
 
-async def newest_result(client: Client, state: SweepState) -> SweepResult | None:
+async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
     """What the newest sweep did; None while it runs, if it failed, or if Temporal has forgotten it.
 
     Raises:
@@ -161,7 +161,7 @@ async def newest_result(client: Client, state: SweepState) -> SweepResult | None
         raise
 
 
-def schedule_of(sweep: Sweep) -> Schedule:
+def build_schedule(sweep: Sweep) -> Schedule:
     """What the schedule of a sweep should be.
 
     One at a time: two sweeps would do each other's work. After an outage one is made up for, not all that
@@ -173,7 +173,7 @@ def schedule_of(sweep: Sweep) -> Schedule:
             SweepInput(sweep.name, [str(part) for part in sweep.parts]),
             id=names.sweep_schedule_id(sweep.name),
             task_queue=names.CORE_QUEUE,
-            execution_timeout=LONGEST,
+            execution_timeout=EXECUTION_TIMEOUT,
             static_summary=f"sweep: {sweep.sentence}",
         ),
         spec=ScheduleSpec(
@@ -187,13 +187,13 @@ def schedule_of(sweep: Sweep) -> Schedule:
 
 
 async def _ensure(client: Client, sweep: Sweep) -> None:
-    wanted = schedule_of(sweep)
+    schedule = build_schedule(sweep)
     schedule_id = names.sweep_schedule_id(sweep.name)
 
     def update(found: ScheduleUpdateInput) -> ScheduleUpdate:
-        return ScheduleUpdate(schedule=replace(wanted, state=found.description.schedule.state))
+        return ScheduleUpdate(schedule=replace(schedule, state=found.description.schedule.state))
 
     try:
-        await client.create_schedule(schedule_id, wanted)
+        await client.create_schedule(schedule_id, schedule)
     except ScheduleAlreadyRunningError:
         await client.get_schedule_handle(schedule_id).update(update)

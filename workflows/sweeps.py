@@ -16,11 +16,11 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
     from runlane.maintenance.model import Report
 
-MAX_TURNS: Final = 500
+MAX_ITERATIONS: Final = 500
 """Turns of one part: what is left then is for the next sweep, and the history stays small."""
 
-TURN_LIMIT: Final = timedelta(minutes=10)
-HEARTBEAT: Final = timedelta(seconds=30)
+ACTIVITY_TIMEOUT: Final = timedelta(minutes=10)
+HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coefficient=2, maximum_attempts=3)
 """A server that is away for longer is met by the next sweep."""
 
@@ -40,7 +40,7 @@ class PartReport:
     examined: int = 0
     changed: int = 0
     failed: int = 0
-    turns: int = 0
+    iterations: int = 0
     error: str = ""
 
 
@@ -72,37 +72,37 @@ class SweepWorkflow:
                     raise
                 self._result.parts[part].error = str(error.cause or error)[:500]
             self._show()
-        broken = {part: report.error for part, report in self._result.parts.items() if report.error}
-        if broken:
-            said = "; ".join(f"{part}: {error}" for part, error in broken.items())
-            raise ApplicationError(said, self._result, type="sweep.incomplete", non_retryable=True)
+        errors = {part: report.error for part, report in self._result.parts.items() if report.error}
+        if errors:
+            message = "; ".join(f"{part}: {error}" for part, error in errors.items())
+            raise ApplicationError(message, self._result, type="sweep.incomplete", non_retryable=True)
         return self._result
 
     async def _sweep(self, part: str) -> None:
         report = self._result.parts[part]
-        turn = SweepTurn(part)
-        while report.turns < MAX_TURNS:
-            answer: SweepAnswer = await workflow.execute_activity_method(
+        request = SweepTurn(part)
+        while report.iterations < MAX_ITERATIONS:
+            result: SweepAnswer = await workflow.execute_activity_method(
                 SweepActivities.sweep,
-                turn,
+                request,
                 task_queue=names.SWEEP_QUEUE,
-                start_to_close_timeout=TURN_LIMIT,
-                heartbeat_timeout=HEARTBEAT,
+                start_to_close_timeout=ACTIVITY_TIMEOUT,
+                heartbeat_timeout=HEARTBEAT_TIMEOUT,
                 retry_policy=RETRY,
-                summary=f"{part}, turn {report.turns + 1}",
+                summary=f"{part}, turn {report.iterations + 1}",
             )
-            report.turns += 1
+            report.iterations += 1
             done = Report(report.examined, report.changed, report.failed)
-            done += Report(answer.examined, answer.changed, answer.failed)
+            done += Report(result.examined, result.changed, result.failed)
             report.examined, report.changed, report.failed = done.examined, done.changed, done.failed
-            if not answer.cursor:
+            if not result.cursor:
                 return
-            turn = SweepTurn(part, answer.cursor)
+            request = SweepTurn(part, result.cursor)
             self._show()
 
     def _show(self) -> None:
         rows = "\n".join(
-            f"| {name} | {each.examined} | {each.changed} | {each.failed} |"
-            for name, each in self._result.parts.items()
+            f"| {name} | {report.examined} | {report.changed} | {report.failed} |"
+            for name, report in self._result.parts.items()
         )
         workflow.set_current_details(f"| part | examined | changed | failed |\n|-|-|-|-|\n{rows}")

@@ -35,15 +35,15 @@ async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> Connect
     A workspace's connector runs only on its own workers, and only where the host's operator has allowed the
     image digest. Platform connectors are available to every workspace.
     """
-    wanted = connectors.NewConnector(access.workspace_id, _manifest(body))
-    row = await connectors.add_connector(access.conn, wanted, access.act(body.reason))
+    request = connectors.NewConnector(access.workspace_id, _manifest(body))
+    row = await connectors.save_connector(access.conn, request, access.act(body.reason))
     return ConnectorChanged.model_validate(row)
 
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
 async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
     """Shows the connector that steps of the workspace mean by a name."""
-    row = await connectors.show_connector(access.conn, access.workspace_id, slug)
+    row = await connectors.get_connector(access.conn, access.workspace_id, slug)
     return Connector.model_validate(row)
 
 
@@ -56,7 +56,7 @@ async def disable_connector(
 ) -> ConnectorChanged:
     """Disable a connector. Running jobs finish, and no new ones start."""
     audit = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, audit, enabled=False)
+    row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=False)
     return ConnectorChanged.model_validate(row)
 
 
@@ -69,7 +69,7 @@ async def enable_connector(
 ) -> ConnectorChanged:
     """Enable a connector, so that its pending jobs can start."""
     audit = access.act(reason_of(body))
-    row = await connectors.switch_connector(access.conn, access.workspace_id, slug, audit, enabled=True)
+    row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=True)
     return ConnectorChanged.model_validate(row)
 
 

@@ -67,8 +67,8 @@ ProfileId = Annotated[UUID, Path(description="id of a profile")]
 @router.put("/config-profiles", responses=problems(Conflict))
 async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
     """Saves options under a tool and a name; runs that have begun keep what they began with."""
-    wanted = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
-    row = await profiles.save_profile(access.conn, wanted, access.act(body.reason))
+    request = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
+    row = await profiles.save_profile(access.conn, request, access.act(body.reason))
     return Profile.model_validate(row)
 
 

@@ -33,7 +33,7 @@ async def create_exclusion(access: WriteRuns, body: NewExclusion) -> ExclusionSe
     """
     about = (body.target_id, body.network)
     wanted = exclusions.NewExclusion(access.workspace_id, body.kind, body.value, *about)
-    row = await exclusions.add_exclusion(access.conn, wanted, access.act(body.reason))
+    row = await exclusions.create_exclusion(access.conn, wanted, access.act(body.reason))
     return ExclusionSet.model_validate(row)
 
 
@@ -48,7 +48,7 @@ async def delete_exclusion(
 ) -> Exclusion:
     """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
     audit = access.act(reason)
-    row = await exclusions.remove_exclusion(access.conn, access.workspace_id, exclusion_id, audit)
+    row = await exclusions.delete_exclusion(access.conn, access.workspace_id, exclusion_id, audit)
     return Exclusion.model_validate(row)
 
 
@@ -57,5 +57,5 @@ async def create_platform_exclusion(access: ForPlatform, body: NewPlatformExclus
     """Excludes something in every workspace, as above. Needs a platform key."""
     wanted = exclusions.NewExclusion(None, body.kind, body.value)
     return ExclusionSet.model_validate(
-        await exclusions.add_exclusion(access.conn, wanted, access.act(body.reason))
+        await exclusions.create_exclusion(access.conn, wanted, access.act(body.reason))
     )

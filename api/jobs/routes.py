@@ -20,33 +20,39 @@ from api.dependencies import (
 )
 from api.jobs.schemas import (
     AttemptDetail,
+    BacklogEntry,
     CancelJobs,
     Job,
     JobCancelled,
     JobDetail,
+    JobDiagnosis,
     JobErrorDetail,
     JobQuery,
-    JobWhy,
     Operation,
     RerunJob,
     ResultQuery,
-    RunWhy,
-    WaitingHead,
-    WhyQuery,
+    RunDiagnosis,
+    StepQuery,
 )
 from api.openapi import binary_response
 from api.problems import problems
 from api.runs.reruns import Reruns
-from api.runs.schemas import NewPriority, Prioritised, Rerun
+from api.runs.schemas import NewPriority, PriorityChanged, Rerun
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import Answer
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import bulk, cancel, priority, queries, rerun
-from runlane.registry.runs.attempts import KeptResult, attempts_of_job, errors_of_job, gone, kept_result
-from runlane.registry.runs.bulk import Which
-from runlane.registry.runs.explain import heads, why_job, why_run
+from runlane.registry.runs.attempts import (
+    StoredResult,
+    get_stored_result,
+    list_attempts,
+    list_errors,
+    result_gone,
+)
+from runlane.registry.runs.bulk import CancelFilter
+from runlane.registry.runs.explain import explain_job, explain_run, list_backlog
 from runlane.storage import CorruptObject
 from runlane.tools.staged import TooManyBytes, own_lines
 
@@ -58,7 +64,7 @@ JobId = Annotated[UUID, Path(description="id of a job")]
 @router.get("/jobs")
 async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
     """Lists jobs; sorts by `created_at`, `due_at` or `priority`."""
-    page = await queries.list_jobs(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await queries.list_jobs(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Job].model_validate(page, from_attributes=True)
 
 
@@ -68,14 +74,14 @@ async def cancel_jobs(
 ) -> Operation:
     """Cancels every job that fits and has not ended, in portions; `Location` shows how far it is."""
     conn = access.conn
-    which = Which(body.run, body.step, body.tool, body.target, body.status)
+    filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
 
     async def begin() -> Answer:
-        row = await bulk.begin_cancel(conn, access.workspace_id, which, access.act(body.reason))
+        row = await bulk.begin_cancel(conn, access.workspace_id, filters, access.act(body.reason))
         return Answer(202, Operation.model_validate(row).model_dump(mode="json"))
 
-    answer = await idempotency.once(conn, keyed(access, "POST /v1/jobs/cancel", key, body), begin)
-    operation = Operation.model_validate(answer.response)
+    stored = await idempotency.once(conn, keyed(access, "POST /v1/jobs/cancel", key, body), begin)
+    operation = Operation.model_validate(stored.response)
     response.headers["Location"] = f"/v1/operations/{operation.id}"
     return operation
 
@@ -95,11 +101,11 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
 
 
 @router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
-async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> Prioritised:
+async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> PriorityChanged:
     """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
     audit = access.act(body.reason)
-    done = await priority.prioritise_job(access.conn, access.workspace_id, job_id, body.priority, audit)
-    return Prioritised(run_id=done.run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
+    result = await priority.set_job_priority(access.conn, access.workspace_id, job_id, body.priority, audit)
+    return PriorityChanged(run_id=result.run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 
 @router.post(
@@ -110,16 +116,16 @@ async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) 
 async def remerge_job(
     access: WriteRuns,
     job_id: JobId,
-    rerunner: Reruns,
+    responder: Reruns,
     body: ReasonRequest | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
     """Merges the kept result of a job anew whose merge had failed, as a new job; nothing is scanned."""
-    wanted = body or ReasonRequest()
-    conn, audit = access.conn, access.act(wanted.reason)
-    request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, wanted)
+    options = body or ReasonRequest()
+    conn, audit = access.conn, access.act(options.reason)
+    request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
 
-    return await rerunner.answer(
+    return await responder.respond(
         conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, audit)
     )
 
@@ -132,17 +138,19 @@ async def remerge_job(
 async def rerun_job(
     access: WriteRuns,
     job_id: JobId,
-    rerunner: Reruns,
+    responder: Reruns,
     body: RerunJob | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
     """Does a job once more that has ended: in its run if its step is open, else in a new run."""
-    wanted = body or RerunJob()
-    conn, audit = access.conn, access.act(wanted.reason)
-    request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, wanted)
+    options = body or RerunJob()
+    conn, audit = access.conn, access.act(options.reason)
+    request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
 
-    return await rerunner.answer(
-        conn, request, lambda: rerun.rerun_job(conn, access.workspace_id, job_id, audit, follow=wanted.follow)
+    return await responder.respond(
+        conn,
+        request,
+        lambda: rerun.rerun_job(conn, access.workspace_id, job_id, audit, follow=options.follow),
     )
 
 
@@ -153,14 +161,14 @@ MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
 @router.get("/jobs/{job_id}/attempts", responses=problems(NotFound))
 async def list_job_attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
     """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
-    rows = await attempts_of_job(access.conn, access.workspace_id, job_id)
+    rows = await list_attempts(access.conn, access.workspace_id, job_id)
     return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
 @router.get("/jobs/{job_id}/errors", responses=problems(NotFound))
 async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
     """Lists the errors of a job, the last first, with what it had found until then."""
-    rows = await errors_of_job(access.conn, access.workspace_id, job_id)
+    rows = await list_errors(access.conn, access.workspace_id, job_id)
     return Items[JobErrorDetail].model_validate({"items": [dict(row) for row in rows]})
 
 
@@ -174,10 +182,10 @@ async def download_job_result(
 ) -> Response:
     """Downloads what an attempt staged, as it is, while it is kept: lines of this job only."""
     async with reader.transaction() as conn:
-        kept = await kept_result(conn, reader.workspace_id, job_id, query.attempt)
+        result = await get_stored_result(conn, reader.workspace_id, job_id, query.attempt)
     async with reader.resources.downloads:
-        body = await _lines(reader, kept)
-    name = f"job-{job_id}-attempt-{kept.attempt}.ndjson"
+        body = await _read_job_lines(reader, result)
+    name = f"job-{job_id}-attempt-{result.attempt}.ndjson"
     headers = {
         "Content-Disposition": f'attachment; filename="{name}"',
         # whatever a target said is in it: no browser may take it for a page
@@ -187,17 +195,17 @@ async def download_job_result(
     return Response(body, media_type="application/x-ndjson", headers=headers)
 
 
-async def _lines(reader: JobReader, kept: KeptResult) -> bytes:
-    body = kept.body or b""
+async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
+    body = result.body or b""
     try:
-        if kept.object_key is not None:
+        if result.object_key is not None:
             storage = reader.resources.storage
-            body = await storage.load(kept.object_key, size_bytes=kept.size_bytes, sha256=kept.sha256)
-        lines = await asyncio.to_thread(own_lines, body, kept.begins, MAX_DOWNLOAD_BYTES)
+            body = await storage.load(result.object_key, size_bytes=result.size_bytes, sha256=result.sha256)
+        lines = await asyncio.to_thread(own_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
     except (CorruptObject, TooManyBytes) as error:
         raise Conflict("the kept result cannot be read", code="result.unreadable") from error
     if not lines:
-        raise gone()
+        raise result_gone()
     return lines
 
 
@@ -205,28 +213,28 @@ RunId = Annotated[UUID, Path(description="id of a run")]
 
 
 @router.get("/jobs/{job_id}/pending-reasons", responses=problems(NotFound))
-async def get_job_pending_reasons(access: ReadJobs, opened: AppResources, job_id: JobId) -> JobWhy:
+async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job_id: JobId) -> JobDiagnosis:
     """Says why a job is pending: one reason, and everything that was looked at."""
-    async with opened.system_pool.acquire() as conn:
-        found = await why_job(conn, access.workspace_id, job_id)
-    return JobWhy.model_validate(found, from_attributes=True)
+    async with resources.system_pool.acquire() as conn:
+        found = await explain_job(conn, access.workspace_id, job_id)
+    return JobDiagnosis.model_validate(found, from_attributes=True)
 
 
 @router.get("/backlog")
-async def get_backlog(access: ReadJobs) -> Items[WaitingHead]:
+async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
     """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
-    found = await heads(access.conn, access.workspace_id)
-    return Items(items=[WaitingHead.model_validate(each, from_attributes=True) for each in found])
+    found = await list_backlog(access.conn, access.workspace_id)
+    return Items(items=[BacklogEntry.model_validate(each, from_attributes=True) for each in found])
 
 
 @router.get("/runs/{run_id}/pending-reasons", responses=problems(NotFound))
 async def get_run_pending_reasons(
-    access: ReadRuns, opened: AppResources, run_id: RunId, query: Annotated[WhyQuery, Query()]
-) -> RunWhy:
+    access: ReadRuns, resources: AppResources, run_id: RunId, query: Annotated[StepQuery, Query()]
+) -> RunDiagnosis:
     """Says what the pending jobs of a run wait for, step by step."""
-    async with opened.system_pool.acquire() as conn:
-        found = await why_run(conn, access.workspace_id, run_id, query.step)
-    return RunWhy.model_validate(found, from_attributes=True)
+    async with resources.system_pool.acquire() as conn:
+        found = await explain_run(conn, access.workspace_id, run_id, query.step)
+    return RunDiagnosis.model_validate(found, from_attributes=True)
 
 
 OperationId = Annotated[UUID, Path(description="id of an operation")]
@@ -252,5 +260,5 @@ async def abort_operation(
 ) -> Operation:
     """Ends an operation before its time; what it has done stays done."""
     audit = access.act(reason_of(body))
-    done = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
-    return Operation.model_validate(done)
+    result = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
+    return Operation.model_validate(result)

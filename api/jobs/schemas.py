@@ -8,12 +8,12 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, ReasonRequest, StepName, ToolId
-from runlane.registry.lifecycle.pending_reason import Reason
+from runlane.registry.lifecycle.pending_reason import PendingReason as Reason
 from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
 
 
-class WaitCheck(Answer):
+class PendingCheck(Answer):
     """One thing that was looked at."""
 
     reason: Reason
@@ -21,15 +21,15 @@ class WaitCheck(Answer):
     text: str
 
 
-class PendingReason(Answer):
+class PendingExplanation(Answer):
     """The one reason for which jobs are pending, and every check in order."""
 
     reason: Reason
     text: str
-    checks: list[WaitCheck]
+    checks: list[PendingCheck]
 
 
-class JobWhy(Answer):
+class JobDiagnosis(Answer):
     """Why a job is where it is."""
 
     job_id: UUID
@@ -38,33 +38,33 @@ class JobWhy(Answer):
     status: JobStatus
     as_of: datetime | None
     text: str = Field(description="in one sentence, also of a job that does not wait")
-    explanation: PendingReason | None = Field(description="of a pending job")
+    explanation: PendingExplanation | None = Field(description="of a pending job")
 
 
-class WaitGroup(Answer):
+class PendingGroup(Answer):
     """Pending jobs that wait for the same thing."""
 
     jobs: int
-    explanation: PendingReason
+    explanation: PendingExplanation
 
 
-class StepWhy(Answer):
+class StepDiagnosis(Answer):
     """Why jobs of an open step wait, the largest group first."""
 
     step_id: str
     status: StepStatus
-    groups: list[WaitGroup]
+    groups: list[PendingGroup]
 
 
-class RunWhy(Answer):
+class RunDiagnosis(Answer):
     """Why jobs of a run wait, for each of its open steps."""
 
     run_id: UUID
     status: RunStatus
-    steps: list[StepWhy]
+    steps: list[StepDiagnosis]
 
 
-class WaitingHead(Answer):
+class BacklogEntry(Answer):
     """The job of a tool set and a priority that has waited longest."""
 
     toolset: str
@@ -224,7 +224,7 @@ class JobQuery(PageQuery):
     retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
 
     @property
-    def wanted(self) -> JobFilter:
+    def filters(self) -> JobFilter:
         """The filter as the query knows it."""
         return JobFilter(self.run, self.step, self.tool, self.status, self.retried)
 
@@ -237,7 +237,7 @@ class ResultQuery(BaseModel):
     attempt: int | None = Field(None, ge=1, lt=2**31, description="default: the last that left something")
 
 
-class WhyQuery(BaseModel):
+class StepQuery(BaseModel):
     """Which jobs of the run."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)

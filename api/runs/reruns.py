@@ -16,18 +16,18 @@ from workflows.starters import RunToStart
 
 
 @dataclass(frozen=True, slots=True)
-class Rerunner:
+class RerunResponder:
     """What an answer needs besides the rows; made for each request."""
 
     response: Response
     background: BackgroundTasks
-    opened: AppResources
+    resources: AppResources
 
-    async def answer(
+    async def respond(
         self,
         conn: Connection,
         request: IdempotentRequest | None,
-        act: Callable[[], Awaitable[rerun.Rerun]],
+        action: Callable[[], Awaitable[rerun.RerunResult]],
     ) -> Rerun:
         """Re-runs, or repeats the answer of the same request; `Location` is the run that does it.
 
@@ -36,17 +36,17 @@ class Rerunner:
         """
 
         async def rerun() -> Answer:
-            made = await act()
-            if (started := made.started) is not None:
-                to_start = RunToStart(made.run_id, started.workspace_id, started.name, started.kind)
-                self.background.add_task(self.opened.starter.start_soon, to_start)  # runs after the commit
-            answer = Rerun(run_id=made.run_id, job_id=made.job_id, changed=made.is_new)
+            result = await action()
+            if (started := result.started) is not None:
+                to_start = RunToStart(result.run_id, started.workspace_id, started.name, started.kind)
+                self.background.add_task(self.resources.starter.start_soon, to_start)  # runs after the commit
+            answer = Rerun(run_id=result.run_id, job_id=result.job_id, changed=result.is_new)
             return Answer(202, answer.model_dump(mode="json"))
 
-        answer = await idempotency.once(conn, request, rerun)
-        made = Rerun.model_validate(answer.response)
-        self.response.headers["Location"] = f"/v1/runs/{made.run_id}"
-        return made
+        stored = await idempotency.once(conn, request, rerun)
+        result = Rerun.model_validate(stored.response)
+        self.response.headers["Location"] = f"/v1/runs/{result.run_id}"
+        return result
 
 
-Reruns = Annotated[Rerunner, Depends()]
+Reruns = Annotated[RerunResponder, Depends()]

@@ -14,7 +14,7 @@ from api.runs.reruns import Reruns
 from api.runs.schemas import (
     NewPriority,
     NewRun,
-    Prioritised,
+    PriorityChanged,
     Rerun,
     RerunRun,
     Run,
@@ -36,13 +36,13 @@ from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs import cancel, priority, rerun, start
 from runlane.registry.runs import queries as run_queries
-from runlane.registry.runs.plan import draft_run, plan_of
-from runlane.registry.runs.queries import progress_of
+from runlane.registry.runs.plan import build_plan, draft_run
+from runlane.registry.runs.queries import get_progress
 from runlane.registry.runs.start import ROUTE, RunRequest, accept_run
 from workflows.starters import RunToStart
 
 
-async def plan_run(access: Access, opened: Resources, request: RunRequest) -> RunPlan:
+async def plan_run(access: Access, resources: Resources, request: RunRequest) -> RunPlan:
     """Says what a request would start; nothing of it stays.
 
     Raises:
@@ -50,12 +50,12 @@ async def plan_run(access: Access, opened: Resources, request: RunRequest) -> Ru
     """
     draft = await draft_run(access.conn, request)
     # shared workers belong to no workspace, so only the system role sees how many there are
-    async with opened.system_pool.acquire() as conn:
+    async with resources.system_pool.acquire() as conn:
         routes = [
             await routes_of(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
             for toolset in draft.toolsets
         ]
-    return RunPlan.model_validate(plan_of(draft, routes), from_attributes=True)
+    return RunPlan.model_validate(build_plan(draft, routes), from_attributes=True)
 
 
 router = APIRouter(tags=["runs"])
@@ -66,7 +66,7 @@ RunId = Annotated[UUID, Path(description="id of a run")]
 @router.get("/runs")
 async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
     """Lists runs; sorts by `created_at`, `name`, `status` or `started_by`."""
-    page = await run_queries.list_runs(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Run].model_validate(page, from_attributes=True)
 
 
@@ -82,28 +82,28 @@ async def start_run(
     query: Annotated[StartQuery, Query()],
     response: Response,
     background: BackgroundTasks,
-    opened: AppResources,
+    resources: AppResources,
     key: IdempotencyKey = None,
 ) -> RunRef | Response:
     """Accepts a run: its rows are written when this answers. `Location` is where to watch it."""
     if query.plan:
-        plan = await plan_run(access, opened, _request(access, body))
+        plan = await plan_run(access, resources, _request(access, body))
         return JSONResponse(plan.model_dump(mode="json"))
     accepted = await accept_run(access.conn, _request(access, body), keyed(access, ROUTE, key, body))
-    ref = RunRef.model_validate(accepted.answer.response)
-    if (run := accepted.written) is None:
+    ref = RunRef.model_validate(accepted.stored.response)
+    if (run := accepted.started) is None:
         response.headers["Idempotency-Replayed"] = "true"
     else:
         to_start = RunToStart(ref.run_id, run.workspace_id, run.name, run.kind)
-        background.add_task(opened.starter.start_soon, to_start)  # runs after the commit
+        background.add_task(resources.starter.start_soon, to_start)  # runs after the commit
     response.headers["Location"] = f"/v1/runs/{ref.run_id}"
     return ref
 
 
 @router.get("/runs/{run_id}", responses=problems(NotFound))
-async def get_run(access: ReadRuns, opened: AppResources, run_id: RunId) -> RunDetail:
+async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
     """Shows one run with its steps and its jobs counted by status."""
-    found = await run_queries.get_run(access.conn, access.workspace_id, run_id, opened.tallies)
+    found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.tallies)
     return RunDetail.model_validate(found)
 
 
@@ -133,17 +133,17 @@ async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 @router.post("/runs/{run_id}/pause", responses=problems(NotFound, Conflict))
 async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> Pause:
     """Stops dispatch of a run until it is resumed; what runs is finished."""
-    wanted = NewPause(access.workspace_id, run_id=run_id)
-    done = await pauses.pause(access.conn, wanted, access.act(reason_of(body)))
-    return Pause.model_validate(done.row)
+    request = NewPause(access.workspace_id, run_id=run_id)
+    result = await pauses.pause(access.conn, request, access.act(reason_of(body)))
+    return Pause.model_validate(result.row)
 
 
 @router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
-async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> Prioritised:
+async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> PriorityChanged:
     """Gives a run a priority, with all its jobs that have not ended or are still to come."""
     audit = access.act(body.reason)
-    done = await priority.prioritise_run(access.conn, access.workspace_id, run_id, body.priority, audit)
-    return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
+    result = await priority.set_run_priority(access.conn, access.workspace_id, run_id, body.priority, audit)
+    return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 
 @router.post(
@@ -154,19 +154,19 @@ async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) 
 async def rerun_run(
     access: WriteRuns,
     run_id: RunId,
-    rerunner: Reruns,
+    responder: Reruns,
     body: RerunRun | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
     """Does a run once more as a new run: whole, or from a step on with all that needs it."""
-    wanted = body or RerunRun()
-    conn, audit = access.conn, access.act(wanted.reason)
-    request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, wanted)
+    options = body or RerunRun()
+    conn, audit = access.conn, access.act(options.reason)
+    request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, options)
 
-    return await rerunner.answer(
+    return await responder.respond(
         conn,
         request,
-        lambda: rerun.rerun_run(conn, access.workspace_id, run_id, audit, from_step=wanted.from_step),
+        lambda: rerun.rerun_run(conn, access.workspace_id, run_id, audit, from_step=options.from_step),
     )
 
 
@@ -193,22 +193,22 @@ async def cancel_step(
 ) -> StepCancelled:
     """Cancels a step and its jobs that have not ended. Steps that need it are skipped, others go on."""
     audit = access.act(reason_of(body))
-    done = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
-    return StepCancelled(run_id=run_id, step_id=step_id, jobs=done.jobs)
+    result = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
+    return StepCancelled(run_id=run_id, step_id=step_id, jobs=result.jobs)
 
 
 @router.post("/runs/{run_id}/steps/{step_id}/priority", responses=problems(NotFound, Conflict))
 async def set_step_priority(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
-) -> Prioritised:
+) -> PriorityChanged:
     """Gives a step a priority, and its jobs that have not ended or are still to come."""
     step = StepRef(access.workspace_id, run_id, step_id)
-    done = await priority.prioritise_step(access.conn, step, body.priority, access.act(body.reason))
-    return Prioritised(run_id=run_id, priority=body.priority, jobs=done.jobs, moved=done.moved)
+    result = await priority.set_step_priority(access.conn, step, body.priority, access.act(body.reason))
+    return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 
 @router.get("/runs/{run_id}/progress", responses=problems(NotFound))
-async def get_run_progress(access: ReadRuns, opened: AppResources, run_id: RunId) -> RunProgress:
+async def get_run_progress(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunProgress:
     """Counts the jobs of a run by step and status, and estimates when each step and the run ends."""
-    found = await progress_of(access.conn, access.workspace_id, run_id, opened.tallies)
+    found = await get_progress(access.conn, access.workspace_id, run_id, resources.tallies)
     return RunProgress.model_validate(found, from_attributes=True)

@@ -114,7 +114,7 @@ class StepCancelled(Answer):
     jobs: int = Field(description="jobs that were cancelled; 0 when the step had been cancelled before")
 
 
-class Prioritised(Answer):
+class PriorityChanged(Answer):
     """What a change of priority did."""
 
     run_id: UUID
@@ -210,7 +210,7 @@ class RunQuery(PageQuery):
     until: Moment | None = Field(None, description="created before this moment")
 
     @property
-    def wanted(self) -> RunFilter:
+    def filters(self) -> RunFilter:
         """The filter as the query knows it."""
         return RunFilter(self.status, self.kind, self.name, self.started_by, self.since, self.until)
 

@@ -15,40 +15,40 @@ from temporalio.service import RPCError
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 from workflows.starters import RunToStart, start_run_workflow
 
-TRY_LIMIT: Final = timedelta(seconds=5)
+START_TIMEOUT: Final = timedelta(seconds=5)
 """After this the relay has the run; holding on to it would pile up tries while Temporal is away."""
 
 log = structlog.get_logger(__name__)
 
 
-class Starter:
+class RunStarter:
     """Starts workflows in the background of requests; `close()` gives up those that are not done."""
 
-    def __init__(self, client: Client, pool: Pool, limits: Limits) -> None:
+    def __init__(self, client: Client, pool: Pool, limits: DispatchLimits) -> None:
         self._client = client
         self._pool = pool
         self._limits = limits
-        self._tries: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def start_soon(self, run: RunToStart) -> None:
         """Begins a try and returns at once. The run's rows must be committed."""
         task = asyncio.create_task(self._start(run), name=f"start-{run.run_id}")
-        self._tries.add(task)
-        task.add_done_callback(self._tries.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
         """Gives up what is not done."""
-        tries = list(self._tries)
-        for task in tries:
+        tasks = list(self._tasks)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*tries, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _start(self, run: RunToStart) -> None:
         try:
-            async with asyncio.timeout(TRY_LIMIT.total_seconds()):
+            async with asyncio.timeout(START_TIMEOUT.total_seconds()):
                 async with self._pool.acquire() as conn:
                     summary = await commands.run_summary(conn, run.workspace_id, run.run_id)
                 await start_run_workflow(self._client, replace(run, summary=summary), self._limits)

@@ -8,7 +8,7 @@ from fastapi import APIRouter, Path, Response
 from api.dependencies import IdempotencyKey, Paging, ReadRuns, WriteRuns, keyed
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
-from api.schedules.schemas import EditedSchedule, Fire, NewSchedule, Schedule
+from api.schedules.schemas import NewSchedule, Schedule, ScheduleFiring, ScheduleUpdate
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.db.idempotency import Answer, once
@@ -29,17 +29,17 @@ async def create_schedule(
 ) -> Schedule:
     """Makes a schedule. What is wrong with it is said all at once."""
     conn = access.conn
-    wanted = schedules.NewSchedule(access.workspace_id, body.name, body.run, body.spec)
+    request = schedules.NewSchedule(access.workspace_id, body.name, body.run, body.spec)
 
     async def make() -> Answer:
-        made = await schedules.create_schedule(conn, wanted, access.act(None))
-        return Answer(CREATED, Schedule.model_validate(made).model_dump(mode="json"))
+        schedule = await schedules.create_schedule(conn, request, access.act(None))
+        return Answer(CREATED, Schedule.model_validate(schedule).model_dump(mode="json"))
 
-    answer = await once(conn, keyed(access, ROUTE, key, body), make)
-    made = Schedule.model_validate(answer.response)
-    response.headers["Location"] = f"/v1/schedules/{made.id}"
-    response.headers["ETag"] = etag(made.version)
-    return made
+    stored = await once(conn, keyed(access, ROUTE, key, body), make)
+    schedule = Schedule.model_validate(stored.response)
+    response.headers["Location"] = f"/v1/schedules/{schedule.id}"
+    response.headers["ETag"] = etag(schedule.version)
+    return schedule
 
 
 @router.get("/schedules")
@@ -52,10 +52,10 @@ async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
 @router.get("/schedules/{schedule_id}", responses=problems(NotFound))
 async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
     """Shows one schedule and when it fires next."""
-    found = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
-    shown = Schedule.model_validate(found)
-    response.headers["ETag"] = etag(shown.version)
-    return shown
+    row = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
+    schedule = Schedule.model_validate(row)
+    response.headers["ETag"] = etag(schedule.version)
+    return schedule
 
 
 @router.patch(
@@ -65,41 +65,43 @@ async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Resp
 async def update_schedule(
     access: WriteRuns,
     schedule_id: ScheduleId,
-    body: EditedSchedule,
+    body: ScheduleUpdate,
     response: Response,
     if_match: IfMatch = None,
 ) -> Schedule:
     """Changes what a schedule starts, when, or its name; its runs go on. `If-Match` is its `ETag`."""
-    wanted = schedules.Edit(version_in(if_match), body.name, body.run, body.spec)
-    done = await schedules.edit_schedule(
-        access.conn, access.workspace_id, schedule_id, wanted, access.act(None)
+    request = schedules.ScheduleChanges(version_in(if_match), body.name, body.run, body.spec)
+    row = await schedules.update_schedule(
+        access.conn, access.workspace_id, schedule_id, request, access.act(None)
     )
-    edited = Schedule.model_validate(done)
-    response.headers["ETag"] = etag(edited.version)
-    return edited
+    schedule = Schedule.model_validate(row)
+    response.headers["ETag"] = etag(schedule.version)
+    return schedule
 
 
 @router.post("/schedules/{schedule_id}/run", responses=problems(NotFound))
 async def trigger_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None, key: IdempotencyKey = None
-) -> Fire:
+) -> ScheduleFiring:
     """Fires a schedule now, also a paused one; answers what became of it, as the ledger has it."""
-    wanted, conn = body or ReasonRequest(), access.conn
+    request, conn = body or ReasonRequest(), access.conn
 
     async def make() -> Answer:
-        fired = await firings.fire_now(conn, access.workspace_id, schedule_id, access.act(wanted.reason))
-        return Answer(FIRED, Fire.model_validate(fired).model_dump(mode="json"))
+        firing = await firings.fire_now(conn, access.workspace_id, schedule_id, access.act(request.reason))
+        return Answer(FIRED, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
 
-    answer = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, wanted), make)
-    return Fire.model_validate(answer.response)
+    stored = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, request), make)
+    return ScheduleFiring.model_validate(stored.response)
 
 
 @router.get("/schedules/{schedule_id}/firings", responses=problems(NotFound))
-async def list_schedule_firings(access: ReadRuns, schedule_id: ScheduleId, query: Paging) -> PageOf[Fire]:
+async def list_schedule_firings(
+    access: ReadRuns, schedule_id: ScheduleId, query: Paging
+) -> PageOf[ScheduleFiring]:
     """Lists what became of each fire: ran, skipped, buffered or missed, and why; sorts by `due_at`."""
     await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
-    page = await schedules.list_fires(access.conn, access.workspace_id, schedule_id, query.page)
-    return PageOf[Fire].model_validate(page, from_attributes=True)
+    page = await schedules.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
+    return PageOf[ScheduleFiring].model_validate(page, from_attributes=True)
 
 
 @router.post("/schedules/{schedule_id}/pause", responses=problems(NotFound))
@@ -108,8 +110,8 @@ async def pause_schedule(
 ) -> Schedule:
     """Lets a schedule fire no more until it is resumed; its runs go on."""
     audit = access.act(reason_of(body))
-    done = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(done)
+    row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
+    return Schedule.model_validate(row)
 
 
 @router.post("/schedules/{schedule_id}/resume", responses=problems(NotFound))
@@ -118,13 +120,13 @@ async def resume_schedule(
 ) -> Schedule:
     """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
     audit = access.act(reason_of(body))
-    done = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(done)
+    row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
+    return Schedule.model_validate(row)
 
 
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Deletes a schedule; its runs go on."""
     audit = access.act(reason)
-    done = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return Schedule.model_validate(done)
+    row = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
+    return Schedule.model_validate(row)

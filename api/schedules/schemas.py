@@ -27,7 +27,7 @@ from runlane.registry.automation.schedule_spec import (
     MAX_JITTER_S,
     MIN_CATCH_UP_S,
     MIN_EVERY_S,
-    FireOutcome,
+    FiringOutcome,
     Overlap,
 )
 from runlane.registry.lifecycle.states import Priority
@@ -59,7 +59,7 @@ CatchUpSeconds = Annotated[
     ),
 ]
 
-_RUN: Final = {"definition", "targets", "groups", "tags", "config", "priority"}
+_RUN_FIELDS: Final = {"definition", "targets", "groups", "tags", "config", "priority"}
 """Fields that say what a fire starts; all but the name say when."""
 
 
@@ -80,15 +80,15 @@ class NewSchedule(NewRun):
     @property
     def run(self) -> dict[str, object]:
         """What a fire starts, as it is kept."""
-        return self.model_dump(mode="json", include=_RUN)
+        return self.model_dump(mode="json", include=_RUN_FIELDS)
 
     @property
     def spec(self) -> dict[str, object]:
         """When it fires, as it is kept."""
-        return self.model_dump(mode="json", exclude={"name", *_RUN})
+        return self.model_dump(mode="json", exclude={"name", *_RUN_FIELDS})
 
 
-class EditedSchedule(Request):
+class ScheduleUpdate(Request):
     """What is to be changed; what is left out stays. Of `cron` and `every_s`, one takes the other's place."""
 
     name: ScheduleName | None = None
@@ -109,20 +109,24 @@ class EditedSchedule(Request):
     @property
     def run(self) -> dict[str, object]:
         """What of its run is changed."""
-        return {name: value for name, value in self._said().items() if name in _RUN}
+        return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
     def spec(self) -> dict[str, object]:
         """What of its times is changed."""
-        said = {name: value for name, value in self._said().items() if name not in {"name", *_RUN}}
+        fields = {
+            name: value
+            for name, value in self._provided_fields().items()
+            if name not in {"name", *_RUN_FIELDS}
+        }
         for one, other in (("cron", "every_s"), ("every_s", "cron")):
-            if one in said:
-                said.setdefault(other, None)
-        return said
+            if one in fields:
+                fields.setdefault(other, None)
+        return fields
 
-    def _said(self) -> dict[str, object]:
-        said = self.model_dump(mode="json", exclude_unset=True)
-        return {name: value for name, value in said.items() if value is not None or name == "ends_at"}
+    def _provided_fields(self) -> dict[str, object]:
+        fields = self.model_dump(mode="json", exclude_unset=True)
+        return {name: value for name, value in fields.items() if value is not None or name == "ends_at"}
 
 
 class ScheduleSpec(Answer):
@@ -163,11 +167,11 @@ class Schedule(Answer):
     next_fires: list[datetime] = Field(description="nominal times, without jitter; none while it is paused")
 
 
-class Fire(Answer):
+class ScheduleFiring(Answer):
     """A fire of a schedule, as the ledger has it."""
 
     due_at: datetime = Field(description="nominal time")
-    outcome: FireOutcome
+    outcome: FiringOutcome
     reason: str | None
     run_id: UUID | None
     requested_by: str | None = Field(description="who wanted it now; null: the clock")

@@ -12,7 +12,7 @@ from runlane.core.json_values import clean_text, sanitize_json
 from runlane.events import scrub_text
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
-from runlane.registry.lifecycle.states import CLAIM_CAP, Outcome
+from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE, Outcome
 from runlane.storage import MAX_OBJECT_BYTES
 from runlane.tools import Category, Toolset
 
@@ -85,7 +85,7 @@ class ClaimBody(_Body):
 
     dispatch_id: UUID
     claim_key: Annotated[str, StringConstraints(max_length=300, pattern=r"^[\x21-\x7e]+$")]
-    slots: int = Field(ge=1, le=CLAIM_CAP)
+    slots: int = Field(ge=1, le=MAX_CLAIM_SIZE)
 
 
 class UploadBody(_Body):
@@ -156,7 +156,7 @@ class ResultsBody(_Body):
     dispatch_id: UUID
     incarnation: UUID = Field(description="the life that claimed the jobs: a later one may deliver for it")
     category: Category
-    members: list[MemberBody] = Field(min_length=1, max_length=CLAIM_CAP)
+    members: list[MemberBody] = Field(min_length=1, max_length=MAX_CLAIM_SIZE)
     body: str | None = None
     object: ObjectBody | None = None
 

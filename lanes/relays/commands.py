@@ -26,8 +26,8 @@ from runlane.db.listener import run_on_notify
 from runlane.events import scrub_text
 from runlane.registry.automation import schedules
 from runlane.settings import Settings
-from workflows.dispatcher import Limits
-from workflows.schedules import start_fire, tell_schedule
+from workflows.dispatcher import DispatchLimits
+from workflows.schedules import start_firing_workflow, sync_schedule
 from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
 log = structlog.get_logger(__name__)
@@ -71,7 +71,7 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
     client = await _connect(settings)
     pool = await open_pool(settings.database_system_url, size=3, name="runlane-commands")
     try:
-        await _relay(pool, client, Limits(**settings.dispatch_limits), stop)
+        await _relay(pool, client, DispatchLimits(**settings.dispatch_limits), stop)
     finally:
         await pool.close()
 
@@ -83,18 +83,20 @@ async def _connect(settings: Settings) -> Client:
         raise ConnectionError(f"Temporal does not answer: {str(error)[:200]}") from error
 
 
-async def _relay(pool: Pool, client: Client, limits: Limits, stop: asyncio.Event) -> None:
+async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: asyncio.Event) -> None:
     async def step() -> bool:
         return (await relay_once(pool, client, limits)).done > 0
 
     await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL, stop)
 
 
-async def relay_once(pool: Pool, client: Client, limits: Limits) -> Relayed:
+async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Relayed:
     """Relays up to 100 due commands and marks each done or due again later."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.take(conn, BATCH, TOLD)
-        plans = await schedules.plans_of(conn, [each.schedule_id for each in due if each.schedule_id])
+        plans = await schedules.lock_desired_schedules(
+            conn, [each.schedule_id for each in due if each.schedule_id]
+        )
         telling = _Telling(client, limits, plans)
         faults = await asyncio.gather(*(_tell(telling, command) for command in due))
         failed = {each.command_id: fault for each, fault in zip(due, faults, strict=True) if fault}
@@ -111,8 +113,8 @@ class _Telling:
     """What a round needs to tell Temporal."""
 
     client: Client
-    limits: Limits
-    plans: Mapping[UUID, schedules.Plan]
+    limits: DispatchLimits
+    plans: Mapping[UUID, schedules.DesiredSchedule]
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,9 +158,9 @@ async def _call(telling: _Telling, command: Command) -> None:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:
             if command.schedule_id is not None:
-                await tell_schedule(client, telling.plans[command.schedule_id])
+                await sync_schedule(client, telling.plans[command.schedule_id])
         case CommandKind.FIRE:
-            await start_fire(client, command.workflow_id, command.payload)
+            await start_firing_workflow(client, command.workflow_id, command.payload)
         case CommandKind.DELIVER:
             await start_deliveries(client, command.workflow_id, str(command.workspace_id))
         case CommandKind.TRIGGER:

@@ -20,4 +20,4 @@ async def run_target_scans(settings: Settings, stop: asyncio.Event) -> None:
 async def tell(pool: Pool) -> bool:
     """Tells of one portion; False when no run waits."""
     async with pool.acquire() as conn, conn.transaction():
-        return await run_events.tell(conn)
+        return await run_events.emit_scan_events(conn)

@@ -45,7 +45,7 @@ async def _start_portion(pool: Pool) -> bool:
 async def start_triggered(pool: Pool) -> int:
     """Takes up to a portion of due commands, one after the other; returns how many."""
     async with pool.acquire() as conn:
-        await triggers.call_gathered(conn)
+        await triggers.create_trigger_commands(conn)
         for taken in range(PORTION):
             if not await _take_next(conn):
                 return taken
@@ -65,12 +65,12 @@ async def _start(conn: Connection, command: Command) -> None:
     number = command.command_id
     try:
         async with conn.transaction():
-            await triggers.start(conn, command.payload)
+            await triggers.start_triggered_run(conn, command.payload)
     except Conflict as error:
         await commands.put_off(conn, {number: error.detail}, MAX_BACKOFF_S)
     except Refused as error:
         log.warning("trigger_refused", command=number, code=error.code)
-        await triggers.give_up(conn, command.payload, error)
+        await triggers.discard_triggers(conn, command.payload, error)
         await commands.mark_done(conn, [number])
     except Exception as error:
         if is_outage(error):

@@ -12,7 +12,7 @@ from runlane.registry.lifecycle.states import (
     RUNS,
     STEPS,
     Outcome,
-    judge,
+    decide_transition,
 )
 from runlane.work.states import WORK_ITEMS
 
@@ -55,8 +55,8 @@ def _outcomes() -> str:
     for outcome in Outcome:
         if outcome in _DECIDED_ELSEWHERE:
             continue
-        first = judge(outcome, failures=0, free_attempts=0)
-        last = judge(outcome, failures=MAX_FAILURES - 1, free_attempts=MAX_FREE_ATTEMPTS - 1)
+        first = decide_transition(outcome, failures=0, free_attempts=0)
+        last = decide_transition(outcome, failures=MAX_FAILURES - 1, free_attempts=MAX_FREE_ATTEMPTS - 1)
         charged = "yes" if first.charged else "no"
         rows.append(
             f"| `{outcome}` | {charged} | {first.verb} | {' '.join(filter(None, (last.verb, last.reason)))} |"

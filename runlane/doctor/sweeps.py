@@ -30,7 +30,7 @@ async def check_sweeps(settings: Settings) -> list[Check]:
 
 
 def _judge(states: list[SweepState], failed: list[str]) -> Check:
-    missing = [state.sweep.name for state in states if not state.is_there]
+    missing = [state.sweep.name for state in states if not state.exists]
     paused = [f"{s.sweep.name} ({s.note})" if s.note else s.sweep.name for s in states if s.is_paused]
     faults = [
         f"{fault}: {', '.join(found)}"

@@ -35,7 +35,7 @@ from runlane.registry.lifecycle import events as lifecycle_events
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatus
 from runlane.registry.policies import blackouts
-from runlane.registry.runs.rerun import Copying, copy_jobs
+from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.tools import FansOut
 
 CAUSE: Final = "sweep"
@@ -119,9 +119,9 @@ async def rerun(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     for (run_id, step_id), jobs in steps.items():
         ids = [job["id"] for job in jobs]
         into = run_id if jobs[0]["is_open"] else await _new_run(conn, run_id, step_id, ids)
-        copies = await copy_jobs(conn, ids, Copying(into, CAUSE, is_budget_kept=True))
+        copies = await copy_jobs(conn, ids, CopyOptions(into, CAUSE, inherit_failures=True))
         events += [
-            lifecycle_events.created(copies[job["id"]], into, job, CAUSE)
+            lifecycle_events.job_created_event(copies[job["id"]], into, job, CAUSE)
             for job in jobs
             if job["id"] in copies
         ]

@@ -19,7 +19,13 @@ from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.automation_payloads import ProjectAssets, ProjectTriggerMatched
-from runlane.registry.definitions.trigger_queue import EVENT, MAX_HOPS, ON, TOO_FAR, fits
+from runlane.registry.definitions.trigger_queue import (
+    HOPS_EXCEEDED,
+    MAX_HOPS,
+    TRIGGER_ENTRIES_SQL,
+    TRIGGER_EVENT_SQL,
+    filter_matches_sql,
+)
 from runlane.registry.inventory.triage import IS_OPEN
 
 
@@ -34,14 +40,14 @@ class Cause:
 def _queue_triggers_sql(members: str, condition: str = "") -> str:
     return f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
-SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {TOO_FAR}), $2::text, o.rule, m.run_id, t.id, p.id
+SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
 FROM {members}
 JOIN projects p ON p.id = m.project_id
 JOIN assets a ON a.workspace_id = $1 AND a.id = m.asset_id
 JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
-CROSS JOIN LATERAL {ON}
-WHERE {EVENT} = $2 AND {fits("projects", "p.name")} {condition}
+CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
 RETURNING definition_id, project_id, hops
 """
 
@@ -59,7 +65,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
   LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = v.run_id
   WHERE v.workspace_id = $1 AND v.id = ANY($3::uuid[])) m""",
     f"""AND o.entry ? 'projects'
-  AND {fits("severity", "m.severity")} AND {fits("tools", "m.tool_id")}""",
+  AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
 )
 
 _NAMES: Final = "SELECT id, name FROM projects WHERE id = ANY($1::uuid[])"

@@ -30,9 +30,9 @@ from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.scanner.scan_host import Done
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import Limits
-from workflows.schedule_firing import FireInput, ScheduleFire
-from workflows.starters import ask_for_pump, start_deliveries
+from workflows.dispatcher import DispatchLimits
+from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
+from workflows.starters import request_poll, start_deliveries
 from workflows.sweeps import SweepInput, SweepWorkflow
 from workflows.work_lane import WorkLane, WorkLaneInput
 
@@ -159,7 +159,7 @@ async def _cancelled_in_temporal(world: RunWorld) -> Played:
 
 
 async def _sharded(world: RunWorld) -> Played:
-    small = replace(world, limits=Limits(window=1, budget=2, open_shards=1))
+    small = replace(world, limits=DispatchLimits(window=1, budget=2, open_shards=1))
     async with world.workers(), world.host(_completed):
         run_id = await small.start(graph(a=[]), count=5)
         status = await world.end_of(run_id)
@@ -243,14 +243,16 @@ async def _fired(world: RunWorld) -> Played:
     worker = Worker(
         world.temporal,
         task_queue=names.CORE_QUEUE,
-        workflows=[ScheduleFire],
+        workflows=[ScheduleFiringWorkflow],
         activities=[FireActivities(world.pool).decide_fire],
     )
     async with worker:
-        start = partial(world.temporal.start_workflow, ScheduleFire.run, task_queue=names.CORE_QUEUE)
-        first = await start(FireInput(str(schedule_id), first_at), id=f"schedule/{schedule_id}/fire-1")
+        start = partial(
+            world.temporal.start_workflow, ScheduleFiringWorkflow.run, task_queue=names.CORE_QUEUE
+        )
+        first = await start(FiringInput(str(schedule_id), first_at), id=f"schedule/{schedule_id}/fire-1")
         ran = await asyncio.wait_for(first.result(), WAIT_S)
-        second = await start(FireInput(str(schedule_id), second_at), id=f"schedule/{schedule_id}/fire-2")
+        second = await start(FiringInput(str(schedule_id), second_at), id=f"schedule/{schedule_id}/fire-2")
         await world.until("SELECT EXISTS (SELECT FROM schedule_firings WHERE outcome = 'buffered')")
         await world.cancel(UUID(ran.run_id))
         answer = await asyncio.wait_for(second.result(), WAIT_S)
@@ -283,10 +285,10 @@ async def _pumped(world: RunWorld) -> Played:
     handle = world.temporal.get_workflow_handle(names.work_lane_workflow_id(lane))
     async with world.workers():
         async with pumps:
-            await ask_for_pump(world.temporal, lane, queue)
+            await request_poll(world.temporal, lane, queue)
             assert await asyncio.wait_for(handle.result(), WAIT_S) == 1
         first = (await handle.describe()).run_id
-        await ask_for_pump(world.temporal, lane, queue)
+        await request_poll(world.temporal, lane, queue)
         await asyncio.wait_for(handle.result(), WAIT_S)
     executions = {
         "lane_pumped_once": Execution(handle.id, first),
@@ -306,7 +308,7 @@ async def _handed_over(world: RunWorld) -> Played:
     async def ask(queue: str) -> WorkflowHandle[WorkLane, int]:
         return await world.temporal.start_workflow(
             WorkLane.run,
-            WorkLaneInput(lane, most=1),
+            WorkLaneInput(lane, max_polls=1),
             id=names.work_lane_workflow_id(lane),
             task_queue=names.CORE_QUEUE,
             start_signal=names.POLL_SIGNAL,

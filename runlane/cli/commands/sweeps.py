@@ -63,16 +63,16 @@ async def _list() -> list[dict[str, object]]:
 
 
 async def _row(client: "Client", sweep: "Sweep") -> dict[str, object]:
-    from workflows.sweep_schedules import newest_result, read_schedule
+    from workflows.sweep_schedules import get_latest_result, read_schedule
 
     state = await read_schedule(client, sweep)
-    result = await newest_result(client, state) if state.last else None
+    result = await get_latest_result(client, state) if state.last else None
     return {
         "name": sweep.name,
         "description": sweep.sentence,
         "every": _format_interval(int(sweep.every.total_seconds())),
         "every_s": int(sweep.every.total_seconds()),
-        "exists": state.is_there,
+        "exists": state.exists,
         "is_paused": state.is_paused,
         "note": state.note,
         "workflow_id": state.last,
@@ -87,7 +87,7 @@ async def _run(name: str) -> list[dict[str, object]]:
     from temporalio.service import RPCError, RPCStatusCode
 
     from runlane.maintenance.model import SWEEPS
-    from workflows.sweep_schedules import result_of, run_now
+    from workflows.sweep_schedules import run_now, wait_for_result
 
     if name not in SWEEPS:
         raise CommandError(f"no sweep {name}", ExitCode.NOT_FOUND, hint=f"Sweep {name!r} not found.")
@@ -95,7 +95,7 @@ async def _run(name: str) -> list[dict[str, object]]:
         try:
             workflow_id = await run_now(client, SWEEPS[name])
             note(f"Started {workflow_id}.")
-            return _parts(await result_of(client, workflow_id))
+            return _parts(await wait_for_result(client, workflow_id))
         except WorkflowFailureError as error:
             raise CommandError(f"Sweep {name!r} failed: {error.cause}", ExitCode.RUN_FAILED) from error
         except TimeoutError as error:

@@ -20,13 +20,13 @@ from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import ScheduleFired, ScheduleMissed, ScheduleSkipped
 from runlane.registry.automation.schedule_spec import (
-    LATE_S,
-    FireOutcome,
+    MISSED_GRACE_S,
+    FiringDecision,
+    FiringOutcome,
     Overlap,
-    Timing,
-    Verdict,
-    decide,
-    timing_of,
+    ScheduleTiming,
+    decide_firing,
+    parse_timing,
 )
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle.states import Priority
@@ -34,14 +34,14 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.targets.selection import TargetSelection, source_from_selection
 
-MISSED_AT_ONCE: Final = 200
+MAX_MISSED_PER_SWEEP: Final = 200
 """Fires of one schedule that one sweep writes down; the next goes on behind them."""
 
 TRIGGER: Final = "schedule"
 
 
 @dataclass(frozen=True, slots=True)
-class Fire:
+class DueFiring:
     """A schedule at one nominal time, and the workflow that asks."""
 
     schedule_id: UUID
@@ -52,10 +52,10 @@ class Fire:
 
 
 @dataclass(frozen=True, slots=True)
-class Fired:
+class FiringResult:
     """What became of a fire; `outcome` None: the schedule is gone."""
 
-    outcome: FireOutcome | None
+    outcome: FiringOutcome | None
     run_id: UUID | None = None
     reason: str | None = None
 
@@ -100,33 +100,33 @@ WHERE schedule_id = $1 AND due_at = $2 AND outcome = 'buffered'
 
 _IS_LATE: Final = f"""
 expected_at < clock_timestamp() - make_interval(
-  secs => (spec ->> 'catch_up_s')::int + (spec ->> 'jitter_s')::int + {LATE_S})
+  secs => (spec ->> 'catch_up_s')::int + (spec ->> 'jitter_s')::int + {MISSED_GRACE_S})
 """
 
 # The time of the statement, because no index is used for one that changes meanwhile.
 _OVERDUE: Final = f"""
 WITH overdue AS MATERIALIZED (
   SELECT id FROM schedules
-  WHERE expected_at < statement_timestamp() - interval '{LATE_S} seconds' AND {_IS_LATE}
+  WHERE expected_at < statement_timestamp() - interval '{MISSED_GRACE_S} seconds' AND {_IS_LATE}
 )
 SELECT id FROM overdue WHERE id > $1 ORDER BY id LIMIT $2
 """
 
-_HOLD_OVERDUE: Final = f"""
+_LOCK_OVERDUE: Final = f"""
 SELECT *, clock_timestamp() - make_interval(
-  secs => (spec ->> 'catch_up_s')::int + (spec ->> 'jitter_s')::int + {LATE_S}) AS bound
+  secs => (spec ->> 'catch_up_s')::int + (spec ->> 'jitter_s')::int + {MISSED_GRACE_S}) AS bound
 FROM schedules WHERE id = ANY($1::uuid[]) AND {_IS_LATE}
 ORDER BY id FOR NO KEY UPDATE
 """
 
-_MISSED: Final = """
+_INSERT_MISSED: Final = """
 INSERT INTO schedule_firings (schedule_id, workspace_id, due_at, outcome, reason)
 SELECT $1, $2, u.due_at, 'missed', $4 FROM unnest($3::timestamptz[]) u (due_at)
 ON CONFLICT (schedule_id, due_at) DO NOTHING
 RETURNING due_at
 """
 
-_TELL: Final = f"""
+_REQUEST_SYNC: Final = f"""
 WITH written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
   SELECT s.workspace_id, '{CommandKind.SCHEDULE}', '{names.SCHEDULE_PREFIX}' || s.id
@@ -142,7 +142,7 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 _NOT_TOLD: Final = "Temporal did not fire it: away for longer than the catch-up window, or paused there"
 
 
-async def fire(conn: Connection, asked: Fire) -> Fired:
+async def process_firing(conn: Connection, asked: DueFiring) -> FiringResult:
     """Decides a fire, writes it into the ledger, and starts its run, in one transaction of the caller.
 
     One that ran or was skipped is answered as it was; one that waits, or counted as missed, is decided now.
@@ -150,11 +150,11 @@ async def fire(conn: Connection, asked: Fire) -> Fired:
     schedule = await conn.fetchrow(_SCHEDULE, asked.schedule_id, None)
     if schedule is None:
         await conn.execute(_DROP_WAITING, asked.schedule_id, asked.due_at)
-        return Fired(None)
+        return FiringResult(None)
     entry = await conn.fetchrow(_ENTRY, asked.schedule_id, asked.due_at)
-    if entry is not None and entry["outcome"] in {FireOutcome.RAN, FireOutcome.SKIPPED}:
-        return Fired(FireOutcome(entry["outcome"]), entry["run_id"], entry["reason"])
-    timing = timing_of(schedule["spec"], asked.schedule_id)
+    if entry is not None and entry["outcome"] in {FiringOutcome.RAN, FiringOutcome.SKIPPED}:
+        return FiringResult(FiringOutcome(entry["outcome"]), entry["run_id"], entry["reason"])
+    timing = parse_timing(schedule["spec"], asked.schedule_id)
     if entry is not None:
         asked = replace(asked, requested_by=entry["requested_by"])
     fired = await _decide(conn, schedule, timing, asked)
@@ -162,7 +162,7 @@ async def fire(conn: Connection, asked: Fire) -> Fired:
     if (
         asked.due_at == schedule["expected_at"]
     ):  # one before it may still come: else the sweep goes on from there
-        await conn.execute(_EXPECT, asked.schedule_id, timing.next_fire(asked.due_at))
+        await conn.execute(_EXPECT, asked.schedule_id, timing.next_firing(asked.due_at))
     return fired
 
 
@@ -183,10 +183,10 @@ async def fire_now(
         raise NotFound("no such schedule", code="schedule.not_found")
     due_at = await conn.fetchval("SELECT clock_timestamp()")
     workflow_id = f"{names.firing_workflow_id(schedule_id)}-{due_at.isoformat()}"
-    asked = Fire(schedule_id, due_at, workflow_id, audit.name or "somebody")
-    fired = await _decide(conn, schedule, timing_of(schedule["spec"], schedule_id), asked)
+    asked = DueFiring(schedule_id, due_at, workflow_id, audit.name or "somebody")
+    fired = await _decide(conn, schedule, parse_timing(schedule["spec"], schedule_id), asked)
     row = await _record(conn, schedule, asked, fired)
-    if fired.outcome is FireOutcome.BUFFERED:
+    if fired.outcome is FiringOutcome.BUFFERED:
         await write_fire(conn, workspace_id, workflow_id, {"schedule": schedule_id, "due_at": due_at})
     deed = AuditEntry(
         AuditAction.SCHEDULE_RUN,
@@ -205,52 +205,54 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     return [row["id"] for row in await conn.fetch(_OVERDUE, after, limit)]
 
 
-async def note_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
+async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
     """Writes fires that were missed into the ledger, and has Temporal told of their schedules again.
 
     Harmless to repeat: what is in the ledger stays, and what is expected moves on.
     """
     events, told = [], []
-    for schedule in await conn.fetch(_HOLD_OVERDUE, schedule_ids):
-        timing, due_at = timing_of(schedule["spec"], schedule["id"]), schedule["expected_at"]
+    for schedule in await conn.fetch(_LOCK_OVERDUE, schedule_ids):
+        timing, due_at = parse_timing(schedule["spec"], schedule["id"]), schedule["expected_at"]
         past: list[datetime] = []
-        while due_at is not None and due_at < schedule["bound"] and len(past) < MISSED_AT_ONCE:
-            if not timing.is_repeated(due_at):
+        while due_at is not None and due_at < schedule["bound"] and len(past) < MAX_MISSED_PER_SWEEP:
+            if not timing.is_ambiguous(due_at):
                 past.append(due_at)
-            due_at = timing.next_fire(due_at)
-        rows = await conn.fetch(_MISSED, schedule["id"], schedule["workspace_id"], past, _NOT_TOLD)
+            due_at = timing.next_firing(due_at)
+        rows = await conn.fetch(_INSERT_MISSED, schedule["id"], schedule["workspace_id"], past, _NOT_TOLD)
         await conn.execute(_EXPECT, schedule["id"], due_at)
         if missed := sorted(row["due_at"] for row in rows):
             events.append(_missed_event(schedule, missed))
             told.append(schedule["id"])
-    await conn.execute(_TELL, told)
+    await conn.execute(_REQUEST_SYNC, told)
     await outbox.insert(conn, events)
     return list(schedule_ids)
 
 
-async def _decide(conn: Connection, schedule: Record, timing: Timing, asked: Fire) -> Fired:
+async def _decide(
+    conn: Connection, schedule: Record, timing: ScheduleTiming, asked: DueFiring
+) -> FiringResult:
     open_runs = [row["id"] for row in await conn.fetch(_OPEN, schedule["workspace_id"], asked.schedule_id)]
-    verdict = decide(
+    verdict = decide_firing(
         timing.overlap,
         is_paused=schedule["paused_at"] is not None and asked.requested_by is None,
         open_runs=len(open_runs),
         waiting=await conn.fetchval(_WAITING, asked.schedule_id, asked.due_at),
     )
-    if verdict.outcome is not FireOutcome.RAN:
+    if verdict.outcome is not FiringOutcome.RAN:
         return _fired(verdict)
     others = open_runs if timing.overlap is Overlap.CANCEL_OTHER else []
     try:
         async with conn.transaction():  # a start that is refused cancels nothing
-            return Fired(FireOutcome.RAN, await _start(conn, schedule, asked, others))
+            return FiringResult(FiringOutcome.RAN, await _start(conn, schedule, asked, others))
     except Refused as error:
-        return Fired(FireOutcome.SKIPPED, reason=f"{error.code}: {error.detail}"[:500])
+        return FiringResult(FiringOutcome.SKIPPED, reason=f"{error.code}: {error.detail}"[:500])
 
 
-def _fired(verdict: Verdict) -> Fired:
-    return Fired(verdict.outcome, reason=verdict.reason)
+def _fired(verdict: FiringDecision) -> FiringResult:
+    return FiringResult(verdict.outcome, reason=verdict.reason)
 
 
-async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequence[UUID]) -> UUID:
+async def _start(conn: Connection, schedule: Record, asked: DueFiring, others: Sequence[UUID]) -> UUID:
     """Starts the run of a fire over what its selection says now."""
     run, workspace_id = schedule["run"], schedule["workspace_id"]
     for run_id in others:
@@ -275,7 +277,9 @@ async def _start(conn: Connection, schedule: Record, asked: Fire, others: Sequen
     return (await start_run(conn, start)).run_id
 
 
-async def _record(conn: Connection, schedule: Record, asked: Fire, fired: Fired) -> dict[str, object]:
+async def _record(
+    conn: Connection, schedule: Record, asked: DueFiring, fired: FiringResult
+) -> dict[str, object]:
     (row,) = await conn.fetch(
         _RECORD,
         asked.schedule_id,
@@ -292,7 +296,7 @@ async def _record(conn: Connection, schedule: Record, asked: Fire, fired: Fired)
     return dict(row)
 
 
-def _event(schedule: Record, asked: Fire, fired: Fired) -> Envelope | None:
+def _event(schedule: Record, asked: DueFiring, fired: FiringResult) -> Envelope | None:
     schedule_id, name, due_at = schedule["id"], schedule["name"], asked.due_at.isoformat()
     workspace_id, subject = schedule["workspace_id"], names.schedule_subject(schedule["id"])
     if fired.run_id is not None:
@@ -303,7 +307,7 @@ def _event(schedule: Record, asked: Fire, fired: Fired) -> Envelope | None:
             subject=subject,
             ordinal=due_at,
         )
-    if fired.outcome is FireOutcome.SKIPPED:
+    if fired.outcome is FiringOutcome.SKIPPED:
         return envelope(
             EVENT_CATALOG.scan.schedule.skipped,
             ScheduleSkipped(schedule_id=schedule_id, name=name, due_at=due_at, reason=fired.reason or ""),

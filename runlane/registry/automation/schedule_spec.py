@@ -28,10 +28,10 @@ DEFAULT_CATCH_UP_S: Final = 3_600
 MAX_SCHEDULES: Final = 200
 """Schedules of one workspace."""
 
-LATE_S: Final = 120
+MISSED_GRACE_S: Final = 120
 """A fire that is not in the ledger so long after its last chance was missed."""
 
-_DAYS: Final = 8 * 366
+_SEARCH_DAYS: Final = 8 * 366
 """How far a calendar is searched: 29 February may be eight years away."""
 
 _FIELD: Final = re.compile(r"(\*|[0-9a-z]{1,3})(?:-([0-9a-z]{1,3}))?(?:/([0-9]{1,2}))?\Z")
@@ -55,7 +55,7 @@ class Overlap(StrEnum):
     ALLOW = "allow"
 
 
-class FireOutcome(StrEnum):
+class FiringOutcome(StrEnum):
     """What became of a fire, as in `schedule_firings.outcome`."""
 
     RAN = "ran"
@@ -76,7 +76,7 @@ class Calendar:
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
+class ScheduleTiming:
     """When a schedule fires: by a calendar, or every so many seconds. `phase_s` is part of an interval."""
 
     calendar: Calendar | None
@@ -88,16 +88,16 @@ class Timing:
     catch_up_s: int
     ends_at: datetime | None
 
-    def next_fire(self, after: datetime) -> datetime | None:
+    def next_firing(self, after: datetime) -> datetime | None:
         """The first nominal time after this one; None: never again."""
         if self.calendar is None:
             number = (int(after.timestamp()) - self.phase_s) // self.every_s + 1
             found: datetime | None = datetime.fromtimestamp(number * self.every_s + self.phase_s, UTC)
         else:
-            found = _next_of(self.calendar, ZoneInfo(self.time_zone), after)
+            found = _next_match(self.calendar, ZoneInfo(self.time_zone), after)
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
-    def is_repeated(self, moment: datetime) -> bool:
+    def is_ambiguous(self, moment: datetime) -> bool:
         """Whether clocks show the time of this moment twice."""
         local = moment.astimezone(ZoneInfo(self.time_zone))
         return (
@@ -105,22 +105,22 @@ class Timing:
             and local.replace(fold=0).utcoffset() != local.replace(fold=1).utcoffset()
         )
 
-    def fires(self, after: datetime, count: int) -> list[datetime]:
+    def next_firings(self, after: datetime, count: int) -> list[datetime]:
         """The next so many nominal times, or as many as there are."""
         found: list[datetime] = []
-        while len(found) < count and (following := self.next_fire(after)) is not None:
+        while len(found) < count and (following := self.next_firing(after)) is not None:
             found.append(after := following)
         return found
 
 
-def timing_of(spec: Mapping[str, object], schedule_id: UUID) -> Timing:
+def parse_timing(spec: Mapping[str, object], schedule_id: UUID) -> ScheduleTiming:
     """Reads the form that is kept on the row. Intervals of different schedules begin at different moments.
 
     Raises:
-        ValueError: it is not of that form; `spec_faults` says why.
+        ValueError: it is not of that form; `validate_spec` says why.
     """
     cron, every_s, ends_at = spec.get("cron"), int(str(spec.get("every_s") or 0)), spec.get("ends_at")
-    return Timing(
+    return ScheduleTiming(
         calendar=parse_cron(str(cron)) if cron is not None else None,
         every_s=every_s,
         phase_s=schedule_id.int % every_s if every_s else 0,
@@ -132,25 +132,25 @@ def timing_of(spec: Mapping[str, object], schedule_id: UUID) -> Timing:
     )
 
 
-def spec_faults(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
+def validate_spec(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
     """Everything that is wrong with when a schedule should fire, by field."""
-    faults: dict[str, str] = {}
+    errors: dict[str, str] = {}
     cron, every_s = spec.get("cron"), spec.get("every_s")
     if (cron is None) is (every_s is None):
-        faults["cron"] = "either a cron expression or every_s is required"
+        errors["cron"] = "either a cron expression or every_s is required"
     if cron is not None:
         try:
             parse_cron(str(cron))
         except ValueError as error:
-            faults["cron"] = str(error)
+            errors["cron"] = str(error)
     zone = str(spec["time_zone"])
     try:
         ZoneInfo(zone)
     except (KeyError, ValueError, OSError):  # not there, not a name, a folder
-        faults["time_zone"] = "unknown time zone"
-    if not faults and timing_of(spec, UUID(int=0)).next_fire(now) is None:
-        faults["ends_at" if spec.get("ends_at") else "cron"] = "it would never fire"
-    return faults
+        errors["time_zone"] = "unknown time zone"
+    if not errors and parse_timing(spec, UUID(int=0)).next_firing(now) is None:
+        errors["ends_at" if spec.get("ends_at") else "cron"] = "it would never fire"
+    return errors
 
 
 def parse_cron(expression: str) -> Calendar:
@@ -167,15 +167,19 @@ def parse_cron(expression: str) -> Calendar:
     if day != "*" and weekday != "*":
         raise ValueError("day of month or day of week may be said, not both")
     return Calendar(
-        minutes=_values("minute", minute, 0, 59),
-        hours=_values("hour", hour, 0, 23),
-        days=_values("day of month", day, 1, 31),
-        months=_values("month", month, 1, 12, _MONTHS),
-        weekdays=tuple(sorted({each % 7 for each in _values("day of week", weekday, 0, 7, _WEEKDAYS)})),
+        minutes=_parse_field("minute", minute, 0, 59),
+        hours=_parse_field("hour", hour, 0, 23),
+        days=_parse_field("day of month", day, 1, 31),
+        months=_parse_field("month", month, 1, 12, _MONTHS),
+        weekdays=tuple(
+            sorted({value % 7 for value in _parse_field("day of week", weekday, 0, 7, _WEEKDAYS)})
+        ),
     )
 
 
-def _values(name: str, field: str, least: int, most: int, words: tuple[str, ...] = ()) -> tuple[int, ...]:
+def _parse_field(
+    name: str, field: str, minimum: int, maximum: int, words: tuple[str, ...] = ()
+) -> tuple[int, ...]:
     """The values of one field: a list of `*`, `a`, `a-b`, each with `/step`."""
     found: set[int] = set()
     for part in field.split(","):
@@ -184,32 +188,32 @@ def _values(name: str, field: str, least: int, most: int, words: tuple[str, ...]
             raise ValueError(f"{name}: {part[:20]!r} cannot be read")
         first, last, step = match.groups()
         if first == "*":
-            low, high = least, most
+            low, high = minimum, maximum
         else:
-            low = _number(name, first, least, words)
-            high = _number(name, last, least, words) if last else (most if step else low)
-        if not least <= low <= high <= most or (step is not None and int(step) == 0):
-            raise ValueError(f"{name}: {part[:20]!r} is not within {least} to {most}")
+            low = _parse_value(name, first, minimum, words)
+            high = _parse_value(name, last, minimum, words) if last else (maximum if step else low)
+        if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
+            raise ValueError(f"{name}: {part[:20]!r} is not within {minimum} to {maximum}")
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))
 
 
-def _number(name: str, text: str, least: int, words: tuple[str, ...]) -> int:
+def _parse_value(name: str, text: str, minimum: int, words: tuple[str, ...]) -> int:
     if text.isdigit():
         return int(text)
     if text in words:
-        return words.index(text) + least
+        return words.index(text) + minimum
     raise ValueError(f"{name}: {text[:20]!r} cannot be read")
 
 
-def _next_of(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:
+def _next_match(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:
     local = after.astimezone(zone)
-    for number in range(_DAYS):
+    for number in range(_SEARCH_DAYS):
         day = local.date() + timedelta(days=number)
         hours = calendar.hours if _has_day(calendar, day) else ()
         for hour in hours:
             if number > 0 or hour >= local.hour:
-                for moment in _moments(calendar.minutes, zone, day, hour):
+                for moment in _instants_in_hour(calendar.minutes, zone, day, hour):
                     if moment > after:
                         return moment
     return None
@@ -223,29 +227,29 @@ def _has_day(calendar: Calendar, day: date) -> bool:
     )
 
 
-def _moments(minutes: Iterable[int], zone: ZoneInfo, day: date, hour: int) -> list[datetime]:
+def _instants_in_hour(minutes: Iterable[int], zone: ZoneInfo, day: date, hour: int) -> list[datetime]:
     """The minutes of an hour in order, those that occur twice twice, those that do not exist left out."""
     both = (time(hour, minute, fold=fold) for fold in (0, 1) for minute in minutes)
-    moments = {datetime.combine(day, each, tzinfo=zone).astimezone(UTC) for each in both}
-    return sorted(each for each in moments if each.astimezone(zone).hour == hour)
+    moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in both}
+    return sorted(value for value in moments if value.astimezone(zone).hour == hour)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class FiringDecision:
     """What to do with a fire. `reason`: why it does not run now."""
 
-    outcome: FireOutcome
+    outcome: FiringOutcome
     reason: str | None = None
 
 
-def decide(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> Verdict:
+def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
     """What becomes of a fire. `waiting`: other fires of the schedule that are buffered."""
     if is_paused:
-        return Verdict(FireOutcome.SKIPPED, "the schedule is paused")
+        return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")
     if open_runs == 0 or overlap in {Overlap.ALLOW, Overlap.CANCEL_OTHER}:
-        return Verdict(FireOutcome.RAN)
+        return FiringDecision(FiringOutcome.RAN)
     if overlap is Overlap.SKIP:
-        return Verdict(FireOutcome.SKIPPED, "a run of the schedule is open")
+        return FiringDecision(FiringOutcome.SKIPPED, "a run of the schedule is open")
     if waiting:
-        return Verdict(FireOutcome.SKIPPED, "a run of the schedule is open, and another fire waits")
-    return Verdict(FireOutcome.BUFFERED, "a run of the schedule is open")
+        return FiringDecision(FiringOutcome.SKIPPED, "a run of the schedule is open, and another fire waits")
+    return FiringDecision(FiringOutcome.BUFFERED, "a run of the schedule is open")

@@ -26,7 +26,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedule_firings, schedules
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import ScheduleCreated, ScheduleDeleted, ScheduleUpdated
-from runlane.registry.automation.schedule_spec import MAX_SCHEDULES, spec_faults, timing_of
+from runlane.registry.automation.schedule_spec import MAX_SCHEDULES, parse_timing, validate_spec
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.targets.selection import find_missing_targets, pin_groups
@@ -49,7 +49,7 @@ class NewSchedule:
 
 
 @dataclass(frozen=True, slots=True)
-class Edit:
+class ScheduleChanges:
     """What a caller wants changed, field by field, and the version that this was made from."""
 
     version: int
@@ -59,7 +59,7 @@ class Edit:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class DesiredSchedule:
     """A schedule as Temporal is to have it."""
 
     schedule_id: UUID
@@ -140,7 +140,7 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, audit: AuditCon
     row = await conn.fetchrow(_INSERT, wanted.workspace_id, wanted.name, run, dict(wanted.spec), audit.name)
     if row is None:
         raise _duplicate()
-    await conn.execute(_EXPECT, row["id"], timing_of(row["spec"], row["id"]).next_fire(now))
+    await conn.execute(_EXPECT, row["id"], parse_timing(row["spec"], row["id"]).next_firing(now))
     payload = ScheduleCreated(schedule_id=row["id"], name=row["name"])
     created = envelope(
         EVENT_CATALOG.scan.schedule.created,
@@ -153,8 +153,8 @@ async def create_schedule(conn: Connection, wanted: NewSchedule, audit: AuditCon
     return _with_next(row, now)
 
 
-async def edit_schedule(
-    conn: Connection, workspace_id: UUID, schedule_id: UUID, edit: Edit, audit: AuditContext
+async def update_schedule(
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, edit: ScheduleChanges, audit: AuditContext
 ) -> dict[str, object]:
     """Changes what a schedule starts, when it fires, or its name; its runs go on, and what waits looks again.
 
@@ -179,10 +179,10 @@ async def edit_schedule(
         raise _duplicate()
     expected_at = row["expected_at"]
     if dict(wanted.spec) != row["spec"] and row["paused_at"] is None:
-        expected_at = timing_of(wanted.spec, schedule_id).next_fire(now)
+        expected_at = parse_timing(wanted.spec, schedule_id).next_firing(now)
     values = (schedule_id, wanted.name, run, dict(wanted.spec), expected_at)
     edited = await _change(conn, _EDIT, values, audit)
-    await wakeups.call_all(conn, schedule_id)
+    await wakeups.nudge_firings(conn, schedule_id)
     return _with_next(edited, now)
 
 
@@ -213,7 +213,7 @@ async def resume_schedule(
     now = await conn.fetchval(_NOW)
     if row["paused_at"] is None:
         return _with_next(row, now)
-    expected_at = timing_of(row["spec"], schedule_id).next_fire(now)
+    expected_at = parse_timing(row["spec"], schedule_id).next_firing(now)
     return _with_next(await _change(conn, _RESUME, (schedule_id, expected_at), audit), now)
 
 
@@ -238,7 +238,7 @@ async def delete_schedule(
         actor=audit.actor,
     )
     await _tell(conn, row, deleted)
-    await wakeups.call_all(conn, schedule_id)
+    await wakeups.nudge_firings(conn, schedule_id)
     return _with_next(row, await conn.fetchval(_NOW))
 
 
@@ -264,7 +264,7 @@ async def get_schedule(conn: Connection, workspace_id: UUID, schedule_id: UUID) 
     return _with_next(row, await conn.fetchval(_NOW))
 
 
-async def list_fires(
+async def list_firings(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, page: PageRequest
 ) -> Page[dict[str, object]]:
     """The ledger of a schedule, the newest fire first. Index: the primary key of `schedule_firings`."""
@@ -274,7 +274,9 @@ async def list_fires(
     return await fetch_page(conn, statement, FIRE_ORDERS, page)
 
 
-async def plans_of(conn: Connection, schedule_ids: Sequence[UUID]) -> dict[UUID, Plan]:
+async def lock_desired_schedules(
+    conn: Connection, schedule_ids: Sequence[UUID]
+) -> dict[UUID, DesiredSchedule]:
     """Schedules as Temporal is to have them now, held until the end of the transaction.
 
     One that another relay holds is left out: told by two at once, the older state could win.
@@ -282,9 +284,9 @@ async def plans_of(conn: Connection, schedule_ids: Sequence[UUID]) -> dict[UUID,
     if not schedule_ids:
         return {}
     held = [row["id"] for row in await conn.fetch(_TRY, sorted(set(schedule_ids)))]
-    plans = {schedule_id: Plan(schedule_id) for schedule_id in held}
+    plans = {schedule_id: DesiredSchedule(schedule_id) for schedule_id in held}
     for row in await conn.fetch(_PLANS, held):  # a statement of its own: read once they are held
-        plans[row["id"]] = Plan(row["id"], row["workspace_id"], row["spec"], row["is_paused"])
+        plans[row["id"]] = DesiredSchedule(row["id"], row["workspace_id"], row["spec"], row["is_paused"])
     return plans
 
 
@@ -294,7 +296,7 @@ async def _checked(conn: Connection, wanted: NewSchedule, now: datetime) -> dict
     Raises:
         Invalid: `schedule.invalid`, with every fault.
     """
-    faults, run = spec_faults(wanted.spec, now), dict(wanted.run)
+    faults, run = validate_spec(wanted.spec, now), dict(wanted.run)
     definition, config, targets, groups, tags = (
         run[name] for name in ("definition", "config", "targets", "groups", "tags")
     )  # of their types: checked by the route
@@ -359,5 +361,5 @@ def _with_next(row: Mapping[str, object] | Record, now: datetime) -> dict[str, o
     found = dict(row)
     is_live = found["paused_at"] is None and found["deleted_at"] is None
     spec, schedule_id = cast(Mapping[str, object], found["spec"]), cast(UUID, found["id"])  # by the table
-    fires = timing_of(spec, schedule_id).fires(now, NEXT_FIRES) if is_live else []
+    fires = parse_timing(spec, schedule_id).next_firings(now, NEXT_FIRES) if is_live else []
     return {**found, "next_fires": fires}

@@ -99,7 +99,7 @@ ORDER BY h.id
 """
 
 
-async def add_connector(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Mapping[str, object]:
+async def save_connector(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Mapping[str, object]:
     """Adds a connector, or puts a new manifest in place of its old one; the same once more changes nothing.
 
     Jobs that are claimed later are given the new manifest. One that is switched off stays so.
@@ -123,7 +123,7 @@ async def add_connector(conn: Connection, wanted: NewConnector, audit: AuditCont
     return {**row, "is_changed": True}
 
 
-async def switch_connector(
+async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> Mapping[str, object]:
     """Switches a connector off or on; one that is so already stays so. Runs that have jobs of it are told.
@@ -147,7 +147,7 @@ async def list_connectors(conn: Connection, workspace_id: UUID | None) -> Sequen
     return [dict(row) for row in await conn.fetch(_VISIBLE, workspace_id)]
 
 
-async def show_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> Mapping[str, object]:
+async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> Mapping[str, object]:
     """The connector that a step of the workspace means by this name.
 
     Raises:
@@ -159,7 +159,9 @@ async def show_connector(conn: Connection, workspace_id: UUID | None, slug: str)
     return dict(row)
 
 
-async def named(conn: Connection, workspace_id: UUID, slugs: Collection[str]) -> dict[str, Connector]:
+async def resolve_connectors(
+    conn: Connection, workspace_id: UUID, slugs: Collection[str]
+) -> dict[str, Connector]:
     """What steps of the workspace mean by these names; no statement if there are none."""
     if not slugs:
         return {}
@@ -167,7 +169,7 @@ async def named(conn: Connection, workspace_id: UUID, slugs: Collection[str]) ->
     return {row["slug"]: Connector(row["tool_id"], read_manifest(row["manifest"])) for row in rows}
 
 
-async def manifest_of(conn: Connection, tool_id: str) -> Mapping[str, object] | None:
+async def get_manifest(conn: Connection, tool_id: str) -> Mapping[str, object] | None:
     """The manifest of a tool that is a connector."""
     manifest: Mapping[str, object] | None = await conn.fetchval(_MANIFEST, tool_id)
     return manifest

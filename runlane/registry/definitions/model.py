@@ -133,7 +133,9 @@ MAX_OPTIONS_BYTES: Final = 256 * 1024
 """The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
 
 MAX_STEPS: Final = 100
-CREDENTIAL_FAULT: Final = "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
+INLINE_CREDENTIAL_ERROR: Final = (
+    "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
+)
 """Options are stored in plain text, shown to readers and sent to workers."""
 
 _MAX_PATH: Final = 300
@@ -190,7 +192,7 @@ class StepDefinition:
         """The built-in tool's name or the connector's slug."""
         return self.tool_id if self.connector is None else self.connector.manifest.slug
 
-    def config_faults(self) -> dict[str, str]:
+    def config_errors(self) -> dict[str, str]:
         """Return a message for each invalid option."""
         return _config_errors(self.tool_id, self.connector, self.config)
 
@@ -220,7 +222,7 @@ class Definition:
             Invalid: A step or option is invalid (`definition.invalid`), an option contains a credential
                 (`definition.inline_secret`), or the options are too large (`definition.too_large`).
         """
-        if secrets := dict.fromkeys(_inline_secrets(config, "config"), CREDENTIAL_FAULT):
+        if secrets := dict.fromkeys(_inline_secrets(config, "config"), INLINE_CREDENTIAL_ERROR):
             raise _inline_secret(secrets)
         known = {step.step_id for step in self.steps}
         unknown = {f"config.{name}": "Unknown step" for name in config if name != "*" and name not in known}
@@ -230,7 +232,7 @@ class Definition:
         errors = {
             f"config.{step.step_id}.{name[:64]}": message
             for step in steps
-            for name, message in step.config_faults().items()
+            for name, message in step.config_errors().items()
         }
         if errors:
             raise Invalid("The config has invalid options.", code="definition.invalid", fields=errors)
@@ -256,14 +258,14 @@ class Definition:
         ]
         return Definition(self.name, tuple(_check_options_size(steps)), self.on)
 
-    def following(self, step_id: str) -> frozenset[str]:
+    def dependents(self, step_id: str) -> frozenset[str]:
         """Return the steps that depend on this one, directly or transitively."""
         found = {step_id}
         while more := {s.step_id for s in self.steps if found & set(s.needs)} - found:
             found |= more
         return frozenset(found - {step_id})
 
-    def only(self, step_ids: Collection[str]) -> "Definition":
+    def with_steps(self, step_ids: Collection[str]) -> "Definition":
         """Return a copy with only these steps and the dependencies among them."""
         kept = (step for step in self.steps if step.step_id in step_ids)
         steps = (replace(s, needs=tuple(need for need in s.needs if need in step_ids)) for s in kept)
@@ -281,17 +283,17 @@ def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[st
     return schema_errors(connector.manifest.option_schema(), config)
 
 
-def option_faults(
+def validate_options(
     tool_id: str, options: Mapping[str, object], connector: Connector | None = None, path: str = "options"
 ) -> dict[str, str]:
     """Return a message for each invalid option or inline credential, keyed by its path below `path`."""
     errors = {
         f"{path}.{str(name)[:64]}": text for name, text in _config_errors(tool_id, connector, options).items()
     }
-    return errors | dict.fromkeys(_inline_secrets(options, path), CREDENTIAL_FAULT)
+    return errors | dict.fromkeys(_inline_secrets(options, path), INLINE_CREDENTIAL_ERROR)
 
 
-def foreign_tools(document: Mapping[str, object]) -> frozenset[str]:
+def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
     """Return the tool names in an unvalidated definition that are not built in and may be connectors."""
     tools = (step.get("run") for step in _raw_steps(document).values())
     return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
@@ -316,7 +318,7 @@ def parse_definition(
         invalid = to_invalid(error, "definition", "definition.invalid")
         invalid.fields |= errors
         raise invalid from None
-    if set(errors.values()) == {CREDENTIAL_FAULT}:
+    if set(errors.values()) == {INLINE_CREDENTIAL_ERROR}:
         raise _inline_secret(errors)
     if errors:
         detail = "The definition is not valid. Correct the listed fields."
@@ -355,7 +357,7 @@ def _tool_errors(
         elif tool not in TOOLS and tool not in connectors:
             errors[f"jobs.{step_id}.run"] = f"Unknown tool {tool[:64]!r}; use a built-in tool or a connector"
         if isinstance(config, dict):
-            errors |= option_faults(tool, config, connectors.get(tool), f"jobs.{step_id}.config")
+            errors |= validate_options(tool, config, connectors.get(tool), f"jobs.{step_id}.config")
     return errors
 
 
@@ -381,7 +383,7 @@ def _is_secret(key: str, item: object) -> bool:
 
 
 def _inline_secret(fields: dict[str, str]) -> Invalid:
-    return Invalid(CREDENTIAL_FAULT, code="definition.inline_secret", fields=fields)
+    return Invalid(INLINE_CREDENTIAL_ERROR, code="definition.inline_secret", fields=fields)
 
 
 def _check_options_size(steps: Iterable[StepDefinition]) -> Iterator[StepDefinition]:

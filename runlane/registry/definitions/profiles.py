@@ -23,7 +23,7 @@ from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import config_profiles
 from runlane.registry.definitions import connectors
-from runlane.registry.definitions.model import CREDENTIAL_FAULT, Definition, option_faults
+from runlane.registry.definitions.model import INLINE_CREDENTIAL_ERROR, Definition, validate_options
 from runlane.tools import TOOLS
 from runlane.tools.connectors import Connector
 
@@ -148,7 +148,7 @@ async def _find_connector(conn: Connection, request: NewProfile) -> Connector | 
     """Return the profile's connector, or None for a built-in tool."""
     if request.tool_id in TOOLS:
         return None
-    found = await connectors.named(conn, request.workspace_id, [request.tool_id])
+    found = await connectors.resolve_connectors(conn, request.workspace_id, [request.tool_id])
     if request.tool_id not in found:
         detail = f"Unknown tool '{request.tool_id}'. Use a built-in tool or a registered connector."
         raise Invalid(detail, code="tool.unknown", fields={"tool": detail})
@@ -156,9 +156,9 @@ async def _find_connector(conn: Connection, request: NewProfile) -> Connector | 
 
 
 def _validate_options(request: NewProfile, connector: Connector | None) -> None:
-    errors = option_faults(request.tool_id, request.options, connector)
-    if errors and all(error is CREDENTIAL_FAULT for error in errors.values()):
-        raise Invalid(CREDENTIAL_FAULT, code="definition.inline_secret", fields=errors)
+    errors = validate_options(request.tool_id, request.options, connector)
+    if errors and all(error is INLINE_CREDENTIAL_ERROR for error in errors.values()):
+        raise Invalid(INLINE_CREDENTIAL_ERROR, code="definition.inline_secret", fields=errors)
     if errors:
         detail = f"The options are not valid for tool '{request.tool_id}'."
         raise Invalid(detail, code="config_profile.invalid", fields=errors)

@@ -20,7 +20,7 @@ from runlane.registry.definitions import connectors
 from runlane.registry.definitions.model import (
     BUILTIN,
     Definition,
-    foreign_tools,
+    connector_slugs,
     load_definition,
     parse_definition,
 )
@@ -93,7 +93,9 @@ async def read_definition(
         Invalid: `definition.invalid`, `definition.inline_secret`.
     """
     document = load_definition(source)
-    return parse_definition(document, await connectors.named(conn, workspace_id, foreign_tools(document)))
+    return parse_definition(
+        document, await connectors.resolve_connectors(conn, workspace_id, connector_slugs(document))
+    )
 
 
 async def find_definition(conn: Connection, workspace_id: UUID, source: str | Mapping[str, object]) -> Found:

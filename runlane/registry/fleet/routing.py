@@ -23,7 +23,7 @@ from runlane.core import names
 from runlane.db import commands
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
-from runlane.registry.lifecycle.pending_reason import no_worker
+from runlane.registry.lifecycle.pending_reason import describe_no_worker
 
 _BLOCKED = f"""
 WITH blocked AS (
@@ -185,7 +185,7 @@ class Routes:
     def nobody(self, place: UUID, network: str | None) -> str:
         """The words for a place that no live worker serves; `network` is its name."""
         is_own_only = place == OWN_ONLY and NO_NETWORK in self.live_places
-        return no_worker(self.toolset, network, is_own_only=is_own_only)
+        return describe_no_worker(self.toolset, network, is_own_only=is_own_only)
 
 
 async def routes_of(conn: Connection, workspace_id: UUID, toolset: str, *, allow_shared: bool) -> Routes:

@@ -26,7 +26,7 @@ from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import JobCreated
 from runlane.registry.definitions import trigger_queue
-from runlane.registry.definitions.trigger_queue import Finder
+from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.seed import ensure_primary_assets
 from runlane.registry.lifecycle.guards import step_may
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
@@ -77,7 +77,7 @@ async def _prepare(conn: Connection, run_id: UUID, statement: str, which: object
         workspace_id = rows[0]["workspace_id"]
         found = await ensure_primary_assets(conn, workspace_id, targets, run_id=run_id)
         await outbox.insert(conn, found)
-        await trigger_queue.gather_found(conn, Finder(workspace_id, run_id), found)
+        await trigger_queue.queue_discovery_triggers(conn, DiscoverySource(workspace_id, run_id), found)
     return len(rows)
 
 

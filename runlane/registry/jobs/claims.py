@@ -26,7 +26,7 @@ from runlane.registry.definitions import connectors
 from runlane.registry.jobs.staging import Delivery, StagedMember, stage
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
-from runlane.registry.lifecycle.states import CLAIM_CAP, JOBS, JobVerb, Outcome
+from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb, Outcome
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import Room
 from runlane.tools import Toolset
@@ -202,7 +202,7 @@ async def claim(conn: Connection, request: ClaimRequest) -> ClaimAnswer:
         answer = replace(answer, jobs=[_paced(job, given) for job in answer.jobs])
     if begun["toolset"] != Toolset.CONTAINER:
         return answer
-    return replace(answer, connector=await connectors.manifest_of(conn, begun["tool_id"]))
+    return replace(answer, connector=await connectors.get_manifest(conn, begun["tool_id"]))
 
 
 async def _denied(
@@ -227,7 +227,7 @@ async def _room(conn: Connection, request: ClaimRequest, begun: Record) -> Room:
         return Room(jobs=0)
     workspace_id, toolset, queue = begun["workspace_id"], begun["toolset"], begun["task_queue"]
     room = await concurrency.room_to_claim(conn, workspace_id, toolset) if begun["is_limited"] else Room()
-    most = max(0, min(request.slots, CLAIM_CAP, CLAIM_CAP if room.jobs is None else room.jobs))
+    most = max(0, min(request.slots, MAX_CLAIM_SIZE, MAX_CLAIM_SIZE if room.jobs is None else room.jobs))
     if most and queue == names.shared_scan_queue(toolset):
         use = await fair_share.use_to_claim(
             conn, fair_share.Sharer(workspace_id, toolset), request.dispatch_id

@@ -31,7 +31,7 @@ from runlane.registry.fleet.routing import (
     take_back,
 )
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
-from runlane.registry.lifecycle.pending_reason import no_worker, tool_off
+from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, BatchLimits, batch_size
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.policies.blackouts import hold_step
@@ -193,7 +193,7 @@ class StepTaker:
         self._conn = conn
         self._call = call
         self._step = step
-        self._most = BatchLimits(step["max_batch"], step["large_max_batch"]).most(step["jobs_total"])
+        self._most = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
         self._gate = _Gate(is_open_to_all=True, places=[])
         self._routes = Routes(call.workspace_id, step["toolset"], {})
 
@@ -355,7 +355,7 @@ class StepTaker:
     async def missing(self) -> list[str]:
         """Which classes of the step's waiting jobs nobody serves, in words."""
         if not self._has_other_places:
-            return [] if self._routes.is_served else [no_worker(self._step["toolset"])]
+            return [] if self._routes.is_served else [describe_no_worker(self._step["toolset"])]
         return await dead_classes(self._conn, self._call.run_id, self._call.step_id, self._routes)
 
 
@@ -522,7 +522,7 @@ async def next_batches(conn: Connection, call: NextBatches) -> Batches:
             steps.append(StepWork(step_id, is_live=False))
             continue
         if step["is_paused"] or not step["enabled"]:
-            held_by = PAUSED if step["is_paused"] else tool_off(step["tool_id"])
+            held_by = PAUSED if step["is_paused"] else describe_disabled_tool(step["tool_id"])
             work, why = await _look_at_held(conn, call, step_id, held_by)
         else:
             held = (

@@ -30,16 +30,16 @@ from runlane.events import scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
-    FREE,
+    FREE_OUTCOMES,
     JOBS,
     MAX_FREE_ATTEMPTS,
     MAX_LOSSES,
     QUARANTINED,
+    AttemptDecision,
     JobStatus,
     JobVerb,
     Outcome,
-    Verdict,
-    judge,
+    decide_transition,
 )
 
 MAX_MERGE_FAILURES: Final = 3
@@ -113,7 +113,7 @@ class Decision:
 
     attempt: Attempt
     outcome: Outcome
-    verdict: Verdict
+    verdict: AttemptDecision
     error: str | None = None
     partial: str | None = None
     summary: dict[str, object] = field(default_factory=dict)
@@ -245,11 +245,11 @@ async def lock(conn: Connection, attempts: Sequence[Attempt]) -> list[Attempt]:
 
 def decide(attempt: Attempt, outcome: Outcome, error: str | None = None, *, lives_lost: int = 0) -> Decision:
     """The decision on an attempt with this outcome, jitter drawn here. A job that fails always says why."""
-    verdict = judge(
+    verdict = decide_transition(
         outcome,
         failures=attempt.failures + attempt.failures_before,
         free_attempts=attempt.free_attempts,
-        lives_lost=lives_lost,
+        worker_losses=lives_lost,
         jitter=random.uniform(-1, 1),  # noqa: S311  # spreads retries, guards nothing
     )
     if verdict.verb is JobVerb.FAIL and error is None:
@@ -276,7 +276,7 @@ async def write(conn: Connection, decisions: Sequence[Decision]) -> None:
         [JOBS.advance(JobStatus.IN_PROGRESS, d.verdict.verb) for d in decisions],
         [d.verdict.delay for d in decisions],
         [d.verdict.charged for d in decisions],
-        [d.outcome in FREE for d in decisions],
+        [d.outcome in FREE_OUTCOMES for d in decisions],
         [d.outcome is Outcome.LOST for d in decisions],
         [d.verdict.retryable for d in decisions],
         [d.verdict.reason for d in decisions],

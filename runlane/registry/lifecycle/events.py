@@ -12,31 +12,31 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import JobCreated, JobSkipped
 
 
-def created(job_id: UUID, run_id: UUID, like: Record, cause: str | None = None) -> Envelope:
+def job_created_event(job_id: UUID, run_id: UUID, template: Record, cause: str | None = None) -> Envelope:
     """A job was written, pending.
 
-    `like` has what it is made of: `workspace_id`, `step_id`, `tool_id`, `category`, `target_id`, `asset_id`.
+    `template` has what it is made of: `workspace_id`, `step_id`, `tool_id`, `category`, `target_id`, `asset_id`.
     """
     payload = JobCreated(
         job_id=job_id,
         run_id=run_id,
-        step_id=like["step_id"],
-        tool_id=like["tool_id"],
+        step_id=template["step_id"],
+        tool_id=template["tool_id"],
         attempt=0,
-        category=like["category"],
-        target_id=like["target_id"],
-        asset_id=like["asset_id"],
+        category=template["category"],
+        target_id=template["target_id"],
+        asset_id=template["asset_id"],
     )
     return envelope(
         EVENT_CATALOG.job.created,
         payload,
-        workspace_id=like["workspace_id"],
+        workspace_id=template["workspace_id"],
         subject=names.job_subject(job_id),
         cause=cause,
     )
 
 
-def skipped(row: Record, run_id: UUID, reason: str) -> Envelope:
+def job_skipped_event(row: Record, run_id: UUID, reason: str) -> Envelope:
     """The event of one skipped job, whose row names its id, workspace, step, tool and attempt."""
     return envelope(
         EVENT_CATALOG.job.skipped,

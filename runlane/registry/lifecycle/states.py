@@ -152,7 +152,7 @@ MAX_LOSSES: Final = 3
 MAX_FREE_ATTEMPTS: Final = 20
 """Attempts that nobody is to blame for (lost, released, rejected) until a job fails as infrastructure."""
 
-CLAIM_CAP: Final = 100
+MAX_CLAIM_SIZE: Final = 100
 """Jobs that one claim may take, whatever the worker advertises. Source: Job registry, Claiming."""
 
 QUARANTINED: Final = "quarantined"
@@ -161,10 +161,10 @@ QUARANTINED: Final = "quarantined"
 OUT_OF_SCOPE: Final = "out_of_scope"
 """Reason of a job that was skipped because its host or port is excluded or not allowed."""
 
-CHARGED: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
+CHARGED_OUTCOMES: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
 """Outcomes that spend the budget."""
 
-FREE: Final = frozenset({Outcome.LOST, Outcome.RELEASED, Outcome.REJECTED})
+FREE_OUTCOMES: Final = frozenset({Outcome.LOST, Outcome.RELEASED, Outcome.REJECTED})
 """Outcomes that spend nothing and are tried again."""
 
 
@@ -184,7 +184,7 @@ class Priority(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class AttemptDecision:
     """What an ended attempt means for its job."""
 
     verb: JobVerb
@@ -197,30 +197,30 @@ class Verdict:
     """Whether the stuck sweep may re-run a failed job: only a failed merge."""
 
 
-def judge(
-    outcome: Outcome, *, failures: int, free_attempts: int, lives_lost: int = 0, jitter: float = 0.0
-) -> Verdict:
+def decide_transition(
+    outcome: Outcome, *, failures: int, free_attempts: int, worker_losses: int = 0, jitter: float = 0.0
+) -> AttemptDecision:
     """Decides what happens to a job whose attempt ended.
 
-    `failures` and `free_attempts` count the attempts before this one. `lives_lost` counts the lives of
+    `failures` and `free_attempts` count the attempts before this one. `worker_losses` counts the lives of
     workers that ended while they had the job, this one included, outside of any outage.
     """
     if outcome is Outcome.COMPLETED:
-        return Verdict(JobVerb.COMPLETE, charged=False)
+        return AttemptDecision(JobVerb.COMPLETE, charged=False)
     if outcome is Outcome.SKIPPED:
-        return Verdict(JobVerb.REFUSE, charged=False, reason=OUT_OF_SCOPE)
+        return AttemptDecision(JobVerb.REFUSE, charged=False, reason=OUT_OF_SCOPE)
     if outcome is Outcome.FATAL:
-        return Verdict(JobVerb.FAIL, charged=False, reason="fatal")
+        return AttemptDecision(JobVerb.FAIL, charged=False, reason="fatal")
     if outcome is Outcome.MERGE_FAILED:
-        return Verdict(JobVerb.FAIL, charged=True, reason="merge", retryable=True)
-    if outcome in CHARGED:
+        return AttemptDecision(JobVerb.FAIL, charged=True, reason="merge", retryable=True)
+    if outcome in CHARGED_OUTCOMES:
         if failures + 1 >= MAX_FAILURES:
-            return Verdict(JobVerb.FAIL, charged=True, reason="budget")
-        return Verdict(JobVerb.RETRY, charged=True, delay=retry_delay(failures + 1, jitter))
-    if outcome in FREE:
-        if outcome is Outcome.LOST and lives_lost >= MAX_LOSSES:
-            return Verdict(JobVerb.FAIL, charged=False, reason=QUARANTINED)
+            return AttemptDecision(JobVerb.FAIL, charged=True, reason="budget")
+        return AttemptDecision(JobVerb.RETRY, charged=True, delay=retry_delay(failures + 1, jitter))
+    if outcome in FREE_OUTCOMES:
+        if outcome is Outcome.LOST and worker_losses >= MAX_LOSSES:
+            return AttemptDecision(JobVerb.FAIL, charged=False, reason=QUARANTINED)
         if free_attempts + 1 >= MAX_FREE_ATTEMPTS:
-            return Verdict(JobVerb.FAIL, charged=False, reason="infrastructure")
-        return Verdict(JobVerb.RELEASE, charged=False, delay=release_delay(free_attempts + 1))
+            return AttemptDecision(JobVerb.FAIL, charged=False, reason="infrastructure")
+        return AttemptDecision(JobVerb.RELEASE, charged=False, delay=release_delay(free_attempts + 1))
     raise ImpossibleTransition(f"outcome {outcome} has no verdict of its own")

@@ -18,7 +18,7 @@ LARGE_STEP: Final = 5_000
 BATCHES_PER_SLOT: Final = 4
 """Due jobs are spread so that each live slot sees about four batches: the last ones even out the end."""
 
-_OVERHEAD: Final = timedelta(minutes=10)
+_TIMEOUT_MARGIN: Final = timedelta(minutes=10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,19 +76,19 @@ def ready_steps(steps: Sequence[Step]) -> list[Step]:
     ]
 
 
-def doomed_steps(steps: Sequence[Step]) -> list[Step]:
+def unreachable_steps(steps: Sequence[Step]) -> list[Step]:
     """Waiting steps that can never start, directly or through another one, in definition order.
 
     Source: Job registry, The states (`skipped`: an upstream step failed, so its dependents never ran).
     """
-    dead = {step.step_id for step in steps if step.status in _BLOCKING}
-    doomed: list[Step] = []
+    blocking = {step.step_id for step in steps if step.status in _BLOCKING}
+    unreachable: list[Step] = []
     for step in _in_dependency_order(steps):
-        if step.status is StepStatus.WAITING and any(need in dead for need in step.needs):
-            dead.add(step.step_id)
-            doomed.append(step)
+        if step.status is StepStatus.WAITING and any(need in blocking for need in step.needs):
+            blocking.add(step.step_id)
+            unreachable.append(step)
     order = {step.step_id: position for position, step in enumerate(steps)}
-    return sorted(doomed, key=lambda step: order[step.step_id])
+    return sorted(unreachable, key=lambda step: order[step.step_id])
 
 
 _BLOCKING: Final = frozenset({StepStatus.FAILED, StepStatus.SKIPPED, StepStatus.CANCELLED})
@@ -118,7 +118,7 @@ def tolerated_failures(tolerance: str | None, total: int) -> int:
     return int(tolerance)
 
 
-def step_verb(step: Step, counts: StepCounts) -> StepVerb | None:
+def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
     """How a running step ends, or None while it still has work or admission to come.
 
     A step without any job completes: nothing was in scope. One whose jobs were all cancelled is cancelled: it
@@ -133,7 +133,7 @@ def step_verb(step: Step, counts: StepCounts) -> StepVerb | None:
     return StepVerb.COMPLETE
 
 
-def run_verb(steps: Sequence[Step]) -> RunVerb | None:
+def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
     """How a run ends once all its steps have, or None while one is open."""
     if any(step.status not in STEPS.terminal for step in steps):
         return None
@@ -148,15 +148,15 @@ class BatchLimits:
     max_batch: int
     large_max_batch: int
 
-    def most(self, step_jobs: int) -> int:
+    def max_size(self, step_jobs: int) -> int:
         """Most members in a step of this many jobs."""
         return self.large_max_batch if step_jobs > LARGE_STEP else self.max_batch
 
 
-def batch_size(due: int, live_slots: int, most: int, least: int = 1) -> int:
-    """Members per batch for `due` jobs on `live_slots` hands: at least `least`, never more than `most`."""
+def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
+    """Members per batch for `due` jobs on `live_slots` hands: at least `min_size`, never more than `max_size`."""
     even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
-    return max(1, min(max(even, least), most))
+    return max(1, min(max(even, min_size), max_size))
 
 
 def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelta:
@@ -165,4 +165,4 @@ def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelt
     The margin lets the tool's own limit fire first: a tool error with partial output, not a lost batch.
     """
     rounds = math.ceil(size / max(1, parallelism))
-    return timedelta(seconds=rounds * timeout_s) + _OVERHEAD
+    return timedelta(seconds=rounds * timeout_s) + _TIMEOUT_MARGIN

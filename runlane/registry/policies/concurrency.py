@@ -27,7 +27,7 @@ from runlane.db.crud import require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import jobs, limit_claims, limits, tools
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
-from runlane.registry.lifecycle.pending_reason import LimitUse
+from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.lifecycle.states import JobStatus
 
 MINUTE_S: Final = 60
@@ -238,8 +238,8 @@ ORDER BY l.id
 class Uses:
     """How much of each limit of a class is used up now."""
 
-    per_minute: Sequence[LimitUse]
-    in_progress: Sequence[LimitUse]
+    per_minute: Sequence[LimitUsage]
+    in_progress: Sequence[LimitUsage]
 
 
 async def uses_of(conn: Connection, workspace_id: UUID, toolset: str) -> Uses:
@@ -250,10 +250,12 @@ async def uses_of(conn: Connection, workspace_id: UUID, toolset: str) -> Uses:
     used = {row["id"]: row for row in await conn.fetch(_USED, [row["id"] for row in rows])}
     return Uses(
         per_minute=[
-            LimitUse(_scope_of(r), used[r["id"]]["recent"], r["per_minute"]) for r in rows if r["per_minute"]
+            LimitUsage(_scope_of(r), used[r["id"]]["recent"], r["per_minute"])
+            for r in rows
+            if r["per_minute"]
         ],
         in_progress=[
-            LimitUse(_scope_of(r), used[r["id"]]["running"], r["max_in_progress"])
+            LimitUsage(_scope_of(r), used[r["id"]]["running"], r["max_in_progress"])
             for r in rows
             if r["max_in_progress"]
         ],

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from runlane.bus import outbox
 from runlane.db.connection import Connection
-from runlane.registry.lifecycle.events import skipped
+from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_may
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
 from runlane.tools.exclusions import Exclusion, ExclusionKind
@@ -105,5 +105,5 @@ async def _done(conn: Connection, statement: str, which: object, reason: str = O
     rows = await conn.fetch(statement, which, reason)
     for start in range(0, len(rows), outbox.INSERT_CHUNK):
         chunk = rows[start : start + outbox.INSERT_CHUNK]
-        await outbox.insert(conn, [skipped(row, row["run_id"], reason) for row in chunk])
+        await outbox.insert(conn, [job_skipped_event(row, row["run_id"], reason) for row in chunk])
     return len(rows)

@@ -32,7 +32,7 @@ from runlane.db import commands, locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
-from runlane.registry.lifecycle.pending_reason import LimitUse
+from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.policies import exclusions
 from runlane.registry.targets.networks import pin_network_by_id
 from runlane.tools.workloads import limit_s, need_per_s, probes_of
@@ -530,7 +530,7 @@ async def call_waiting(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
     )
 
 
-async def uses_of(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUse]:
+async def uses_of(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:
     """Rates that leave nothing now, by target, network or workspace."""
     if not await conn.fetchval(
         "SELECT EXISTS (SELECT FROM rates WHERE workspace_id = $1 OR workspace_id IS NULL)", workspace_id
@@ -540,12 +540,12 @@ async def uses_of(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUs
     closed = room.closed()
     said = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, closed)}
     return {
-        key: LimitUse(said.get(key, "the workspace"), room.rates[key].used, room.rates[key].per_second)
+        key: LimitUsage(said.get(key, "the workspace"), room.rates[key].used, room.rates[key].per_second)
         for key in closed
     }
 
 
-def reached(uses: Mapping[UUID, LimitUse]) -> list[str]:
+def reached(uses: Mapping[UUID, LimitUsage]) -> list[str]:
     """Rates that leave nothing, in words, most first; a few stand for many."""
-    texts = [f"{use.used} of {use.most} a second given out for {use.scope}" for use in uses.values()]
+    texts = [f"{use.used} of {use.maximum} a second given out for {use.scope}" for use in uses.values()]
     return sorted(Counter(texts))[:5]

@@ -40,11 +40,11 @@ LIMIT 1
 
 
 @dataclass(frozen=True, slots=True)
-class KeptResult:
+class StoredResult:
     """A staged result that is still there, and which lines of it are the job's own."""
 
     attempt: int
-    begins: bytes
+    line_prefix: bytes
     """How the job's lines begin; others of the body are other jobs'."""
     body: bytes | None
     object_key: str | None
@@ -52,7 +52,7 @@ class KeptResult:
     sha256: bytes
 
 
-async def attempts_of_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
+async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
     """Attempts of a job, the newest first.
 
     Raises:
@@ -62,7 +62,7 @@ async def attempts_of_job(conn: Connection, workspace_id: UUID, job_id: UUID) ->
     return await conn.fetch(_ATTEMPTS, workspace_id, job_id)
 
 
-async def errors_of_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
+async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
     """Distinct errors of a job with what it had found until then, the last to occur first.
 
     Raises:
@@ -72,9 +72,9 @@ async def errors_of_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> l
     return await conn.fetch(_ERRORS, workspace_id, job_id)
 
 
-async def kept_result(
+async def get_stored_result(
     conn: Connection, workspace_id: UUID, job_id: UUID, attempt: int | None = None
-) -> KeptResult:
+) -> StoredResult:
     """Finds what an attempt staged, the last one's that left something if none is named.
 
     Raises:
@@ -83,14 +83,14 @@ async def kept_result(
     await _require(conn, workspace_id, job_id)
     row = await conn.fetchrow(_RESULT, workspace_id, job_id, attempt)
     if row is None:
-        raise gone()
+        raise result_gone()
     begins = b'{"job":"%s","attempt":%d,' % (str(row["body_job_id"]).encode(), row["body_attempt"])
-    return KeptResult(
+    return StoredResult(
         row["attempt"], begins, row["body"], row["object_key"], row["size_bytes"], row["sha256"]
     )
 
 
-def gone() -> NotFound:
+def result_gone() -> NotFound:
     """What is answered when there is no result of a job to give."""
     return NotFound("no result of the job is kept: it is removed once it is merged", code="result.gone")
 

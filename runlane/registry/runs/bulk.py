@@ -36,7 +36,7 @@ ORDERS: Final[Orders] = {"created_at": (operations.c.id,)}
 
 
 @dataclass(frozen=True, slots=True)
-class Which:
+class CancelFilter:
     """Which jobs that have not ended; an empty field is no condition, all empty is refused."""
 
     run_id: UUID | None = None
@@ -55,7 +55,7 @@ SELECT * FROM operations WHERE finished_at IS NULL ORDER BY progressed_at LIMIT 
 """
 
 # Live jobs are in open runs only. In no order: to sort what is left for every chunk costs more than all else.
-_MATCH: Final = """
+_MATCHING_JOBS: Final = """
 SELECT j.id, h.id AS run_id
 FROM job_histories h
 CROSS JOIN LATERAL (
@@ -70,7 +70,7 @@ LIMIT $8
 """
 
 # Of a run or step that is cancelled: it is closed, and gets no more jobs.
-_LEFT: Final = """
+_REMAINING_JOBS: Final = """
 SELECT id, run_id FROM jobs
 WHERE run_id = $1 AND ($2::text IS NULL OR step_id = $2) AND completed_at IS NULL
 LIMIT $3
@@ -97,7 +97,7 @@ _HAS_TARGET: Final = "SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1
 
 
 async def begin_cancel(
-    conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext
+    conn: Connection, workspace_id: UUID, which: CancelFilter, audit: AuditContext
 ) -> dict[str, object]:
     """Writes the cancel of all jobs that fit, does its first chunk, and wakes who carries it on.
 
@@ -182,7 +182,7 @@ async def _advance(conn: Connection, row: Record) -> Record:
     """
     action, which = AuditAction(row["action"]), row["filter"]
     found = await _find(conn, row)
-    is_done = len(found) < cancel.CHUNK
+    is_done = len(found) < cancel.CHUNK_SIZE
     concerned = {job["run_id"] for job in found}
     if action is not AuditAction.JOBS_CANCEL:
         concerned = {UUID(which["run_id"])} if is_done else set()
@@ -200,9 +200,9 @@ async def _find(conn: Connection, row: Record) -> list[Record]:
     which = row["filter"]
     run_id, step_id = which.get("run_id"), which.get("step_id")
     if row["action"] != AuditAction.JOBS_CANCEL:
-        return await conn.fetch(_LEFT, run_id, step_id, cancel.CHUNK)
+        return await conn.fetch(_REMAINING_JOBS, run_id, step_id, cancel.CHUNK_SIZE)
     return await conn.fetch(
-        _MATCH,
+        _MATCHING_JOBS,
         row["workspace_id"],
         run_id,
         step_id,
@@ -210,7 +210,7 @@ async def _find(conn: Connection, row: Record) -> list[Record]:
         which.get("target_id"),
         which.get("status"),
         row["as_of"],
-        cancel.CHUNK,
+        cancel.CHUNK_SIZE,
     )
 
 

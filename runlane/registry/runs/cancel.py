@@ -30,7 +30,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobVerb, Outcom
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 
-CHUNK: Final = 1_000
+CHUNK_SIZE: Final = 1_000
 """Jobs of one transaction."""
 
 _INSERT: Final = """
@@ -96,7 +96,7 @@ _DOOM = _doom("FOR UPDATE")
 _DOOM_FREE = _doom("FOR UPDATE SKIP LOCKED")
 
 # What is in progress comes first: results that come between two portions are few, or none.
-_FIRST = f"""
+_FIRST_CHUNK = f"""
 SELECT id, count(*) OVER () AS total FROM jobs
 WHERE run_id = $1 AND ($2::text IS NULL OR step_id = $2) AND completed_at IS NULL
 ORDER BY status <> {IN_PROGRESS}
@@ -176,8 +176,8 @@ async def cancel_run(
         AuditAction.RUN_CANCEL, workspace_id, names.run_subject(run_id), run_id=run_id, jobs=jobs
     )
     await outbox.insert(conn, [_run_event(run, workspace_id, audit), build_audit_event(audit, deed)])
-    await run_events.tell_run(conn, run_id, RunVerb.CANCEL, "cancelled")
-    await wakeups.call_after(conn, run_id)
+    await run_events.emit_project_run_event(conn, run_id, RunVerb.CANCEL, "cancelled")
+    await wakeups.nudge_firings_after_run(conn, run_id)
     await _notify(conn, {"kind": "cancel_run", "run": str(run_id)})
     await _leave_rest(conn, wanted, jobs - len(rows))
     return CancelResult(run_id, jobs)
@@ -270,9 +270,9 @@ async def _doom_first(conn: Connection, wanted: _Wanted) -> tuple[list[Record], 
 
     The run's row is locked by now, so no job is added. Index: `jobs_live`.
     """
-    found = await conn.fetch(_FIRST, wanted.run_id, wanted.step_id, CHUNK)
+    found = await conn.fetch(_FIRST_CHUNK, wanted.run_id, wanted.step_id, CHUNK_SIZE)
     total: int = found[0]["total"] if found else 0
-    is_all = total <= CHUNK
+    is_all = total <= CHUNK_SIZE
     ids = [row["id"] for row in found]
     statement = _DOOM if is_all else _DOOM_FREE
     rows = await conn.fetch(statement, wanted.act.clean_reason, wanted.cause, wanted.workspace_id, ids)

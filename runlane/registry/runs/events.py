@@ -28,7 +28,9 @@ WHERE h.id = $1
 """
 
 
-async def tell_run(conn: Connection, run_id: UUID, verb: RunVerb, reason: str | None = None) -> None:
+async def emit_project_run_event(
+    conn: Connection, run_id: UUID, verb: RunVerb, reason: str | None = None
+) -> None:
     """Tells that a run began or ended, in the transaction of that, if it is of a project.
 
     One that a person has cancelled has failed, as far as its project is concerned.
@@ -49,7 +51,7 @@ async def tell_run(conn: Connection, run_id: UUID, verb: RunVerb, reason: str | 
     await outbox.insert(conn, [told])
 
 
-TARGETS: Final = 2_000
+TARGETS_PER_CHUNK: Final = 2_000
 """Targets of one portion: each reads the jobs of the run once."""
 
 _NOTE: Final = """
@@ -67,7 +69,7 @@ ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
 _SKIPPED: Final = f"'{JOBS.target_status(JobVerb.SKIP)}'"
 _CANCELLED: Final = f"'{JOBS.target_status(JobVerb.CANCEL)}'"
 
-_ENDED: Final = f"""
+_JOB_COUNTS_BY_TARGET: Final = f"""
 SELECT r.target_id, count(j.id)::int AS jobs,
        count(*) FILTER (WHERE j.status = {COMPLETED})::int AS completed,
        count(*) FILTER (WHERE j.status = {FAILED})::int AS failed,
@@ -89,12 +91,12 @@ _GO_ON: Final = "UPDATE pending_scan_events SET after_id = $2, due_at = clock_ti
 _END: Final = "DELETE FROM pending_scan_events WHERE run_id = $1"
 
 
-async def note(conn: Connection, run_id: UUID) -> None:
+async def queue_scan_events(conn: Connection, run_id: UUID) -> None:
     """Has the targets of a run told of, in the transaction in which it is closed. Harmless to repeat."""
     await conn.execute(_NOTE, run_id)
 
 
-async def tell(conn: Connection) -> bool:
+async def emit_scan_events(conn: Connection) -> bool:
     """Tells of a portion of the targets of the run that waits for longest; False: none waits.
 
     Repeated after a rollback it tells the same. Indexes: pending_scan_events_due,
@@ -103,10 +105,10 @@ async def tell(conn: Connection) -> bool:
     run = await conn.fetchrow(_TAKE)
     if run is None:
         return False
-    rows = await conn.fetch(_ENDED, run["run_id"], run["after_id"], TARGETS)
+    rows = await conn.fetch(_JOB_COUNTS_BY_TARGET, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
     told = [_scanned(run, row) for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
     await outbox.insert(conn, told)
-    if len(rows) < TARGETS:
+    if len(rows) < TARGETS_PER_CHUNK:
         await conn.execute(_END, run["run_id"])
     else:
         await conn.execute(_GO_ON, run["run_id"], rows[-1]["target_id"])

@@ -87,7 +87,9 @@ ORDER BY j.workspace_id, j.id
 """
 
 
-async def add_exclusion(conn: Connection, wanted: NewExclusion, audit: AuditContext) -> Mapping[str, object]:
+async def create_exclusion(
+    conn: Connection, wanted: NewExclusion, audit: AuditContext
+) -> Mapping[str, object]:
     """Excludes something from now on, in one transaction of the caller. Repeated, it changes nothing.
 
     Raises:
@@ -114,7 +116,7 @@ async def add_exclusion(conn: Connection, wanted: NewExclusion, audit: AuditCont
     return {**row, "jobs": sum(jobs.values())}
 
 
-async def remove_exclusion(
+async def delete_exclusion(
     conn: Connection, workspace_id: UUID | None, exclusion_id: UUID, audit: AuditContext
 ) -> Mapping[str, object]:
     """Removes an exclusion; one of the platform is not one of a workspace.

@@ -21,14 +21,14 @@ from runlane.db.connection import Connection, Record
 from runlane.registry.jobs.dispatch import SUSPECT
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import (
-    COUNTED,
-    Explanation,
-    Fleet,
-    LimitUse,
-    Pause,
+    MAX_COUNTED_AHEAD,
+    ActivePause,
+    LimitUsage,
     PauseScope,
-    Queued,
-    Waiting,
+    PendingExplanation,
+    PendingState,
+    QueuedBatch,
+    WorkerAvailability,
     explain,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
@@ -37,7 +37,7 @@ from runlane.registry.policies.blackouts import OpenWindow, open_windows
 from runlane.registry.policies.concurrency import Uses, uses_of
 from runlane.registry.policies.fair_share import Sharer, use_of
 
-_HEADS: Final = f"""
+_BACKLOG: Final = f"""
 WITH steps AS (
   SELECT s.run_id, s.step_id, t.toolset FROM job_histories h
   JOIN run_steps s ON s.run_id = h.id AND s.closed_at IS NULL
@@ -62,7 +62,7 @@ FROM heads ORDER BY toolset, priority, created_at, id
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class BacklogEntry:
     """The job of a tool set and a priority that has waited longest."""
 
     toolset: str
@@ -75,19 +75,19 @@ class Head:
     waited_s: float
 
 
-async def heads(conn: Connection, workspace_id: UUID) -> Sequence[Head]:
+async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
     """What has waited longest, by tool set and priority; nothing where nothing waits.
 
     A look for each priority of each open step, and at what is out, however many jobs wait. Indexes:
     `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
     """
-    rows = await conn.fetch(_HEADS, workspace_id)
-    return [Head(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
+    rows = await conn.fetch(_BACKLOG, workspace_id)
+    return [BacklogEntry(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
 
 
 _Row: TypeAlias = Mapping[str, object]
 
-_WAITING: Final = f"""
+_PENDING_GROUPS: Final = f"""
 SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target, j.dispatch_id IS NOT NULL AS is_queued,
        j.due_at > statement_timestamp() AS is_early, count(*) AS jobs, min(j.due_at) AS due_at,
        max(j.failures) AS failures, j.{SUSPECT} AS is_suspect, j.workspace_workers_only,
@@ -100,7 +100,7 @@ WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.{LIVE_JOB} AND j.status = {PEN
 
 _GROUP: Final = "GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, full_target_id"
 
-_STATEMENT: Final = f"""
+_STATE_TEMPLATE: Final = f"""
 WITH waiting AS ({{waiting}} {{group}})
 SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run_status,
        statement_timestamp() AS as_of, w.allow_shared, n.name AS network,
@@ -136,8 +136,8 @@ WHERE s.workspace_id = $1 AND s.run_id = $2 AND (s.closed_at IS NULL OR g.jobs >
 ORDER BY s.position, g.is_queued, g.due_at
 """
 
-_OF_RUN: Final = _STATEMENT.format(waiting=_WAITING, group=_GROUP)
-_OF_JOB: Final = _STATEMENT.format(waiting=f"{_WAITING} AND j.id = $4", group=_GROUP)
+_RUN_STATE: Final = _STATE_TEMPLATE.format(waiting=_PENDING_GROUPS, group=_GROUP)
+_JOB_STATE: Final = _STATE_TEMPLATE.format(waiting=f"{_PENDING_GROUPS} AND j.id = $4", group=_GROUP)
 
 _RUN: Final = "SELECT status FROM job_histories WHERE workspace_id = $1 AND id = $2"
 
@@ -148,14 +148,14 @@ LEFT JOIN workers k ON k.id = j.worker_id AND k.workspace_id = j.workspace_id
 WHERE j.workspace_id = $1 AND j.id = $2
 """
 
-_AHEAD: Final = f"""
+_JOBS_AHEAD: Final = f"""
 SELECT count(*) FROM (
   SELECT 1 FROM jobs o, jobs j
   WHERE j.workspace_id = $1 AND j.id = $2 AND o.run_id = j.run_id AND o.step_id = j.step_id
     AND o.{LIVE_JOB} AND o.dispatch_id IS NULL AND o.status = {PENDING}
     AND o.due_at <= statement_timestamp()
     AND (o.priority, o.created_at, o.id) < (j.priority, j.created_at, j.id)
-  LIMIT {COUNTED + 1}
+  LIMIT {MAX_COUNTED_AHEAD + 1}
 ) ahead
 """
 
@@ -169,7 +169,7 @@ WHERE o.task_queue = d.task_queue AND o.closed_at IS NULL
 
 
 @dataclass(frozen=True, slots=True)
-class JobWhy:
+class JobDiagnosis:
     """Why one job is where it is. A job that does not wait has no explanation but a text."""
 
     job_id: UUID
@@ -178,36 +178,36 @@ class JobWhy:
     status: JobStatus
     as_of: datetime | None
     text: str
-    explanation: Explanation | None
+    explanation: PendingExplanation | None
 
 
 @dataclass(frozen=True, slots=True)
-class GroupWhy:
+class PendingGroup:
     """Pending jobs of a step that wait for the same thing; none yet in a step that has not begun."""
 
     jobs: int
-    explanation: Explanation
+    explanation: PendingExplanation
 
 
 @dataclass(frozen=True, slots=True)
-class StepWhy:
+class StepDiagnosis:
     """Why jobs of one open step wait, the largest group first."""
 
     step_id: str
     status: StepStatus
-    groups: Sequence[GroupWhy]
+    groups: Sequence[PendingGroup]
 
 
 @dataclass(frozen=True, slots=True)
-class RunWhy:
+class RunDiagnosis:
     """Why jobs of the open steps of a run wait."""
 
     run_id: UUID
     status: RunStatus
-    steps: Sequence[StepWhy]
+    steps: Sequence[StepDiagnosis]
 
 
-async def why_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobWhy:
+async def explain_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDiagnosis:
     """Says why a job is pending; of another job, what has become of it. Uses the primary key of `jobs`.
 
     Raises:
@@ -216,19 +216,21 @@ async def why_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobWhy:
     job = await conn.fetchrow(_JOB, workspace_id, job_id)
     if job is None:
         raise NotFound("no such job", code="job.not_found")
-    used_up = await rate_limits.uses_of(conn, workspace_id)
-    rows = await conn.fetch(_OF_JOB, workspace_id, job["run_id"], list(used_up), job_id)
+    exhausted_rates = await rate_limits.uses_of(conn, workspace_id)
+    rows = await conn.fetch(_JOB_STATE, workspace_id, job["run_id"], list(exhausted_rates), job_id)
     row = next((row for row in rows if row["jobs"]), None)
     if row is None:
-        return _why(job, None, _told(job), None)
-    statement = _BATCHES_AHEAD if row["is_queued"] else _AHEAD
+        return _why(job, None, _describe_status(job), None)
+    statement = _BATCHES_AHEAD if row["is_queued"] else _JOBS_AHEAD
     ahead = int(await conn.fetchval(statement, workspace_id, job_id))
-    controls = await _controls(conn, workspace_id, [row], used_up)
-    explanation = explain(_waiting(row, controls[row["toolset"]], ahead))
+    policies = await _load_policies(conn, workspace_id, [row], exhausted_rates)
+    explanation = explain(_build_state(row, policies[row["toolset"]], ahead))
     return _why(job, row["as_of"], explanation.text, explanation)
 
 
-async def why_run(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str | None = None) -> RunWhy:
+async def explain_run(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str | None = None
+) -> RunDiagnosis:
     """Says why jobs of a run, or of one step of it, are pending. Uses `jobs_live`.
 
     Raises:
@@ -238,95 +240,99 @@ async def why_run(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: s
     if status is None:
         raise NotFound("no such run", code="run.not_found")
     steps: dict[str, list[Record]] = {}
-    used_up = await rate_limits.uses_of(conn, workspace_id)
-    for row in await conn.fetch(_OF_RUN, workspace_id, run_id, list(used_up)):
+    exhausted_rates = await rate_limits.uses_of(conn, workspace_id)
+    for row in await conn.fetch(_RUN_STATE, workspace_id, run_id, list(exhausted_rates)):
         if step_id is None or row["step_id"] == step_id:
             steps.setdefault(row["step_id"], []).append(row)
     every = [row for rows in steps.values() for row in rows]
-    controls = await _controls(conn, workspace_id, every, used_up)
-    return RunWhy(run_id, RunStatus(status), [_step(name, rows, controls) for name, rows in steps.items()])
+    policies = await _load_policies(conn, workspace_id, every, exhausted_rates)
+    return RunDiagnosis(
+        run_id, RunStatus(status), [_explain_step(name, rows, policies) for name, rows in steps.items()]
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class _Controls:
+class _ToolsetPolicies:
     """What counts for all jobs of a tool set: limits, and the share of shared workers."""
 
     uses: Uses
-    shared: LimitUse | None
+    shared: LimitUsage | None
     windows: Sequence[OpenWindow] = ()
     workspace_id: UUID | None = None
-    rates: Mapping[UUID, LimitUse] = field(default_factory=dict)
+    rates: Mapping[UUID, LimitUsage] = field(default_factory=dict)
     """Those that leave nothing, by what they are of."""
 
-    def rates_of(self, row: Record) -> list[LimitUse]:
+    def exhausted_rates(self, row: Record) -> list[LimitUsage]:
         """Rates without anything left that cover jobs which are not out yet."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
-    def blackout_of(self, due_at: datetime | None) -> str | None:
+    def find_blackout(self, due_at: datetime | None) -> str | None:
         """The open window that put jobs off until then."""
         return next((window.text for window in self.windows if window.until == due_at), None)
 
 
-async def _controls(
-    conn: Connection, workspace_id: UUID, rows: Sequence[Record], used_up: Mapping[UUID, LimitUse]
-) -> dict[str, _Controls]:
-    controls: dict[str, _Controls] = {}
+async def _load_policies(
+    conn: Connection, workspace_id: UUID, rows: Sequence[Record], exhausted_rates: Mapping[UUID, LimitUsage]
+) -> dict[str, _ToolsetPolicies]:
+    policies: dict[str, _ToolsetPolicies] = {}
     windows = await open_windows(conn, workspace_id) if rows else ()
     for row in rows:
         toolset = row["toolset"]
-        if toolset not in controls:
+        if toolset not in policies:
             use = None
             if row["allow_shared"]:
                 use = await use_of(conn, Sharer(workspace_id, toolset))
-            shared = LimitUse("the shared workers", use.out, use.most) if use and use.others_wait else None
+            shared = LimitUsage("the shared workers", use.out, use.most) if use and use.others_wait else None
             uses = await uses_of(conn, workspace_id, toolset)
-            controls[toolset] = _Controls(uses, shared, windows, workspace_id, used_up)
-    return controls
+            policies[toolset] = _ToolsetPolicies(uses, shared, windows, workspace_id, exhausted_rates)
+    return policies
 
 
-def _step(step_id: str, rows: Sequence[Record], controls: Mapping[str, _Controls]) -> StepWhy:
+def _explain_step(
+    step_id: str, rows: Sequence[Record], policies: Mapping[str, _ToolsetPolicies]
+) -> StepDiagnosis:
     status = StepStatus(rows[0]["step_status"])
-    groups: dict[str, GroupWhy] = {}
+    groups: dict[str, PendingGroup] = {}
     for row in rows:
         if not row["jobs"] and status is not StepStatus.WAITING:
             continue  # all of its jobs are in progress, or none is admitted yet
-        explanation = explain(_waiting(row, controls[row["toolset"]], 0))
+        explanation = explain(_build_state(row, policies[row["toolset"]], 0))
         known = groups.get(explanation.text)
         jobs = row["jobs"] + (known.jobs if known else 0)
-        groups[explanation.text] = GroupWhy(jobs, known.explanation if known else explanation)
-    return StepWhy(step_id, status, sorted(groups.values(), key=lambda group: -group.jobs))
+        groups[explanation.text] = PendingGroup(jobs, known.explanation if known else explanation)
+    return StepDiagnosis(step_id, status, sorted(groups.values(), key=lambda group: -group.jobs))
 
 
-def _waiting(row: Record, controls: _Controls, ahead: int) -> Waiting:
+def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> PendingState:
     fleet, queued = _fleet(row), None
     if row["is_queued"]:
-        queued = Queued(row["task_queue"], row["queued_at"], ahead)
-    return Waiting(
+        queued = QueuedBatch(row["task_queue"], row["queued_at"], ahead)
+    return PendingState(
         as_of=row["as_of"],
         fleet=fleet.fleet,
         due_at=row["due_at"] or row["as_of"],
         failures=row["failures"] or 0,
-        blackout=controls.blackout_of(row["due_at"]),
+        blackout=policies.find_blackout(row["due_at"]),
         pauses=[_pause(pause) for pause in row["pauses"] or ()],
         is_run_started=row["run_status"] != RunStatus.ACCEPTED,
         step_status=StepStatus(row["step_status"]),
         open_needs=row["open_needs"],
         has_target=row["has_target"] is not False,
         is_tool_enabled=row["enabled"],
-        minute_limits=controls.uses.per_minute,
-        concurrency_limits=controls.uses.in_progress,
-        rates=controls.rates_of(row),
-        shared=controls.shared if queued is None and fleet.is_shared_only else None,
+        minute_limits=policies.uses.per_minute,
+        concurrency_limits=policies.uses.in_progress,
+        rates=policies.exhausted_rates(row),
+        shared=policies.shared if queued is None and fleet.is_shared_only else None,
         is_suspect=bool(row["is_suspect"]),
         queued=queued,
         ahead=0 if queued else ahead,
     )
 
 
-def _pause(raw: _Row) -> Pause:
+def _pause(raw: _Row) -> ActivePause:
     by, reason = raw["by"], raw["reason"]
-    return Pause(
+    return ActivePause(
         PauseScope(str(raw["scope"])),
         datetime.fromisoformat(str(raw["since"])),
         None if by is None else str(by),
@@ -336,7 +342,7 @@ def _pause(raw: _Row) -> Pause:
 
 @dataclass(frozen=True, slots=True)
 class _Served:
-    fleet: Fleet
+    fleet: WorkerAvailability
     is_shared_only: bool
 
 
@@ -364,16 +370,18 @@ def _fleet(row: Record) -> _Served:
         else:
             own += slots
     counts = (own + shared, draining, offline, not_polling, elsewhere, forbidden, barred)
-    fleet = Fleet(row["toolset"], row["network"], *counts)
+    fleet = WorkerAvailability(row["toolset"], row["network"], *counts)
     return _Served(fleet, is_shared_only=not own and shared > 0)
 
 
-def _why(job: Record, as_of: datetime | None, text: str, explanation: Explanation | None) -> JobWhy:
+def _why(
+    job: Record, as_of: datetime | None, text: str, explanation: PendingExplanation | None
+) -> JobDiagnosis:
     status = JobStatus.PENDING if explanation else JobStatus(job["status"])
-    return JobWhy(job["id"], job["run_id"], job["step_id"], status, as_of, text, explanation)
+    return JobDiagnosis(job["id"], job["run_id"], job["step_id"], status, as_of, text, explanation)
 
 
-def _told(job: Record) -> str:
+def _describe_status(job: Record) -> str:
     match JobStatus(job["status"]):
         case JobStatus.IN_PROGRESS:
             where = f" on {job['worker']}" if job["worker"] else ""

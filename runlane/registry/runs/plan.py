@@ -13,9 +13,9 @@ from uuid import UUID
 from runlane.db.connection import Connection, Record
 from runlane.registry.fleet.routing import PLACE, Routes
 from runlane.registry.jobs import admission
-from runlane.registry.lifecycle.pending_reason import no_worker, tool_off
+from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs.start import RunRequest, start_of, start_run
+from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 
 MAX_ADMITTED: Final = 5_000
 """Jobs of a step that are counted; of a step with more it is said that there are more."""
@@ -90,7 +90,7 @@ ORDER BY 1, 3
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class RunDraft:
     """What was written and rolled back: steps, and jobs by step, place and status."""
 
     name: str
@@ -104,15 +104,15 @@ class Draft:
         return sorted({step["toolset"] for step in self.steps})
 
 
-async def draft_run(conn: Connection, request: RunRequest) -> Draft:
+async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
     """Writes the run inside the caller's transaction, reads what came of it, and takes it all back.
 
     Raises:
         Refused: for the same reasons as a start.
     """
-    start = await start_of(conn, request)
-    written = conn.transaction()
-    await written.start()
+    start = await resolve_request(conn, request)
+    savepoint = conn.transaction()
+    await savepoint.start()
     try:
         run_id = (await start_run(conn, start)).run_id
         for step in start.definition.steps:
@@ -120,8 +120,8 @@ async def draft_run(conn: Connection, request: RunRequest) -> Draft:
         steps = await conn.fetch(_STEPS, request.workspace_id, run_id)
         jobs = await conn.fetch(_JOBS, request.workspace_id, run_id)
     finally:
-        await written.rollback()
-    return Draft(start.name, steps[0]["allow_shared"], steps, jobs)
+        await savepoint.rollback()
+    return RunDraft(start.name, steps[0]["allow_shared"], steps, jobs)
 
 
 async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
@@ -134,27 +134,27 @@ async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
             return
 
 
-def plan_of(draft: Draft, routes: Sequence[Routes]) -> RunPlan:
+def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
     """Says where the jobs of a draft would go; `routes` has one for each of its tool sets."""
-    by_toolset = {each.toolset: each for each in routes}
+    by_toolset = {entry.toolset: entry for entry in routes}
     steps = [_step_plan(step, draft.jobs, by_toolset[step["toolset"]]) for step in draft.steps]
     missing = sorted({text for step in steps for text in step.missing})
     return RunPlan(draft.name, sum(step.jobs for step in steps), steps, missing)
 
 
 def _step_plan(step: Record, jobs: Sequence[Record], routes: Routes) -> StepPlan:
-    own = [row for row in jobs if row["step_id"] == step["step_id"]]
-    live = [row for row in own if row["status"] == JobStatus.PENDING]
+    groups = [row for row in jobs if row["step_id"] == step["step_id"]]
+    live = [row for row in groups if row["status"] == JobStatus.PENDING]
     planned = _route_plans(live, routes)
     missing = [
         routes.nobody(row["place"], row["network"]) for row in live if not routes.route_of(row["place"])[1]
     ]
     if not planned and not routes.is_served:
-        missing = [no_worker(routes.toolset)]
+        missing = [describe_no_worker(routes.toolset)]
     if not step["enabled"]:
-        missing = [tool_off(step["tool_id"]), *missing]
+        missing = [describe_disabled_tool(step["tool_id"]), *missing]
     skipped = {
-        row["reason"] or row["status"]: row["jobs"] for row in own if row["status"] != JobStatus.PENDING
+        row["reason"] or row["status"]: row["jobs"] for row in groups if row["status"] != JobStatus.PENDING
     }
     return StepPlan(
         step_id=step["step_id"],

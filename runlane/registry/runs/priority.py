@@ -63,7 +63,7 @@ SELECT count(*) AS jobs, count(*) FILTER (WHERE status = {PENDING}) AS moved FRO
 
 
 _JOBS_OF_RUN: Final = _set_jobs(f"run_id = $2 AND {LIVE_JOB}")
-_JOBS_OF_STEP: Final = _set_jobs(f"run_id = $2 AND step_id = $3 AND {LIVE_JOB}")
+_UPDATE_STEP_JOBS: Final = _set_jobs(f"run_id = $2 AND step_id = $3 AND {LIVE_JOB}")
 _JOB_BY_ID: Final = _set_jobs(f"id = $2 AND {job_may(JobVerb.CANCEL)}")  # what may be cancelled has not ended
 
 _JOB: Final = "SELECT run_id, status FROM jobs WHERE workspace_id = $1 AND id = $2"
@@ -71,7 +71,7 @@ _JOB: Final = "SELECT run_id, status FROM jobs WHERE workspace_id = $1 AND id = 
 _NOW: Final = "SELECT clock_timestamp()"
 
 
-async def prioritise_run(
+async def set_run_priority(
     conn: Connection, workspace_id: UUID, run_id: UUID, priority: Priority, audit: AuditContext
 ) -> Prioritised:
     """Gives a run, its steps and its jobs that have not ended a priority. Repeated, it changes nothing.
@@ -98,7 +98,7 @@ async def prioritise_run(
     return done
 
 
-async def prioritise_step(
+async def set_step_priority(
     conn: Connection, step: StepRef, priority: Priority, audit: AuditContext
 ) -> Prioritised:
     """Gives a step and its jobs that have not ended, or are to come, a priority. Repeatable.
@@ -115,7 +115,7 @@ async def prioritise_step(
     if status in STEPS.terminal:
         raise Conflict(f"the step is {status} already", code="step.closed")
     is_new = await conn.fetchval(_SET_STEP, run_id, step_id, priority.rank) is not None
-    done = Prioritised(run_id, **await _counts(conn, _JOBS_OF_STEP, priority.rank, run_id, step_id))
+    done = Prioritised(run_id, **await _counts(conn, _UPDATE_STEP_JOBS, priority.rank, run_id, step_id))
     if is_new or done.jobs:
         deed = AuditEntry(
             AuditAction.STEP_PRIORITY,
@@ -131,7 +131,7 @@ async def prioritise_step(
     return done
 
 
-async def prioritise_job(
+async def set_job_priority(
     conn: Connection, workspace_id: UUID, job_id: UUID, priority: Priority, audit: AuditContext
 ) -> Prioritised:
     """Gives a job that has not ended a priority.

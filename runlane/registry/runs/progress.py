@@ -21,12 +21,12 @@ from runlane.registry.lifecycle.states import JOBS, STEPS, JobStatus, StepStatus
 RECENT_S: Final = 60.0
 """What counts as lately."""
 
-ENOUGH: Final = 5
+MIN_SAMPLE_SIZE: Final = 5
 """Jobs that must have ended for a rate to mean something."""
 
 
 @dataclass(frozen=True, slots=True)
-class StepFacts:
+class StepSnapshot:
     """A step as an estimate needs it."""
 
     step_id: str
@@ -49,7 +49,7 @@ class StepFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class TimeEstimate:
     """Seconds that are left, or why nobody can tell. Exactly one of `left_s` and `unknown` is there."""
 
     left_s: float | None = None
@@ -58,54 +58,54 @@ class Estimate:
     unknown: str | None = None
 
 
-def estimate_step(step: StepFacts, as_of: datetime, blocked_by: str | None = None) -> Estimate:
+def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimates when an open step ends: from the last minute, or all its time if that says too little."""
     if step.status in STEPS.terminal:
-        return Estimate(left_s=0.0)
+        return TimeEstimate(left_s=0.0)
     if step.status is StepStatus.WAITING or step.opened_at is None:
-        return Estimate(unknown="it has not begun")
+        return TimeEstimate(unknown="it has not begun")
     if not step.is_admitted:
-        return Estimate(unknown="its jobs are still being written")
+        return TimeEstimate(unknown="its jobs are still being written")
     left = step.total - step.ended
     if left == 0:
-        return Estimate(left_s=0.0)
+        return TimeEstimate(left_s=0.0)
     open_s = max((as_of - step.opened_at).total_seconds(), 1.0)
-    if step.recent >= ENOUGH:
-        return _at(step.recent / min(open_s, RECENT_S), left)
+    if step.recent >= MIN_SAMPLE_SIZE:
+        return _extrapolate(step.recent / min(open_s, RECENT_S), left)
     if blocked_by is not None:
-        return Estimate(unknown=blocked_by)
-    if step.ended < ENOUGH:
-        return Estimate(unknown="too few of its jobs have ended")
-    return _at(step.ended / open_s, left)
+        return TimeEstimate(unknown=blocked_by)
+    if step.ended < MIN_SAMPLE_SIZE:
+        return TimeEstimate(unknown="too few of its jobs have ended")
+    return _extrapolate(step.ended / open_s, left)
 
 
-def estimate_run(steps: Sequence[tuple[StepFacts, Estimate]]) -> Estimate:
+def estimate_run(steps: Sequence[tuple[StepSnapshot, TimeEstimate]]) -> TimeEstimate:
     """Estimates when a run ends: known only once each of its steps has begun and is known."""
-    unbegun = sum(step.status is StepStatus.WAITING for step, _ in steps)
-    if unbegun:
-        return Estimate(unknown=f"steps that have not begun: {unbegun}")
+    waiting = sum(step.status is StepStatus.WAITING for step, _ in steps)
+    if waiting:
+        return TimeEstimate(unknown=f"steps that have not begun: {waiting}")
     for step, estimate in steps:
         if estimate.unknown is not None:
-            return Estimate(unknown=f"{step.step_id}: {estimate.unknown}")
-    return Estimate(left_s=max((estimate.left_s or 0.0 for _, estimate in steps), default=0.0))
+            return TimeEstimate(unknown=f"{step.step_id}: {estimate.unknown}")
+    return TimeEstimate(left_s=max((estimate.left_s or 0.0 for _, estimate in steps), default=0.0))
 
 
-def _at(per_second: float, left: int) -> Estimate:
-    return Estimate(left_s=round(left / per_second, 1), per_minute=round(per_second * 60, 1))
+def _extrapolate(per_second: float, left: int) -> TimeEstimate:
+    return TimeEstimate(left_s=round(left / per_second, 1), per_minute=round(per_second * 60, 1))
 
 
-Key: TypeAlias = tuple[str, JobStatus]
+_StepAndStatus: TypeAlias = tuple[str, JobStatus]
 """Step and status."""
 
-_REMEMBERED: Final = 200
+_MAX_CACHED_RUNS: Final = 200
 """Runs that one process remembers."""
 
 _RECOUNT_AFTER: Final = timedelta(minutes=10)
 """All is counted anew after this, should a transaction have lasted longer than `RECENT_S`."""
 
-_BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-_TALLY: Final = f"""
+_COUNT_JOBS: Final = f"""
 SELECT step_id, status, count(*) AS jobs, 0 AS settled, 0 AS recent, statement_timestamp() AS as_of
 FROM jobs WHERE workspace_id = $1 AND run_id = $2 AND {LIVE_JOB}
 GROUP BY step_id, status
@@ -120,13 +120,13 @@ GROUP BY step_id, status
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class JobCounts:
     """Jobs of a run by step and status; `recent` are those that ended lately, by step."""
 
-    jobs: Mapping[Key, int]
+    jobs: Mapping[_StepAndStatus, int]
     recent: Mapping[str, int]
 
-    def of_step(self, step_id: str) -> dict[JobStatus, int]:
+    def for_step(self, step_id: str) -> dict[JobStatus, int]:
         """Jobs of one step by status."""
         return {status: count for (step, status), count in sorted(self.jobs.items()) if step == step_id}
 
@@ -139,49 +139,49 @@ class Tally:
 
 
 @dataclass(slots=True)
-class _Known:
+class _CacheEntry:
     """What had ended at `until`."""
 
-    until: datetime = _BEGINNING
-    begun_at: datetime | None = None
-    ended: Counter[Key] = field(default_factory=Counter)
+    until: datetime = _EPOCH
+    created_at: datetime | None = None
+    ended: Counter[_StepAndStatus] = field(default_factory=Counter)
 
-    def advance(self, settled: Mapping[Key, int], as_of: datetime) -> None:
-        self.ended.update(settled)
+    def advance(self, stable: Mapping[_StepAndStatus, int], as_of: datetime) -> None:
+        self.ended.update(stable)
         self.until = as_of - timedelta(seconds=RECENT_S)
-        self.begun_at = self.begun_at or as_of
+        self.created_at = self.created_at or as_of
 
 
-class Tallies:
+class JobCountCache:
     """Tallies of the runs that were asked for last."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[tuple[UUID, UUID], _Known] = OrderedDict()
+        self._entries: OrderedDict[tuple[UUID, UUID], _CacheEntry] = OrderedDict()
 
-    async def tally(self, conn: Connection, workspace_id: UUID, run_id: UUID) -> Tally:
+    async def count_jobs(self, conn: Connection, workspace_id: UUID, run_id: UUID) -> JobCounts:
         """Counts the jobs of a run that is there. Uses `jobs_live` and `jobs_ended`."""
         run = (workspace_id, run_id)
-        known = self._known.get(run) or _Known()
-        since = known.until
-        rows = await conn.fetch(_TALLY, workspace_id, run_id, since, RECENT_S)
-        jobs: Counter[Key] = Counter(known.ended)
-        settled: Counter[Key] = Counter()
+        entry = self._entries.get(run) or _CacheEntry()
+        since = entry.until
+        rows = await conn.fetch(_COUNT_JOBS, workspace_id, run_id, since, RECENT_S)
+        jobs: Counter[_StepAndStatus] = Counter(entry.ended)
+        stable: Counter[_StepAndStatus] = Counter()
         recent: Counter[str] = Counter()
         for row in rows:
             key = (row["step_id"], JobStatus(row["status"]))
             jobs[key] += row["jobs"]
-            settled[key] += row["settled"]
+            stable[key] += row["settled"]
             recent[row["step_id"]] += row["recent"]
-        if rows and known.until == since:  # else another poll has counted the same meanwhile
-            known.advance(settled, rows[0]["as_of"])
-            self._keep(run, known, rows[0]["as_of"])
-        return Tally(jobs, recent)
+        if rows and entry.until == since:  # else another poll has counted the same meanwhile
+            entry.advance(stable, rows[0]["as_of"])
+            self._store(run, entry, rows[0]["as_of"])
+        return JobCounts(jobs, recent)
 
-    def _keep(self, run: tuple[UUID, UUID], known: _Known, as_of: datetime) -> None:
-        if known.begun_at is not None and as_of - known.begun_at > _RECOUNT_AFTER:
-            self._known.pop(run, None)
+    def _store(self, run: tuple[UUID, UUID], entry: _CacheEntry, as_of: datetime) -> None:
+        if entry.created_at is not None and as_of - entry.created_at > _RECOUNT_AFTER:
+            self._entries.pop(run, None)
             return
-        self._known[run] = known
-        self._known.move_to_end(run)
-        if len(self._known) > _REMEMBERED:
-            self._known.popitem(last=False)
+        self._entries[run] = entry
+        self._entries.move_to_end(run)
+        if len(self._entries) > _MAX_CACHED_RUNS:
+            self._entries.popitem(last=False)

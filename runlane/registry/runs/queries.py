@@ -29,7 +29,14 @@ from runlane.db.tables import (
 )
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, RunStatus, StepStatus
-from runlane.registry.runs.progress import Estimate, StepFacts, Tallies, Tally, estimate_run, estimate_step
+from runlane.registry.runs.progress import (
+    JobCountCache,
+    JobCounts,
+    StepSnapshot,
+    TimeEstimate,
+    estimate_run,
+    estimate_step,
+)
 
 # Ids are drawn by the database in order of time, so a list by id is a list by creation.
 JOB_ORDERS: Final[Orders] = {
@@ -106,7 +113,7 @@ _WORKER_COLUMNS: Final = (
 )
 
 
-_HELD: Final = f"""
+_COUNT_WORKER_JOBS: Final = f"""
 SELECT count(*)::int FROM jobs
 WHERE workspace_id = $1 AND worker_id = $2 AND completed_at IS NULL AND dispatch_id IS NOT NULL
   AND status = {IN_PROGRESS}
@@ -125,24 +132,24 @@ class JobFilter:
 
 
 async def list_jobs(
-    conn: Connection, workspace_id: UUID, wanted: JobFilter, page: PageRequest
+    conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
 ) -> Page[dict[str, object]]:
     """Jobs of a workspace. Index: `jobs (workspace_id, id)`, or `jobs (run_id, step_id, …)` for one run."""
-    return await fetch_page(conn, _job_statement(workspace_id, wanted), JOB_ORDERS, page)
+    return await fetch_page(conn, _job_statement(workspace_id, filters), JOB_ORDERS, page)
 
 
-def _job_statement(workspace_id: UUID, wanted: JobFilter) -> Statement:
+def _job_statement(workspace_id: UUID, filters: JobFilter) -> Statement:
     conditions: list[ColumnElement[bool]] = [jobs.c.workspace_id == workspace_id]
     for column, value in (
-        (jobs.c.run_id, wanted.run_id),
-        (jobs.c.step_id, wanted.step_id),
-        (jobs.c.tool_id, wanted.tool_id),
+        (jobs.c.run_id, filters.run_id),
+        (jobs.c.step_id, filters.step_id),
+        (jobs.c.tool_id, filters.tool_id),
     ):
         if value is not None:
             conditions.append(column == value)
-    if wanted.status:
-        conditions.append(jobs.c.status.in_(wanted.status))
-    if wanted.retried:
+    if filters.status:
+        conditions.append(jobs.c.status.in_(filters.status))
+    if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     return select(*_JOB_COLUMNS).where(*conditions)
 
@@ -189,7 +196,7 @@ async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> d
     row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         raise NotFound("no such worker", code="worker.not_found")
-    return dict(row) | {"jobs": await conn.fetchval(_HELD, workspace_id, worker_id)}
+    return dict(row) | {"jobs": await conn.fetchval(_COUNT_WORKER_JOBS, workspace_id, worker_id)}
 
 
 async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
@@ -257,42 +264,44 @@ class RunFilter:
 
 
 async def list_runs(
-    conn: Connection, workspace_id: UUID, wanted: RunFilter, page: PageRequest
+    conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
 ) -> Page[dict[str, object]]:
     """Runs of a workspace but those whose jobs are all pruned. Index: `job_histories_list`."""
-    return await fetch_page(conn, run_statement(workspace_id, wanted), RUN_ORDERS, page)
+    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page)
 
 
-def run_statement(workspace_id: UUID, wanted: RunFilter) -> Statement:
+def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     """The query of a list of runs, without its order."""
     runs = job_histories.c
     conditions: list[ColumnElement[bool]] = [
         runs.workspace_id == workspace_id,
         runs.jobs_pruned_at.is_(None),
     ]
-    if wanted.status:
-        conditions.append(runs.status.in_(wanted.status))
-    if wanted.kind is not None:
-        conditions.append(runs.kind == wanted.kind)
-    if wanted.name is not None:
-        conditions.append(runs.name.icontains(wanted.name, autoescape=True))
-    if wanted.started_by is not None:
-        conditions.append(runs.created_by == wanted.started_by)
-    if wanted.since is not None:
-        conditions.append(runs.created_at >= wanted.since)
-    if wanted.until is not None:
-        conditions.append(runs.created_at < wanted.until)
+    if filters.status:
+        conditions.append(runs.status.in_(filters.status))
+    if filters.kind is not None:
+        conditions.append(runs.kind == filters.kind)
+    if filters.name is not None:
+        conditions.append(runs.name.icontains(filters.name, autoescape=True))
+    if filters.started_by is not None:
+        conditions.append(runs.created_by == filters.started_by)
+    if filters.since is not None:
+        conditions.append(runs.created_at >= filters.since)
+    if filters.until is not None:
+        conditions.append(runs.created_at < filters.until)
     return select(*_RUN_COLUMNS).where(*conditions)
 
 
-async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, tallies: Tallies) -> dict[str, object]:
+async def get_run(
+    conn: Connection, workspace_id: UUID, run_id: UUID, tallies: JobCountCache
+) -> dict[str, object]:
     """One run with its first `targets`, `jobs` by status and `steps` in order, each with `needs` and `jobs`.
 
     Raises:
         NotFound: `run.not_found`.
     """
     row = await _run(conn, workspace_id, run_id)
-    tally = await tallies.tally(conn, workspace_id, run_id)
+    tally = await tallies.count_jobs(conn, workspace_id, run_id)
     steps = await _steps(conn, workspace_id, run_id, tally)
     total, target_ids = await _targets(conn, workspace_id, run_id)
     values = await query.fetch_values(
@@ -320,7 +329,7 @@ class StepProgress:
     total: int
     ended: int
     jobs: dict[JobStatus, int]
-    estimate: Estimate
+    estimate: TimeEstimate
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,7 +342,7 @@ class RunProgress:
     total: int
     ended: int
     steps: Sequence[StepProgress]
-    estimate: Estimate
+    estimate: TimeEstimate
 
 
 _PROGRESS: Final = """
@@ -345,7 +354,9 @@ ORDER BY s.position
 """
 
 
-async def progress_of(conn: Connection, workspace_id: UUID, run_id: UUID, tallies: Tallies) -> RunProgress:
+async def get_progress(
+    conn: Connection, workspace_id: UUID, run_id: UUID, tallies: JobCountCache
+) -> RunProgress:
     """Counts the jobs of a run and estimates when it ends.
 
     Raises:
@@ -354,13 +365,13 @@ async def progress_of(conn: Connection, workspace_id: UUID, run_id: UUID, tallie
     rows = await conn.fetch(_PROGRESS, workspace_id, run_id)
     if not rows:
         raise NotFound("no such run", code="run.not_found")
-    tally = await tallies.tally(conn, workspace_id, run_id)
+    tally = await tallies.count_jobs(conn, workspace_id, run_id)
     as_of, blocked_by = rows[0]["as_of"], rows[0]["blocked_reason"]
-    steps: list[tuple[StepFacts, Estimate]] = []
+    steps: list[tuple[StepSnapshot, TimeEstimate]] = []
     for row in rows:
-        jobs, recent = tally.of_step(row["step_id"]), tally.recent.get(row["step_id"], 0)
+        jobs, recent = tally.for_step(row["step_id"]), tally.recent.get(row["step_id"], 0)
         status = StepStatus(row["status"])
-        facts = StepFacts(row["step_id"], status, row["is_admitted"], row["opened_at"], jobs, recent)
+        facts = StepSnapshot(row["step_id"], status, row["is_admitted"], row["opened_at"], jobs, recent)
         steps.append((facts, estimate_step(facts, as_of, blocked_by)))
     return RunProgress(
         run_id=run_id,
@@ -373,7 +384,7 @@ async def progress_of(conn: Connection, workspace_id: UUID, run_id: UUID, tallie
     )
 
 
-def _step_progress(facts: StepFacts, estimate: Estimate) -> StepProgress:
+def _step_progress(facts: StepSnapshot, estimate: TimeEstimate) -> StepProgress:
     return StepProgress(
         step_id=facts.step_id,
         status=facts.status,
@@ -401,7 +412,9 @@ async def _targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> tuple[
     return total, await query.fetch_values(conn, first.limit(SHOWN_TARGETS))
 
 
-async def _steps(conn: Connection, workspace_id: UUID, run_id: UUID, tally: Tally) -> list[dict[str, object]]:
+async def _steps(
+    conn: Connection, workspace_id: UUID, run_id: UUID, tally: JobCounts
+) -> list[dict[str, object]]:
     edges = await query.fetch_records(
         conn,
         select(run_needs.c.step_id, run_needs.c.needs)
@@ -418,6 +431,6 @@ async def _steps(conn: Connection, workspace_id: UUID, run_id: UUID, tally: Tall
         .order_by(run_steps.c.position),
     )
     return [
-        dict(row) | {"needs": needs.get(row["step_id"], []), "jobs": tally.of_step(row["step_id"])}
+        dict(row) | {"needs": needs.get(row["step_id"], []), "jobs": tally.for_step(row["step_id"])}
         for row in rows
     ]

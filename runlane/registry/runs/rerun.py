@@ -44,12 +44,12 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
 )
 from runlane.registry.runs.service import run_started
-from runlane.registry.runs.start import ADMITTED_AT_ONCE, IMMEDIATE_TRY_S, StartRun, write_run
+from runlane.registry.runs.start import MAX_INLINE_JOBS, RELAY_DELAY_S, StartRun, write_run
 from runlane.registry.targets.selection import source_from_run
 
 
 @dataclass(frozen=True, slots=True)
-class Copying:
+class CopyOptions:
     """Where copies go, and what they take over. Values that are None are those of the job that is copied."""
 
     into: UUID
@@ -58,7 +58,7 @@ class Copying:
     priority: int | None = None
     generation: int | None = None
     """In the job's own run; None: the one after the job's."""
-    is_budget_kept: bool = False
+    inherit_failures: bool = False
     """What was charged counts against the copy."""
 
 
@@ -81,13 +81,13 @@ RETURNING id, retry_of
 """
 
 
-async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], how: Copying) -> dict[UUID, UUID]:
+async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], how: CopyOptions) -> dict[UUID, UUID]:
     """Copies jobs of one step into a run that has it; answers the copy of each.
 
     A job is missing in the answer if it is gone, or has that generation already.
     """
     rows = await conn.fetch(
-        _COPY, list(job_ids), how.into, how.cause, how.priority, how.generation, how.is_budget_kept
+        _COPY, list(job_ids), how.into, how.cause, how.priority, how.generation, how.inherit_failures
     )
     return {row["retry_of"]: row["id"] for row in rows}
 
@@ -97,7 +97,7 @@ CAUSE: Final = "rerun"
 
 
 @dataclass(frozen=True, slots=True)
-class Rerun:
+class RerunResult:
     """What does it once more: the run, the job if one was asked for, and the new run if one was made."""
 
     run_id: UUID
@@ -155,7 +155,7 @@ async def rerun_job(
     *,
     follow: bool = False,
     is_sending: bool = True,
-) -> Rerun:
+) -> RerunResult:
     """Does a job once more that has ended, in one transaction of the caller.
 
     `follow` adds the steps that need its step, if a new run is made; in an open step they come anyway. While
@@ -177,17 +177,17 @@ async def rerun_job(
         return await _rerun_apart(conn, run, job, audit, follow=follow, is_sending=is_sending)
     newest = await conn.fetchrow(_NEWEST, run["id"], job["step_id"], job["subject_id"], job["ordinal"])
     if newest is not None and newest["status"] not in JOBS.terminal:
-        return Rerun(run["id"], newest["id"], is_new=False)
+        return RerunResult(run["id"], newest["id"], is_new=False)
     priority = run["priority"] if step["priority"] is None else step["priority"]
     generation = newest["generation"] + 1 if newest is not None else 0
     await commands.nudge_runs(conn, [run["id"]])
-    copies = await copy_jobs(conn, [job_id], Copying(run["id"], CAUSE, priority, generation))
-    return await _announce(conn, job, Rerun(run["id"], copies.get(job_id)), audit)
+    copies = await copy_jobs(conn, [job_id], CopyOptions(run["id"], CAUSE, priority, generation))
+    return await _announce(conn, job, RerunResult(run["id"], copies.get(job_id)), audit)
 
 
 async def rerun_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext, *, from_step: str | None = None
-) -> Rerun:
+) -> RerunResult:
     """Does a run once more as a new run, from a step on with all that needs it, or whole.
 
     Raises:
@@ -204,15 +204,15 @@ async def rerun_run(
         kept: Collection[str] = [step.step_id for step in definition.steps]
     else:
         await _require_ended(conn, run_id, from_step)
-        kept = {from_step, *definition.following(from_step)}
-    narrowed = definition.only(kept)
+        kept = {from_step, *definition.dependents(from_step)}
+    narrowed = definition.with_steps(kept)
     made = await _write(conn, run, narrowed, audit)
     jobs = 0
     for step in narrowed.steps:
         if not step.needs:
             scope_as_of = await conn.fetchval(_SCOPE, run_id, step.step_id)
             await admission.open_step(conn, made.run_id, step.step_id, scope_as_of)
-            if jobs < ADMITTED_AT_ONCE:
+            if jobs < MAX_INLINE_JOBS:
                 jobs += (await admission.admit_chunk(conn, made.run_id, step.step_id)).jobs
     deed = AuditEntry(
         AuditAction.RUN_RERUN,
@@ -248,23 +248,23 @@ async def _require_ended(conn: Connection, run_id: UUID, step_id: str) -> None:
 
 async def _rerun_apart(
     conn: Connection, run: Record, job: Record, audit: AuditContext, *, follow: bool, is_sending: bool
-) -> Rerun:
+) -> RerunResult:
     """A new run with the job's step and only that job in it."""
     definition = await read_definition(conn, run["workspace_id"], run["definition"])
-    behind = definition.following(job["step_id"]) if follow else frozenset[str]()
-    narrowed = definition.only({job["step_id"], *behind})
+    behind = definition.dependents(job["step_id"]) if follow else frozenset[str]()
+    narrowed = definition.with_steps({job["step_id"], *behind})
     # A share of failures that many jobs may have is none for one.
     steps = tuple(replace(s, tolerance=None) if s.step_id == job["step_id"] else s for s in narrowed.steps)
     made = await _write(conn, run, Definition(narrowed.name, steps), audit, is_sending=is_sending)
     await admission.open_step(conn, made.run_id, job["step_id"])
     await conn.execute(_ADMITTED, made.run_id, job["step_id"])
-    copies = await copy_jobs(conn, [job["id"]], Copying(made.run_id, CAUSE, run["priority"]))
+    copies = await copy_jobs(conn, [job["id"]], CopyOptions(made.run_id, CAUSE, run["priority"]))
     return await _announce(conn, job, replace(made, job_id=copies.get(job["id"])), audit)
 
 
 async def _write(
     conn: Connection, run: Record, definition: Definition, audit: AuditContext, *, is_sending: bool = True
-) -> Rerun:
+) -> RerunResult:
     if not await conn.fetchval(_HAS_TARGETS, run["id"]):
         raise Conflict("the targets of the run are gone", code="run.no_target")
     start = StartRun(
@@ -280,11 +280,11 @@ async def _write(
     )
     run_id = await write_run(conn, start, is_sending=is_sending)
     await conn.execute(_MARK, run_id, run["id"])
-    await write_start(conn, run["workspace_id"], run_id, delay_s=IMMEDIATE_TRY_S)
-    return Rerun(run_id, started=start)
+    await write_start(conn, run["workspace_id"], run_id, delay_s=RELAY_DELAY_S)
+    return RerunResult(run_id, started=start)
 
 
-async def _announce(conn: Connection, job: Record, made: Rerun, audit: AuditContext) -> Rerun:
+async def _announce(conn: Connection, job: Record, made: RerunResult, audit: AuditContext) -> RerunResult:
     if made.job_id is None:  # the job was deleted in between
         raise NotFound("no such job", code="job.not_found")
     due_at = await conn.fetchval("SELECT due_at FROM jobs WHERE id = $1", made.job_id)
@@ -300,7 +300,11 @@ async def _announce(conn: Connection, job: Record, made: Rerun, audit: AuditCont
     retried = _retried(job, made.job_id, due_at.isoformat(), audit)
     await outbox.insert(
         conn,
-        [lifecycle_events.created(made.job_id, made.run_id, job), retried, build_audit_event(audit, deed)],
+        [
+            lifecycle_events.job_created_event(made.job_id, made.run_id, job),
+            retried,
+            build_audit_event(audit, deed),
+        ],
     )
     return made
 
@@ -396,7 +400,7 @@ RETURNING workspace_id, name, kind, hops
 """
 
 
-async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> Rerun:
+async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> RerunResult:
     """Merges the kept result of a failed job anew, in one transaction of the caller.
 
     Raises:
@@ -433,7 +437,7 @@ def _require_mergeable(kept: Record) -> None:
         raise Conflict("its result is merged anew already, by a later job", code="job.remerged")
 
 
-def _deed(workspace_id: UUID, job_id: UUID, made: Rerun) -> AuditEntry:
+def _deed(workspace_id: UUID, job_id: UUID, made: RerunResult) -> AuditEntry:
     return AuditEntry(
         AuditAction.JOB_REMERGE,
         workspace_id,

@@ -16,7 +16,7 @@ from runlane.events.payloads import RunPayload, StepPayload
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.jobs.finalization import slow_of
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.lifecycle.events import CAUSE_SCOPE, skipped
+from runlane.registry.lifecycle.events import CAUSE_SCOPE, job_skipped_event
 from runlane.registry.lifecycle.guards import (
     FAILED,
     IN_PROGRESS,
@@ -36,13 +36,13 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Step, StepCounts, step_verb
+from runlane.registry.lifecycle.step_graph import Step, StepCounts, decide_step_end
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 
 
 @dataclass(frozen=True, slots=True)
-class RunRead:
+class RunState:
     """A run as its workflow needs it: no jobs, only the graph and where to look."""
 
     run_id: UUID
@@ -103,13 +103,13 @@ _CLOSE_DISPATCHES = """
 UPDATE dispatches SET closed_at = clock_timestamp() WHERE run_id = $1 AND closed_at IS NULL
 """
 
-_IN_PROGRESS = f"""
+_ACTIVE_DISPATCHES = f"""
 SELECT DISTINCT dispatch_id FROM jobs
 WHERE run_id = $1 AND completed_at IS NULL AND status = {IN_PROGRESS}
 """
 
 # Dispatches that no call made (number 0) hold a kept result that is merged anew: no activity will end them.
-_ABANDONED = f"""
+_ABANDONED_DISPATCHES = f"""
 SELECT DISTINCT j.dispatch_id
 FROM jobs j
 JOIN dispatches d ON d.id = j.dispatch_id AND d.workflow_id = $2
@@ -120,7 +120,7 @@ WHERE j.run_id = $1 AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
        OR w.incarnation IS DISTINCT FROM a.incarnation)
 """
 
-_EMPTY = """
+_EMPTY_DISPATCHES = """
 SELECT d.id FROM dispatches d
 WHERE d.run_id = $1 AND d.workflow_id = $2 AND d.closed_at IS NULL
   AND NOT EXISTS (SELECT 1 FROM jobs j WHERE j.dispatch_id = d.id AND j.completed_at IS NULL)
@@ -169,14 +169,14 @@ RETURNING workspace_id, name, kind, hops
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
+class RunOwner:
     """The workflow run that drives a run of ours; a later start outranks an earlier one."""
 
     workflow_run_id: str
     started_at: datetime
 
 
-async def load(conn: Connection, run_id: UUID, owner: Owner) -> RunRead:
+async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
     """Adopts a run for a workflow that has just begun, starting it if it is new.
 
     Nothing of an earlier workflow counts: pending rows lose their dispatch, and dispatches with jobs in
@@ -193,14 +193,14 @@ async def load(conn: Connection, run_id: UUID, owner: Owner) -> RunRead:
     started = await conn.fetchrow(_START, run_id)
     if started is not None:
         await outbox.insert(conn, [run_started(run_id, started)])
-        await run_events.tell_run(conn, run_id, RunVerb.START)
-        return await _read(conn, run_id, [])  # no workflow was here before: there is nothing to adopt
+        await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
+        return await _read_state(conn, run_id, [])  # no workflow was here before: there is nothing to adopt
     await conn.execute(_CLEAR_NUDGE, names.run_workflow_id(run_id), run_id)
     await conn.execute(_FREE_PENDING, run_id)
     await conn.execute(_CLOSE_DISPATCHES, run_id)
     await shards.close_shards(conn, run_id)
-    orphans = await conn.fetch(_IN_PROGRESS, run_id)
-    return await _read(conn, run_id, [row["dispatch_id"] for row in orphans])
+    orphans = await conn.fetch(_ACTIVE_DISPATCHES, run_id)
+    return await _read_state(conn, run_id, [row["dispatch_id"] for row in orphans])
 
 
 async def _not_adopted(conn: Connection, run_id: UUID) -> Refused:
@@ -209,7 +209,7 @@ async def _not_adopted(conn: Connection, run_id: UUID) -> Refused:
     return Conflict("a later workflow drives this run", code="run.superseded")
 
 
-async def resync(conn: Connection, run_id: UUID, workflow_id: str) -> RunRead:
+async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
     """Reads a run again after a nudge; orphans are this workflow's dispatches that nobody need wait for.
 
     Those are the ones whose worker is gone, and those whose jobs have all been cancelled or taken out of
@@ -217,14 +217,18 @@ async def resync(conn: Connection, run_id: UUID, workflow_id: str) -> RunRead:
     on, and are to be settled as far as they are.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
-    rows = await conn.fetch(_ABANDONED, run_id, workflow_id)
-    rows += await conn.fetch(_EMPTY, run_id, workflow_id)
+    rows = await conn.fetch(_ABANDONED_DISPATCHES, run_id, workflow_id)
+    rows += await conn.fetch(_EMPTY_DISPATCHES, run_id, workflow_id)
     orphans = [row[0] for row in rows]
-    slow = [each for each in await slow_of(conn, run_id, workflow_id) if each not in orphans]
-    return await _read(conn, run_id, orphans, slow)
+    slow = [
+        dispatch_id for dispatch_id in await slow_of(conn, run_id, workflow_id) if dispatch_id not in orphans
+    ]
+    return await _read_state(conn, run_id, orphans, slow)
 
 
-async def _read(conn: Connection, run_id: UUID, orphans: list[UUID], slow: Sequence[UUID] = ()) -> RunRead:
+async def _read_state(
+    conn: Connection, run_id: UUID, orphans: list[UUID], slow: Sequence[UUID] = ()
+) -> RunState:
     run = await conn.fetchrow(_RUN, run_id)
     if run is None:
         raise NotFound("no such run", code="run.not_found")
@@ -240,7 +244,7 @@ async def _read(conn: Connection, run_id: UUID, orphans: list[UUID], slow: Seque
         for row in await conn.fetch(_STEPS, run_id)
     ]
     status = RunStatus(run["status"])
-    return RunRead(
+    return RunState(
         run_id, run["workspace_id"], run["name"], status, status in RUNS.terminal, steps, orphans, list(slow)
     )
 
@@ -269,16 +273,16 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
         return step.status
     counted = await conn.fetchrow(_COUNTS, run_id, step_id)
     counts = StepCounts(**dict(counted)) if counted else StepCounts()
-    verb = step_verb(step, counts)
+    verb = decide_step_end(step, counts)
     if verb is None:
         return step.status
     status = STEPS.advance(step.status, verb)
     await conn.execute(_CLOSE_STEP, run_id, step_id, status, counts.total, counts.failed)
-    await outbox.insert(conn, [_step_ended(row, counts, verb)])
+    await outbox.insert(conn, [_step_ended_event(row, counts, verb)])
     return status
 
 
-def _step_ended(step: Record, counts: StepCounts, verb: StepVerb) -> Envelope:
+def _step_ended_event(step: Record, counts: StepCounts, verb: StepVerb) -> Envelope:
     leaves = EVENT_CATALOG.workflow.step
     leaf = {StepVerb.COMPLETE: leaves.completed, StepVerb.CANCEL: leaves.cancelled}.get(verb, leaves.failed)
     return envelope(
@@ -299,7 +303,7 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
     """Skips steps that can never start, and jobs that they may have; a repeated call changes nothing."""
     await conn.execute(_SKIP_STEPS, run_id, step_ids)
     rows = await conn.fetch(_SKIP_JOBS, run_id, step_ids)
-    await outbox.insert(conn, [skipped(row, run_id, "upstream_failed") for row in rows])
+    await outbox.insert(conn, [job_skipped_event(row, run_id, "upstream_failed") for row in rows])
 
 
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
@@ -315,9 +319,9 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
             hops=row["hops"],
         )
         await outbox.insert(conn, [ended])
-        await run_events.tell_run(conn, run_id, verb)
-        await run_events.note(conn, run_id)
-        await trigger_queue.gather_run(conn, run_id, ended.type)
-        await wakeups.call_after(conn, run_id)
+        await run_events.emit_project_run_event(conn, run_id, verb)
+        await run_events.queue_scan_events(conn, run_id)
+        await trigger_queue.queue_run_triggers(conn, run_id, ended.type)
+        await wakeups.nudge_firings_after_run(conn, run_id)
     status = await conn.fetchval("SELECT status FROM job_histories WHERE id = $1", run_id)
     return RunStatus(status)

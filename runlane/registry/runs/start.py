@@ -70,24 +70,24 @@ RETURNING id
 """
 
 # One more than there may be shows that there are too many.
-_TARGETS = """
+_INSERT_TARGETS = """
 {taken}INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
 SELECT $1::uuid, $2::uuid, source.target_id, true FROM ({query}) source LIMIT {most} + 1
 """
 
-_ADDRESSES = """
+_COUNT_ADDRESSES = """
 SELECT coalesce(sum(1::bigint << (CASE family(t.value::cidr) WHEN 4 THEN 32 ELSE 128 END
                                   - masklen(t.value::cidr))), 0)
 FROM run_targets r JOIN targets t ON t.id = r.target_id AND t.kind = 'cidr'
 WHERE r.run_id = $1
 """
 
-_STEPS = """
+_INSERT_STEPS = """
 INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, config, tolerance)
 SELECT $1, $2, u.* FROM unnest($3::text[], $4::int[], $5::text[], $6::text[], $7::jsonb[], $8::text[]) u
 """
 
-_NEEDS = """
+_INSERT_NEEDS = """
 INSERT INTO run_needs (workspace_id, run_id, step_id, needs)
 SELECT DISTINCT $1::uuid, $2::uuid, u.* FROM unnest($3::text[], $4::text[]) u
 """
@@ -98,7 +98,7 @@ SELECT w.max_open_runs AS most,
 FROM workspaces w WHERE w.id = $1
 """
 
-_FEW_RUNS = 50
+_LOCK_MARGIN = 50
 """More than requests are under way at once."""
 
 NO_TARGET = "run.no_target"
@@ -110,10 +110,10 @@ MAX_TARGETS = 100_000
 MAX_ADDRESSES = 16_384
 """Addresses of all networks among the targets of one run: each becomes an asset."""
 
-ADMITTED_AT_ONCE = 1_000
+MAX_INLINE_JOBS = 1_000
 """Jobs after which the rest is left to the workflow: a request of a few kilobytes may ask for 100,000."""
 
-IMMEDIATE_TRY_S = 1.0
+RELAY_DELAY_S = 1.0
 """The relay leaves a fresh start to the process that wrote it for this long."""
 
 
@@ -135,9 +135,9 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
     for step in request.definition.steps:
         if not step.needs:
             await admission.open_step(conn, run_id, step.step_id)
-            if jobs < ADMITTED_AT_ONCE:
+            if jobs < MAX_INLINE_JOBS:
                 jobs += (await admission.admit_chunk(conn, run_id, step.step_id)).jobs
-    await write_start(conn, request.workspace_id, run_id, delay_s=IMMEDIATE_TRY_S)
+    await write_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return StartedRun(run_id, jobs)
 
 
@@ -176,7 +176,7 @@ async def write_run(conn: Connection, request: StartRun, *, is_sending: bool = T
 
 async def _equipped(conn: Connection, request: StartRun) -> StartRun:
     """The request with the options of profiles, if there is what its steps need to scan."""
-    await _require_room(conn, request.workspace_id)
+    await _check_open_run_limit(conn, request.workspace_id)
     definition = await with_profiles(conn, request.workspace_id, request.definition)
     await require_secrets(conn, request.workspace_id, definition)
     return replace(request, definition=definition)
@@ -187,14 +187,14 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
         raise NotFound("a target is not in this workspace", code="target.not_found")
     source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
     taken = f"WITH taken AS ({source.cte})\n" if source.cte else ""
-    statement = _TARGETS.format(taken=taken, query=source.query, most=MAX_TARGETS)
+    statement = _INSERT_TARGETS.format(taken=taken, query=source.query, most=MAX_TARGETS)
     written = await conn.execute(statement, request.workspace_id, run_id, *source.values)
     count = int(written.rpartition(" ")[2])
     if not count:
         raise Invalid("a run needs at least one target", code=NO_TARGET, fields={"targets": "empty"})
     if count > MAX_TARGETS:
         raise _too_large(f"a run has at most {MAX_TARGETS} targets")
-    if await conn.fetchval(_ADDRESSES, run_id) > MAX_ADDRESSES:
+    if await conn.fetchval(_COUNT_ADDRESSES, run_id) > MAX_ADDRESSES:
         raise _too_large(f"the networks of one run have at most {MAX_ADDRESSES} addresses together")
     await admission.prepare_some(conn, run_id)
 
@@ -203,10 +203,10 @@ def _too_large(detail: str) -> Invalid:
     return Invalid(detail, code="run.too_large", fields={"targets": detail})
 
 
-async def _require_room(conn: Connection, workspace_id: UUID) -> None:
+async def _check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
     """Refuses a run too many. Starts follow each other once there is room for few more only."""
     open_runs = await conn.fetchrow(_OPEN_RUNS, workspace_id)
-    if open_runs is not None and open_runs["most"] - open_runs["open"] <= _FEW_RUNS:
+    if open_runs is not None and open_runs["most"] - open_runs["open"] <= _LOCK_MARGIN:
         await locks.lock(conn, f"starts/{workspace_id}")
         open_runs = await conn.fetchrow(_OPEN_RUNS, workspace_id)
     if open_runs is not None and open_runs["open"] >= open_runs["most"]:
@@ -217,7 +217,7 @@ async def _require_room(conn: Connection, workspace_id: UUID) -> None:
 async def _write_steps(conn: Connection, run_id: UUID, request: StartRun) -> None:
     steps = request.definition.steps
     await conn.execute(
-        _STEPS,
+        _INSERT_STEPS,
         request.workspace_id,
         run_id,
         [step.step_id for step in steps],
@@ -230,7 +230,11 @@ async def _write_steps(conn: Connection, run_id: UUID, request: StartRun) -> Non
     edges = [(step.step_id, need) for step in steps for need in step.needs]
     if edges:
         await conn.execute(
-            _NEEDS, request.workspace_id, run_id, [edge[0] for edge in edges], [edge[1] for edge in edges]
+            _INSERT_NEEDS,
+            request.workspace_id,
+            run_id,
+            [edge[0] for edge in edges],
+            [edge[1] for edge in edges],
         )
 
 
@@ -255,14 +259,14 @@ class RunRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
+class AcceptedRun:
     """The answer, and the run that was written for it; None when the answer was given before."""
 
-    answer: Answer
-    written: StartRun | None
+    stored: Answer
+    started: StartRun | None
 
 
-async def accept_run(conn: Connection, request: RunRequest, key: IdempotentRequest | None) -> Accepted:
+async def accept_run(conn: Connection, request: RunRequest, key: IdempotentRequest | None) -> AcceptedRun:
     """Writes a run in the transaction of the caller, or repeats the answer of the same request.
 
     Raises:
@@ -270,17 +274,17 @@ async def accept_run(conn: Connection, request: RunRequest, key: IdempotentReque
         NotFound: `group.not_found`, `target.not_found`, in particular a target of another workspace.
         InFlight: the same request is being worked on.
     """
-    if key is not None and (answer := await idempotency.begin(conn, key)):
-        return Accepted(answer, written=None)
-    start = await start_of(conn, request)
+    if key is not None and (stored := await idempotency.begin(conn, key)):
+        return AcceptedRun(stored, started=None)
+    start = await resolve_request(conn, request)
     started = await start_run(conn, start)
-    answer = Answer(ACCEPTED, {"run_id": str(started.run_id), "status": str(RunStatus.ACCEPTED)})
+    stored = Answer(ACCEPTED, {"run_id": str(started.run_id), "status": str(RunStatus.ACCEPTED)})
     if key is not None:
-        await idempotency.finish(conn, key, answer)
-    return Accepted(answer, written=start)
+        await idempotency.finish(conn, key, stored)
+    return AcceptedRun(stored, started=start)
 
 
-async def start_of(conn: Connection, request: RunRequest) -> StartRun:
+async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     """What a request asks to start: the definition is found, and the options are laid over it.
 
     Raises:

@@ -181,7 +181,7 @@ async def import_targets(
         ],
     )
     event = EVENT_CATALOG.target.created.name
-    await trigger_queue.gather(conn, workspace_id, event, [row["id"] for row in added])
+    await trigger_queue.queue_target_triggers(conn, workspace_id, event, [row["id"] for row in added])
     return ImportResult(len(added), len(file.targets) - len(added), len(rows) - len(added), ())
 
 
@@ -341,7 +341,9 @@ async def add_target(
         actor=actor,
     )
     await outbox.insert(conn, [created])
-    await trigger_queue.gather(conn, workspace_id, EVENT_CATALOG.target.created.name, [row["id"]])
+    await trigger_queue.queue_target_triggers(
+        conn, workspace_id, EVENT_CATALOG.target.created.name, [row["id"]]
+    )
     return dict(row)
 
 

@@ -26,7 +26,7 @@ from runlane.events.catalog import EVENT_CATALOG
 from runlane.events.payloads import WorkerRejected
 from runlane.events.sizes import MAX_DATA
 from runlane.events.trail_payloads import AssetGroupPayload
-from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.api_harness import ApiWorld, Caller
 from tests.support.databases import Database
 from tests.support.metrics import metric_value
@@ -115,7 +115,7 @@ async def test_events_of_a_run_that_events_started_say_how_far_that_went(
     await pool.execute("UPDATE job_histories SET hops = 2 WHERE id = $1", runs[1])
     async with pool.acquire() as conn, conn.transaction():
         for run in runs:
-            await load(conn, run, Owner("first", datetime.now(UTC)))
+            await adopt_run(conn, run, RunOwner("first", datetime.now(UTC)))
 
     rows = await pool.fetch(
         """SELECT attributes ->> 'hops' AS hops FROM outbox WHERE type = 'workflow.run.started' ORDER BY id"""

@@ -10,7 +10,7 @@ import pytest
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.registry.automation.firings import fire_now
-from runlane.registry.automation.schedule_spec import FireOutcome
+from runlane.registry.automation.schedule_spec import FiringOutcome
 from runlane.registry.runs.cancel import cancel_run
 from tests.support.api_harness import assert_problem
 from tests.support.registry.schedule_harness import ScheduleWorld, is_found, served
@@ -141,7 +141,7 @@ async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fir
     filled = await schedule_harness.fire(schedule, 1)
 
     assert_problem(used, 409, "group.in_use")
-    assert empty.outcome is FireOutcome.SKIPPED
+    assert empty.outcome is FiringOutcome.SKIPPED
     assert str(empty.reason).startswith("run.no_target")
     rows = await schedule_harness.api.pool.fetch(
         "SELECT t.value FROM run_targets r JOIN targets t ON t.id = r.target_id WHERE run_id = $1 ORDER BY 1",

@@ -11,13 +11,13 @@ from temporalio.service import RPCError
 
 from runlane.core import names
 from runlane.maintenance.model import Part
-from runlane.registry.automation.schedule_spec import FireOutcome, timing_of
+from runlane.registry.automation.schedule_spec import FiringOutcome, parse_timing
 from runlane.settings import Settings
 from tests.support.api_harness import assert_problem
 from tests.support.registry.schedule_harness import YEARLY, ScheduleWorld, is_found, served
 from tests.support.registry.sweep_harness import sweep_world
 from tests.support.waiting import until
-from workflows.schedules import spec_of
+from workflows.schedules import build_spec
 
 pytestmark = pytest.mark.integration
 
@@ -80,16 +80,16 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
     for spec, start_at in cases:
         schedule = await schedule_harness.create(f"fires {uuid4()}")
         await schedule_harness.relay()
-        timing = timing_of(plain | spec, UUID(schedule))
+        timing = parse_timing(plain | spec, UUID(schedule))
         wanted = replace(
-            await schedule_harness.told(schedule), spec=replace(spec_of(timing), start_at=start_at)
+            await schedule_harness.told(schedule), spec=replace(build_spec(timing), start_at=start_at)
         )
         handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
         await schedule_harness.client.create_schedule(handle.id, wanted)
         meant = (await handle.describe()).info.next_action_times
         await handle.delete()
 
-        assert timing.fires(start_at - timedelta(seconds=1), len(meant)) == list(meant)
+        assert timing.next_firings(start_at - timedelta(seconds=1), len(meant)) == list(meant)
 
 
 async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_run_once(
@@ -118,7 +118,7 @@ async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_
     runs = (await schedule_harness.caller.http.get("/v1/runs")).json()["items"]
     assert {run["id"] for run in runs} == {entry["run_id"] for entry in ledger} - {None}
     assert {(run["trigger"], run["name"]) for run in runs} == {("schedule", "nightly")}
-    assert again.outcome in {FireOutcome.RAN, FireOutcome.SKIPPED}
+    assert again.outcome in {FiringOutcome.RAN, FiringOutcome.SKIPPED}
     assert len(runs) == 2
 
 
@@ -128,7 +128,7 @@ async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: Schedule
     first, second = await asyncio.gather(schedule_harness.fire(schedule), schedule_harness.fire(schedule))
 
     assert first == second
-    assert first.outcome is FireOutcome.RAN
+    assert first.outcome is FiringOutcome.RAN
     assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
 
 
@@ -156,7 +156,7 @@ async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_noth
 
     second = await schedule_harness.fire(schedule, 1)
 
-    assert second.outcome is FireOutcome.SKIPPED
+    assert second.outcome is FiringOutcome.SKIPPED
     assert second.reason is not None
     assert second.reason.startswith("run.no_target")
     status = await schedule_harness.api.pool.fetchval(

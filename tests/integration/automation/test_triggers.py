@@ -18,7 +18,7 @@ from runlane.events.payloads import VulnerabilityDetected
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
-from runlane.registry.definitions.trigger_queue import MAX_HOPS, Finder
+from runlane.registry.definitions.trigger_queue import MAX_HOPS, DiscoverySource
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
@@ -132,7 +132,9 @@ async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_say
 
     async with api.pool.acquire() as conn:
         for hops in range(MAX_HOPS + 2):
-            await trigger_queue.gather(conn, caller.workspace_id, "target.created", [target], hops=hops)
+            await trigger_queue.queue_target_triggers(
+                conn, caller.workspace_id, "target.created", [target], hops=hops
+            )
     await relay(api, settings)
 
     assert sorted(await hops_of(api)) == [1, 2, 3]
@@ -189,9 +191,9 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
     asset_id = await api.pool.fetchval("SELECT id FROM assets")
     await api.pool.execute("DELETE FROM pending_triggers")
 
-    finder = Finder(caller.workspace_id, run_id, "webcheck")
+    finder = DiscoverySource(caller.workspace_id, run_id, "webcheck")
     async with api.pool.acquire() as conn, conn.transaction():
-        await trigger_queue.gather_found(conn, finder, [_finding(caller, asset_id)])
+        await trigger_queue.queue_discovery_triggers(conn, finder, [_finding(caller, asset_id)])
     await relay(api, settings)
 
     rows = await api.pool.fetch("SELECT name, hops FROM job_histories WHERE trigger = 'event'")

@@ -16,7 +16,7 @@ import pytest_asyncio
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.definitions.connectors import NewConnector, add_connector
+from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
@@ -56,7 +56,7 @@ async def start(
 ) -> UUID:
     """Adds a connector to the workspace and starts a run of it over one target."""
     async with full_deployment.pool.acquire() as conn, conn.transaction():
-        await add_connector(
+        await save_connector(
             conn, NewConnector(full_deployment.workspace_id, manifest), AuditContext(name="me")
         )
         step = {"run": manifest.slug, "config": dict(config or {})}

@@ -13,11 +13,16 @@ from runlane.bus.audit import AuditContext
 from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Connection, Pool
-from runlane.registry.definitions.connectors import NewConnector, add_connector, named, switch_connector
+from runlane.registry.definitions.connectors import (
+    NewConnector,
+    resolve_connectors,
+    save_connector,
+    set_connector_enabled,
+)
 from runlane.registry.definitions.profiles import NewProfile, save_profile
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.lifecycle.pending_reason import Reason
-from runlane.registry.runs.explain import why_job, why_run
+from runlane.registry.lifecycle.pending_reason import PendingReason
+from runlane.registry.runs.explain import explain_job, explain_run
 from runlane.tools.connectors import Manifest, read_manifest
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, assert_problem, served
@@ -39,7 +44,7 @@ def manifest(**changes: object) -> Manifest:
 async def add(pool: Pool, workspace_id: UUID | None, **changes: object) -> str:
     """Adds a connector; returns the id of its tool."""
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_connector(
+        row = await save_connector(
             conn, NewConnector(workspace_id, manifest(**changes)), AuditContext(name="me")
         )
     return str(row["tool_id"])
@@ -47,7 +52,7 @@ async def add(pool: Pool, workspace_id: UUID | None, **changes: object) -> str:
 
 async def switch(pool: Pool, workspace_id: UUID | None, *, enabled: bool) -> bool:
     async with pool.acquire() as conn, conn.transaction():
-        row = await switch_connector(
+        row = await set_connector_enabled(
             conn, workspace_id, "echo", AuditContext(name="me", reason="broken"), enabled=enabled
         )
     return bool(row["is_changed"])
@@ -126,7 +131,9 @@ async def test_two_workspaces_may_have_connectors_of_one_name(pool: Pool, worksp
 
     assert ours != theirs
     async with pool.acquire() as conn:
-        found = {each: (await named(conn, each, ["echo"]))["echo"] for each in (workspace_id, other)}
+        found = {
+            each: (await resolve_connectors(conn, each, ["echo"]))["echo"] for each in (workspace_id, other)
+        }
     assert [(each.tool_id, each.manifest.version) for each in found.values()] == [
         (ours, "2.1"),
         (theirs, "9"),
@@ -156,7 +163,7 @@ async def test_shared_worker_is_never_given_a_workspace_s_own_image(pool: Pool, 
 async def _why(pool: Pool, workspace_id: UUID, run: DispatchedRun) -> str:
     async with pool.acquire() as conn:
         job_id = await conn.fetchval("SELECT id FROM jobs WHERE run_id = $1", run.run_id)
-        return (await why_job(conn, workspace_id, job_id)).text
+        return (await explain_job(conn, workspace_id, job_id)).text
 
 
 async def test_new_manifest_is_what_later_claims_are_given(pool: Pool, workspace_id: UUID) -> None:
@@ -218,8 +225,10 @@ async def test_what_was_dispatched_before_a_connector_was_switched_off_is_given_
     states = await pool.fetch("SELECT status, dispatch_id IS NULL, free_attempts FROM jobs ORDER BY 1")
     assert [tuple(row) for row in states] == [("in_progress", False, 0), ("pending", True, 0)]
     async with pool.acquire() as conn:
-        why = await why_run(conn, workspace_id, run.run_id)
-    assert [group.explanation.reason for step in why.steps for group in step.groups] == [Reason.TOOL_OFF]
+        why = await explain_run(conn, workspace_id, run.run_id)
+    assert [group.explanation.reason for step in why.steps for group in step.groups] == [
+        PendingReason.TOOL_DISABLED
+    ]
 
 
 async def test_options_of_a_step_are_checked_by_the_manifest_wherever_they_are_given(

@@ -19,7 +19,7 @@ from runlane.maintenance import workers
 from runlane.maintenance.model import Part, Report
 from runlane.registry.fleet import polls
 from runlane.registry.fleet.polls import Polled
-from runlane.registry.runs.explain import why_run
+from runlane.registry.runs.explain import explain_run
 from runlane.scanner import polling
 from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
@@ -215,7 +215,7 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
 
         await until(lambda: sweep_finds("offline"))
         async with deployment.pool.acquire() as conn:
-            why = await why_run(conn, deployment.workspace_id, run_id)
+            why = await explain_run(conn, deployment.workspace_id, run_id)
         seen = await deployment.pool.fetchval("SELECT stream_seen_at FROM workers")
         await until(is_seen_again)
         is_back_too_soon = await deployment.is_online("host")

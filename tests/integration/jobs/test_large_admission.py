@@ -22,7 +22,7 @@ from runlane.registry.runs.start import resume_run
 from tests.support.registry.run_harness import RunWorld, graph
 from tests.support.scanner.scan_host import Done
 from tests.support.waiting import until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -187,7 +187,7 @@ async def test_workflow_that_is_lost_while_its_step_is_admitted_is_followed_by_o
 
 
 async def test_shards_wait_until_all_of_their_step_is_admitted(run_harness: RunWorld, hold: Hold) -> None:
-    small = replace(run_harness, limits=Limits(window=1, budget=2, open_shards=1))
+    small = replace(run_harness, limits=DispatchLimits(window=1, budget=2, open_shards=1))
     async with run_harness.host(completes, slots=1):
         run_id = await small.start(graph(a=[]), count=JOBS)
         await run_harness.until(BATCHES_CLOSED, run_id, 2)

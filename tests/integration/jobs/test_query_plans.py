@@ -73,11 +73,11 @@ async def test_what_has_waited_longest_is_looked_up_however_many_jobs_wait_or_ha
 
     async with pool.acquire() as conn:
         rows = await conn.fetch(
-            f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS, FORMAT JSON) {explain._HEADS}", workspace_id
+            f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS, FORMAT JSON) {explain._BACKLOG}", workspace_id
         )
-        found = await explain.heads(conn, workspace_id)
+        found = await explain.list_backlog(conn, workspace_id)
 
-    text = await plan(pool, explain._HEADS, workspace_id)
+    text = await plan(pool, explain._BACKLOG, workspace_id)
     assert "jobs_dispatchable" in text
     assert "Seq Scan on jobs" not in text
     assert rows[0][0][0]["Plan"]["Shared Hit Blocks"] < 500
@@ -95,7 +95,7 @@ async def test_move_of_a_target_and_a_look_at_a_worker_read_no_finished_jobs(
     pool: Pool, workspace_id: UUID, many_finished: UUID
 ) -> None:
     moved = await plan(pool, target_service._LOCK_LIVE_JOBS, [many_finished], uuid4())
-    shown = await plan(pool, queries._HELD, workspace_id, uuid4())
+    shown = await plan(pool, queries._COUNT_WORKER_JOBS, workspace_id, uuid4())
 
     assert "jobs_live" in moved
     assert "jobs_dispatched" in shown
@@ -161,7 +161,7 @@ async def test_close_of_a_run_and_the_sweep_of_fires_read_what_waits_and_is_over
     await pool.execute("VACUUM ANALYZE schedules")
     await pool.execute("VACUUM ANALYZE schedule_firings")
 
-    closing = await plan(pool, wakeups._AFTER_RUN, uuid4())
+    closing = await plan(pool, wakeups._NUDGE_AFTER_RUN, uuid4())
     overdue = await plan(pool, firings._OVERDUE, uuid4(), 1000)
 
     assert "schedule_firings_waiting" in closing
@@ -207,7 +207,7 @@ async def test_relay_finds_gathered_targets_and_admit_unprepared_ones_without_re
     )
     await pool.execute("VACUUM ANALYZE pending_triggers, workflow_definitions, run_targets, targets")
 
-    called = await plan(pool, triggers._CALL)
+    called = await plan(pool, triggers._CREATE_COMMANDS)
     unprepared = await plan(pool, f"SELECT {admission.is_unprepared('$1::uuid')}", many_finished)
     taken = await plan(pool, admission._TAKE_SOME, many_finished, 1_000)
 

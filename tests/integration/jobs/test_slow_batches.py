@@ -11,12 +11,12 @@ from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.registry.sweep_harness import SweepWorld
 from tests.support.scanner.scan_host import Done
 from tests.support.waiting import until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
-IN_ONE = Limits(least_batch=2)
-IN_A_SHARD = Limits(least_batch=2, budget=1, window=1, open_shards=1)
+IN_ONE = DispatchLimits(min_batch_size=2)
+IN_A_SHARD = DispatchLimits(min_batch_size=2, budget=1, window=1, open_shards=1)
 
 AGE_BATCHES = "UPDATE dispatches SET created_at = created_at - interval '10 min'"
 AGE_STAGED = "UPDATE job_attempts SET staged_at = staged_at - interval '5 min' WHERE staged_at IS NOT NULL"
@@ -24,7 +24,7 @@ AGE_STAGED = "UPDATE job_attempts SET staged_at = staged_at - interval '5 min' W
 
 @pytest.mark.parametrize(("limits", "jobs"), [(IN_ONE, 2), (IN_A_SHARD, 4)], ids=["run", "shard"])
 async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
-    sweeps: SweepWorld, idle_harness: RunWorld, limits: Limits, jobs: int
+    sweeps: SweepWorld, idle_harness: RunWorld, limits: DispatchLimits, jobs: int
 ) -> None:
     gate = Gate()
     idle_harness = replace(idle_harness, limits=limits)

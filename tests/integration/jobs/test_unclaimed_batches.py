@@ -9,7 +9,7 @@ from temporalio.worker import Worker
 
 from runlane.bus.audit import AuditContext
 from runlane.core import names
-from runlane.registry.definitions.connectors import NewConnector, add_connector, switch_connector
+from runlane.registry.definitions.connectors import NewConnector, save_connector, set_connector_enabled
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.tools.connectors import read_manifest
@@ -52,8 +52,8 @@ async def test_job_of_a_host_that_only_answers_rests_before_it_is_dispatched_aga
 async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(run_harness: RunWorld) -> None:
     pool, workspace_id = run_harness.pool, run_harness.workspace_id
     async with pool.acquire() as conn, conn.transaction():
-        await add_connector(conn, NewConnector(workspace_id, read_manifest(ECHO)), AuditContext())
-        off = await switch_connector(conn, workspace_id, "echo", AuditContext(), enabled=False)
+        await save_connector(conn, NewConnector(workspace_id, read_manifest(ECHO)), AuditContext())
+        off = await set_connector_enabled(conn, workspace_id, "echo", AuditContext(), enabled=False)
         step = {"name": "test", "jobs": {"a": {"run": "echo"}}}
         definition = await read_definition(conn, workspace_id, step)
 
@@ -66,7 +66,7 @@ async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(ru
         )
         dispatched = await run_harness.value("SELECT count(*) FROM dispatches")
         async with pool.acquire() as conn, conn.transaction():
-            await switch_connector(conn, workspace_id, "echo", AuditContext(), enabled=True)
+            await set_connector_enabled(conn, workspace_id, "echo", AuditContext(), enabled=True)
         await run_harness.relay()
         status = await run_harness.end_of(run_id)
 

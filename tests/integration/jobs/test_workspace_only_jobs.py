@@ -14,16 +14,16 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet.routing import routes_of
 from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
 from runlane.registry.lifecycle.states import Priority
-from runlane.registry.runs.explain import why_job
-from runlane.registry.runs.plan import draft_run, plan_of
-from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.explain import explain_job
+from runlane.registry.runs.plan import build_plan, draft_run
+from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
 from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import enrol
 
 pytestmark = pytest.mark.integration
 
-OWNER = Owner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
+OWNER = RunOwner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
 INSIDE, OUTSIDE = "10.1.2.3", "93.184.216.34"
 PORTS = parse_definition({"name": "test", "jobs": {"ports": {"run": "portprobe"}}})
 NO_OWN = "no live worker of the workspace itself for the tool set probe"
@@ -50,7 +50,7 @@ class Scene:
                 await conn.execute(NAME, ids[0], f"inside.{targets[0][1]}", INSIDE)
                 await conn.execute(NAME, ids[0], f"elsewhere.{targets[0][1]}", "192.168.7.7")
             started = await start_run(conn, StartRun(self.workspace_id, PORTS, ids, "test"))
-            await load(conn, started.run_id, OWNER)
+            await adopt_run(conn, started.run_id, OWNER)
         return started.run_id
 
     async def next(self, run_id: UUID) -> Batches:
@@ -106,7 +106,7 @@ async def test_private_target_waits_for_an_own_worker_instead_of_failing_on_a_sh
     assert await scene.blocked_reason() == NO_OWN
     job_id = await scene.pool.fetchval("SELECT id FROM jobs WHERE workspace_workers_only")
     async with scene.pool.acquire() as conn:
-        why = await why_job(conn, scene.workspace_id, job_id)
+        why = await explain_job(conn, scene.workspace_id, job_id)
     assert why.text == f"{NO_OWN} (1 shared, which may not take it)"
     assert await scene.queues(run_id) == []
 
@@ -151,7 +151,7 @@ async def test_plan_sends_private_jobs_where_the_run_will(scene: Scene) -> None:
     async with scene.pool.acquire() as conn, conn.transaction():
         draft = await draft_run(conn, request)
         routes = await routes_of(conn, scene.workspace_id, "probe", allow_shared=True)
-    plan = plan_of(draft, [routes])
+    plan = build_plan(draft, [routes])
 
     (step,) = plan.steps
     served = {route.task_queue: (route.jobs, route.slots > 0) for route in step.routes}

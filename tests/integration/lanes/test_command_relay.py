@@ -14,7 +14,7 @@ from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
@@ -65,9 +65,9 @@ async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
         good = await commands.write_start(conn, workspace_id, uuid4())  # of a run that is gone: nothing to do
 
     with structlog.testing.capture_logs() as lines:
-        rounds = [await relay_once(pool, client, Limits()) for _ in range(2)]
+        rounds = [await relay_once(pool, client, DispatchLimits()) for _ in range(2)]
         await pool.execute("UPDATE commands SET due_at = clock_timestamp()")
-        rounds.append(await relay_once(pool, client, Limits()))
+        rounds.append(await relay_once(pool, client, DispatchLimits()))
 
     assert [(each.done, each.failed) for each in rounds] == [(1, 1), (0, 0), (0, 1)]
     assert [line["command"] for line in lines if line["event"] == "command_put_aside"] == [poisonous] * 2

@@ -25,7 +25,13 @@ from runlane.worker import RUNNER, keep_schedules
 from tests.support.cli import run_cli
 from tests.support.registry.sweep_harness import SweepWorld, sweep_world
 from tests.support.waiting import until
-from workflows.sweep_schedules import ensure_schedules, make_missing, read_schedule, run_now, schedule_of
+from workflows.sweep_schedules import (
+    build_schedule,
+    create_missing_schedules,
+    ensure_schedules,
+    read_schedule,
+    run_now,
+)
 from workflows.sweeps import PartReport, SweepWorkflow
 
 pytestmark = pytest.mark.integration
@@ -52,7 +58,7 @@ async def served(client: Client, activities: SweepActivities) -> AsyncIterator[N
 
 
 async def are_there(client: Client) -> bool:
-    return all([(await read_schedule(client, sweep)).is_there for sweep in SWEEPS.values()])
+    return all([(await read_schedule(client, sweep)).exists for sweep in SWEEPS.values()])
 
 
 async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay(sweeps: SweepWorld) -> None:
@@ -61,9 +67,9 @@ async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay
     await client.get_schedule_handle(names.sweep_schedule_id("jobs")).pause(note="maintenance")
     await client.get_schedule_handle(names.sweep_schedule_id("stuck")).delete()
 
-    await make_missing(client)
+    await create_missing_schedules(client)
 
-    assert (await read_schedule(client, SWEEPS["stuck"])).is_there
+    assert (await read_schedule(client, SWEEPS["stuck"])).exists
     assert (await read_schedule(client, SWEEPS["jobs"])).is_paused
 
 
@@ -117,7 +123,7 @@ async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings
         _, listed = await command(settings, "list", "--json")
 
     assert (unknown, unmade, code) == (ExitCode.NOT_FOUND, ExitCode.NOT_FOUND, ExitCode.OK)
-    expected = {"part": "old_rows", **asdict(PartReport(1500, 1500, 0, turns=len(RULES) + 1))}
+    expected = {"part": "old_rows", **asdict(PartReport(1500, 1500, 0, iterations=len(RULES) + 1))}
     assert json.loads(out) == {"name": "rows", "parts": [expected]}
     rows = {row["name"]: row for row in json.loads(listed)}
     assert rows.keys() == SWEEPS.keys()
@@ -133,7 +139,7 @@ async def test_part_that_cannot_be_done_keeps_no_other_from_its_turn_and_fails_t
     unknown = cast(Part, "no_such_part")  # as of a version that is not there yet
     broken = replace(SWEEPS["rows"], parts=(unknown, *SWEEPS["rows"].parts))
     schedule = sweeps.temporal.get_schedule_handle(names.sweep_schedule_id("rows"))
-    await schedule.update(lambda _: ScheduleUpdate(schedule_of(broken)))
+    await schedule.update(lambda _: ScheduleUpdate(build_schedule(broken)))
 
     async with served(sweeps.temporal, sweeps.activities):
         handle = sweeps.temporal.get_workflow_handle(await run_now(sweeps.temporal, broken))

@@ -22,7 +22,7 @@ from tests.support.registry.sweep_harness import SweepWorld
 from tests.support.registry.sweep_jobs import claimed, completed, events_of
 from tests.support.scanner.scan_host import Done, ScanHost, enrol
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
@@ -171,7 +171,7 @@ async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_rel
 async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_progress(
     sweeps: SweepWorld, idle_harness: RunWorld
 ) -> None:
-    small = replace(idle_harness, limits=Limits(window=1, budget=1, open_shards=1))
+    small = replace(idle_harness, limits=DispatchLimits(window=1, budget=1, open_shards=1))
     taken: list[UUID] = []
     entered = asyncio.Event()
 

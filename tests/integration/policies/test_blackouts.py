@@ -14,7 +14,7 @@ from runlane.registry.jobs import preemption
 from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
 from runlane.registry.policies.blackout_windows import Once, Policy
 from runlane.registry.policies.blackouts import NewWindow, add_window, hold_dispatched, remove_window
-from runlane.registry.runs.explain import why_job
+from runlane.registry.runs.explain import explain_job
 from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
 from tests.support.api_harness import ApiWorld, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, Shape, dispatched_run
@@ -59,7 +59,9 @@ async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, 
     held = await look(pool, workspace_id, run, 1_000_001)
     reason = await pool.fetchval("SELECT blocked_reason FROM job_histories")
     async with pool.acquire() as conn:
-        why = await why_job(conn, workspace_id, await pool.fetchval("SELECT min(id::text)::uuid FROM jobs"))
+        why = await explain_job(
+            conn, workspace_id, await pool.fetchval("SELECT min(id::text)::uuid FROM jobs")
+        )
 
     assert held.dispatches == []
     assert held.steps[0].is_live

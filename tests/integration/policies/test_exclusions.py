@@ -11,7 +11,7 @@ from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.registry.policies import exclusions as policy_exclusions
-from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, add_exclusion
+from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
 from runlane.tools.exclusions import ExclusionKind, parse_denied, parse_exclusion
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, assert_problem, served
@@ -28,7 +28,7 @@ EVENTS = "SELECT type FROM outbox WHERE type LIKE 'job.%' ORDER BY 1"
 async def exclude(pool: Pool, wanted: NewExclusion) -> int:
     """Adds an exclusion and says how many jobs it ended."""
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_exclusion(conn, wanted, AuditContext(name="me", reason="production"))
+        row = await create_exclusion(conn, wanted, AuditContext(name="me", reason="production"))
     return int(str(row["jobs"]))
 
 

@@ -194,7 +194,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_the_one_that_held_the
 async def test_run_that_waits_under_a_limit_is_called_when_a_cancel_has_yet_to_reach_what_held_the_room(
     pool: Pool, workspace_id: UUID, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "CHUNK", 1)
+    monkeypatch.setattr(cancel, "CHUNK_SIZE", 1)
     await Limit(workspace_id, cap=2).set(pool)
     host = await enrol(pool, workspace_id)
     greedy = await begin(pool, workspace_id, settings, Shape(batches=2))
@@ -228,8 +228,8 @@ async def test_use_of_limits_is_told_in_the_words_of_why(
     async with pool.acquire() as conn:
         uses = await uses_of(conn, workspace_id, "probe")
 
-    assert [(use.scope, use.used, use.most) for use in uses.in_progress] == [
+    assert [(use.scope, use.used, use.maximum) for use in uses.in_progress] == [
         ("the workspace", 2, 3),
         ("the tool set probe", 2, 2),
     ]
-    assert [(use.used, use.most) for use in uses.per_minute] == [(2, 9)]
+    assert [(use.used, use.maximum) for use in uses.per_minute] == [(2, 9)]

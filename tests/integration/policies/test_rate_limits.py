@@ -11,9 +11,9 @@ from runlane.db.connection import Pool
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.lifecycle.pending_reason import Reason
+from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.policies import rate_limits
-from runlane.registry.runs.explain import why_run
+from runlane.registry.runs.explain import explain_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
@@ -186,10 +186,10 @@ async def test_what_waits_for_a_rate_says_so(pool: Pool, workspace_id: UUID) -> 
 
     async with pool.acquire() as conn:
         run_id = await conn.fetchval("SELECT id FROM job_histories")
-        (step,) = (await why_run(conn, workspace_id, run_id)).steps
+        (step,) = (await explain_run(conn, workspace_id, run_id)).steps
 
     (group,) = step.groups
-    assert group.explanation.reason is Reason.RATE
+    assert group.explanation.reason is PendingReason.RATE
     assert "5 of 5 a second given out for the workspace" in group.explanation.text
 
 

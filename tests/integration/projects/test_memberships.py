@@ -306,7 +306,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     portion = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
     settle = await plan(pool, membership.SYNC_MEMBERSHIP, workspace_id, projects[:1], projects)
     due = await plan(pool, membership.NEXT_DUE)
-    called = await plan(pool, triggers.CALL_PROJECTS)
+    called = await plan(pool, triggers._CREATE_PROJECT_COMMANDS)
 
     assert await pool.fetchval("SELECT count(*) FROM project_assets") == 4 * membership.CHUNK_SIZE / 4
     assert len(await inside(pool, projects[0])) == membership.CHUNK_SIZE

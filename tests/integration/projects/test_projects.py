@@ -14,7 +14,7 @@ from runlane.db.connection import Pool
 from runlane.events import BusEvent, Envelope
 from runlane.projects import membership
 from runlane.registry.definitions import trigger_queue
-from runlane.registry.definitions.trigger_queue import Finder
+from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
@@ -284,9 +284,9 @@ async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_othe
     findings = [await finding(pool, caller, asset) for asset in assets]
 
     async with pool.acquire() as conn, conn.transaction():
-        finder = Finder(caller.workspace_id, uuid4(), "webcheck")
+        finder = DiscoverySource(caller.workspace_id, uuid4(), "webcheck")
         merged = [sent(caller, event, vulnerability_id=findings[0], asset_id=assets[0], severity="high")]
-        await trigger_queue.gather_found(conn, finder, merged)
+        await trigger_queue.queue_discovery_triggers(conn, finder, merged)
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0  # that is the lane's
     await hand(
         pool,

@@ -11,8 +11,8 @@ from runlane.db.connection import Pool
 from runlane.db.query import explain
 from runlane.registry.lifecycle.states import JobStatus, RunStatus
 from runlane.registry.runs import progress
-from runlane.registry.runs.progress import Tallies
-from runlane.registry.runs.queries import RunFilter, run_statement
+from runlane.registry.runs.progress import JobCountCache
+from runlane.registry.runs.queries import RunFilter, select_runs
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 
@@ -60,18 +60,18 @@ async def test_remembered_tally_equals_a_fresh_one_and_reads_no_old_rows(
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     ours = (caller.workspace_id, UUID(run_id))
-    remembered = Tallies()
+    remembered = JobCountCache()
     await _add_jobs(pool, run_id, 20_000, 3_600.0)
     async with pool.acquire() as conn:
-        await remembered.tally(conn, *ours)
+        await remembered.count_jobs(conn, *ours)
         await _add_jobs(pool, run_id, 30, 61.0)  # older than what is counted anew
         await _add_jobs(pool, run_id, 40, 5.0)
         # those that ended unseen before the moment that is remembered are found by the next full count only
-        known = await remembered.tally(conn, *ours)
-        fresh = await Tallies().tally(conn, *ours)
+        known = await remembered.count_jobs(conn, *ours)
+        fresh = await JobCountCache().count_jobs(conn, *ours)
         await conn.execute("VACUUM ANALYZE jobs")
         rows = await conn.fetch(
-            f"EXPLAIN (ANALYZE, COSTS OFF, TIMING OFF) {progress._TALLY}",
+            f"EXPLAIN (ANALYZE, COSTS OFF, TIMING OFF) {progress._COUNT_JOBS}",
             *ours,
             datetime.now(UTC) - timedelta(seconds=60),
             60.0,
@@ -142,9 +142,7 @@ async def test_list_of_runs_reads_them_in_the_order_of_its_index(
         [RunStatus.ACCEPTED], "workflow", "n", since=LONG_AGO, until=LONG_AGO + timedelta(days=2)
     )
     for each in (RunFilter(), wanted):
-        statement = (
-            run_statement(caller.workspace_id, each).order_by(desc("created_at"), desc("id")).limit(51)
-        )
+        statement = select_runs(caller.workspace_id, each).order_by(desc("created_at"), desc("id")).limit(51)
         async with pool.acquire() as conn:
             plan = await explain(conn, statement)
 

@@ -19,7 +19,7 @@ from runlane.registry.jobs import finalization
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs import bulk, cancel, priority
 from runlane.registry.runs import service as run_service
-from runlane.registry.runs.bulk import Which, abort, advance, begin_cancel
+from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs.cancel import cancel_job
 from runlane.settings import Settings
 from tests.support.databases import Database
@@ -65,7 +65,7 @@ async def as_owner(database: Database, sql: str) -> None:
     await conn.close()
 
 
-async def begin(pool: Pool, workspace_id: UUID, which: Which) -> dict[str, object]:
+async def begin(pool: Pool, workspace_id: UUID, which: CancelFilter) -> dict[str, object]:
     """Begins a cancel, as a request does."""
     audit = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
     async with pool.acquire() as conn, conn.transaction():
@@ -80,8 +80,8 @@ async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches
     await pool.execute("ANALYZE jobs")
     await as_owner(database, _COUNT_TOUCHES)
 
-    begun = await begin(pool, workspace_id, Which(run_id=run_id))
-    assert (begun["changed"], begun["finished_at"]) == (cancel.CHUNK, None)
+    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
+    assert (begun["changed"], begun["finished_at"]) == (cancel.CHUNK_SIZE, None)
     await add_jobs(pool, workspace_id, run_id, 3)
 
     async with pool.acquire() as conn:  # whoever carries it on dies before the commit
@@ -95,7 +95,7 @@ async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches
     assert row is not None
     assert (row["matched"], row["changed"]) == (MANY, MANY)
     assert row["finished_at"] is not None
-    assert sum(chunks) == MANY // cancel.CHUNK
+    assert sum(chunks) == MANY // cancel.CHUNK_SIZE
     statuses = await pool.fetch("SELECT status, count(*) FROM jobs GROUP BY status")
     assert dict(map(tuple, statuses)) == {"cancelled": MANY, "pending": 3}
     assert await pool.fetchval("SELECT count(*) FROM touches") == MANY
@@ -108,13 +108,13 @@ async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches
 async def test_operation_goes_on_in_the_lanes_as_soon_as_it_is_written(
     pool: Pool, workspace_id: UUID, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "CHUNK", 2)
+    monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     stop = asyncio.Event()
     lane = asyncio.create_task(run_operations(settings, stop))
     await until(lambda: pool.fetchval(_LISTENS))
     run_id = await run_of(pool, workspace_id, 7)
 
-    begun = await begin(pool, workspace_id, Which(run_id=run_id))
+    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
 
     assert begun["finished_at"] is None
     await until(lambda: pool.fetchval("SELECT finished_at IS NOT NULL FROM operations"))
@@ -154,7 +154,7 @@ async def test_filter_is_frozen_names_only_what_fits_and_ends_at_once_when_littl
 ) -> None:
     mine, other = [await run_of(pool, workspace_id, 5) for _ in range(2)]
 
-    done = await begin(pool, workspace_id, Which(run_id=mine, tool_id="noop", status="pending"))
+    done = await begin(pool, workspace_id, CancelFilter(run_id=mine, tool_id="noop", status="pending"))
 
     assert done["finished_at"] is not None
     assert (done["matched"], done["changed"]) == (5, 5)
@@ -170,9 +170,9 @@ async def test_empty_filter_and_foreign_things_are_refused(pool: Pool, workspace
     run_id = await run_of(pool, workspace_id, 1)
 
     with pytest.raises(Invalid) as empty:
-        await begin(pool, workspace_id, Which())
+        await begin(pool, workspace_id, CancelFilter())
     with pytest.raises(NotFound) as foreign:
-        await begin(pool, stranger, Which(run_id=run_id))
+        await begin(pool, stranger, CancelFilter(run_id=run_id))
 
     assert (empty.value.code, foreign.value.code) == ("filter.empty", "run.not_found")
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 1
@@ -181,9 +181,9 @@ async def test_empty_filter_and_foreign_things_are_refused(pool: Pool, workspace
 async def test_aborted_operation_leaves_the_rest(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "CHUNK", 2)
+    monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     run_id = await run_of(pool, workspace_id, 5)
-    begun = await begin(pool, workspace_id, Which(run_id=run_id))
+    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
     operation_id = UUID(str(begun["id"]))
 
     async with pool.acquire() as conn, conn.transaction():
@@ -195,7 +195,7 @@ async def test_aborted_operation_leaves_the_rest(
     assert await pool.fetchval(told) == 1
     assert await carry_on(pool, asyncio.Event()) == 0
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 3
-    done = await begin(pool, workspace_id, Which(step_id="a"))
+    done = await begin(pool, workspace_id, CancelFilter(step_id="a"))
     await carry_on(pool, asyncio.Event())
     with pytest.raises(Conflict) as late:
         async with pool.acquire() as conn:
@@ -217,11 +217,11 @@ async def test_acts_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) ->
     await pool.execute("VACUUM ANALYZE jobs")
 
     for sql, arguments in (
-        (bulk._MATCH, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
-        (cancel._FIRST, [run_id, "a", 1000]),
-        (bulk._LEFT, [run_id, None, 1000]),
-        (priority._JOBS_OF_STEP, [1, run_id, "a"]),
-        (run_service._EMPTY, [run_id, "run/x"]),
+        (bulk._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
+        (cancel._FIRST_CHUNK, [run_id, "a", 1000]),
+        (bulk._REMAINING_JOBS, [run_id, None, 1000]),
+        (priority._UPDATE_STEP_JOBS, [1, run_id, "a"]),
+        (run_service._EMPTY_DISPATCHES, [run_id, "run/x"]),
     ):
         found = await plan(pool, sql, *arguments)
 

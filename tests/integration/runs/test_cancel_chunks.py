@@ -18,12 +18,12 @@ from runlane.events import Actor
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.claims import ClaimRequest, claim
 from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
-from runlane.registry.lifecycle.pending_reason import Reason
+from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs import cancel as run_cancel
 from runlane.registry.runs.bulk import abort, advance
 from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
-from runlane.registry.runs.explain import why_job
+from runlane.registry.runs.explain import explain_job
 from tests.support.factories import run_of
 from tests.support.registry.dispatched_run import OWNER, Shape, dispatched_run
 from tests.support.registry.run_harness import RunWorld, graph
@@ -44,7 +44,7 @@ PENDING_IN: Final = "SELECT dispatch_id FROM jobs WHERE status = 'pending' LIMIT
 
 @pytest.fixture(autouse=True)
 def small_portions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_cancel, "CHUNK", CHUNK)
+    monkeypatch.setattr(run_cancel, "CHUNK_SIZE", CHUNK)
 
 
 async def cancel(pool: Pool, workspace_id: UUID, run_id: UUID) -> CancelResult:
@@ -123,9 +123,9 @@ async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs
     assert (await dispatch(pool, workspace_id, run.run_id)).is_closed
     waiting = await pool.fetchval("SELECT id FROM jobs WHERE status = 'pending' LIMIT 1")
     async with pool.acquire() as conn:
-        why = (await why_job(conn, workspace_id, waiting)).explanation
+        why = (await explain_job(conn, workspace_id, waiting)).explanation
     assert why is not None
-    assert why.reason is Reason.CANCELLED
+    assert why.reason is PendingReason.CANCELLED
     await carry_on_to_the_end(pool)
     assert await states(pool) == {"cancelled": 6}
 

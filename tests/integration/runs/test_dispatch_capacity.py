@@ -11,7 +11,7 @@ from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.run_harness import RunWorld
 from tests.support.scanner.scan_host import Done
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
@@ -33,7 +33,7 @@ MANY_DONE = "SELECT bool_and(status = 'completed') FROM jobs WHERE step_id = 'ma
 
 @pytest.fixture
 def run_harness(run_harness: RunWorld) -> RunWorld:
-    return replace(run_harness, limits=Limits(window=4, budget=13, open_shards=1))
+    return replace(run_harness, limits=DispatchLimits(window=4, budget=13, open_shards=1))
 
 
 async def start(run_harness: RunWorld, assets: int) -> UUID:

@@ -18,18 +18,20 @@ from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.dispatch import NextBatches, next_batches
-from runlane.registry.runs.service import load
+from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_harness import RunWorld, graph
 from tests.support.scanner.scan_host import Done, enrol
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SHARE: Final = 10
 BATCH: Final = 5
-LIMITS: Final = Limits(window=4, budget=Limits().budget // SHARE, open_shards=2, least_batch=BATCH)
+LIMITS: Final = DispatchLimits(
+    window=4, budget=DispatchLimits().budget // SHARE, open_shards=2, min_batch_size=BATCH
+)
 JOBS: Final = 5 * LIMITS.budget * BATCH
 TARGETS: Final = """
 INSERT INTO targets (workspace_id, kind, value)
@@ -104,7 +106,7 @@ async def test_batches_are_full_while_more_jobs_are_due_than_are_counted(
         started = await start_run(
             conn, StartRun(workspace_id, graph(a=[]), [row["id"] for row in rows], "test")
         )
-        await load(conn, started.run_id, OWNER)
+        await adopt_run(conn, started.run_id, OWNER)
         calls = [
             NextBatches(started.run_id, workspace_id, "workflow", OWNER.workflow_run_id, *rest)
             for rest in ((OWNER.workflow_run_id, number, {"a": 1}) for number in range(1, 4))

@@ -15,7 +15,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.registry.fleet.presence import disconnect_if_gone
 from runlane.registry.fleet.routing import look_after
 from runlane.registry.fleet.service import revoke_worker
-from runlane.registry.runs.service import RunRead, resync
+from runlane.registry.runs.service import RunState, resync_run
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.scanner.scan_host import ScanHost, enrol
 from tests.support.waiting import until
@@ -45,17 +45,17 @@ class Scene:
     dispatch_id: UUID
     host: ScanHost
 
-    async def look(self) -> RunRead:
+    async def look(self) -> RunState:
         """What the run's workflow reads after a nudge."""
         async with self.pool.acquire() as conn, conn.transaction():
-            return await resync(conn, self.run_id, self.workflow_id)
+            return await resync_run(conn, self.run_id, self.workflow_id)
 
     async def lose_host(self, conn: Connection) -> int:
         """Takes the host off line and says so."""
         await conn.execute(GONE, self.host.worker_id)
         return await look_after(conn, [self.host.worker_id])
 
-    async def begin(self, work: Coroutine[object, object, RunRead | int]) -> "asyncio.Task[RunRead | int]":
+    async def begin(self, work: Coroutine[object, object, RunState | int]) -> "asyncio.Task[RunState | int]":
         """Begins work that ends at once, or waits for a lock."""
         task = asyncio.create_task(work)
 
@@ -90,7 +90,7 @@ async def test_nudge_of_a_flag_that_is_being_cleared_is_not_lost(scene: Scene) -
         looking = await scene.begin(scene.look())
     read = await looking
 
-    assert isinstance(read, RunRead)
+    assert isinstance(read, RunState)
     assert read.orphans == [scene.dispatch_id]
     assert await scene.pool.fetchval(OPEN_NUDGES) == 0
 
@@ -101,7 +101,7 @@ async def test_nudge_that_waits_for_the_look_is_told_anew(scene: Scene) -> None:
             return await scene.lose_host(conn)
 
     async with scene.pool.acquire() as conn, conn.transaction():
-        before = await resync(conn, scene.run_id, scene.workflow_id)
+        before = await resync_run(conn, scene.run_id, scene.workflow_id)
         losing = await scene.begin(lose())
 
     assert await losing == 1

@@ -14,12 +14,12 @@ from runlane.registry.lifecycle.states import Outcome, Priority
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs import priority
-from runlane.registry.runs.bulk import Which, begin_cancel
+from runlane.registry.runs.bulk import CancelFilter, begin_cancel
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.scanner.scan_host import Done, enrol
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
@@ -39,7 +39,7 @@ async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without
     await run_harness.until(DISPATCHED, run_id, 2)
 
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        which = Which(run_id=run_id, step_id="a")
+        which = CancelFilter(run_id=run_id, step_id="a")
         assert (await begin_cancel(conn, run_harness.workspace_id, which, ACT))["changed"] == 1
         job_id = await conn.fetchval("SELECT id FROM jobs WHERE step_id = 'side'")
         assert await cancel_job(conn, run_harness.workspace_id, job_id, ACT)
@@ -72,7 +72,7 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
 
 
 async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(run_harness: RunWorld) -> None:
-    full = replace(run_harness, limits=Limits(window=1))
+    full = replace(run_harness, limits=DispatchLimits(window=1))
     enrolled = await enrol(
         run_harness.pool, run_harness.workspace_id, slots=1
     )  # nothing serves its queue yet
@@ -81,7 +81,7 @@ async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(ru
     before = await run_harness.value("SELECT id FROM dispatches")
 
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await priority.prioritise_run(conn, run_harness.workspace_id, run_id, Priority.CRITICAL, ACT)
+        done = await priority.set_run_priority(conn, run_harness.workspace_id, run_id, Priority.CRITICAL, ACT)
     await run_harness.relay()
 
     assert (done.jobs, done.moved) == (3, 3)

@@ -8,7 +8,7 @@ from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.runs.rerun import Rerun, remerge_job
+from runlane.registry.runs.rerun import RerunResult, remerge_job
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.scanner.scan_host import Done
@@ -19,7 +19,7 @@ ACT = AuditContext(name="ops", reason="the constraint is gone")
 FAILED = "SELECT id FROM jobs WHERE status = 'failed' AND reason = 'merge' ORDER BY id LIMIT 1"
 
 
-async def remerge(run_harness: RunWorld, job_id: UUID, workspace_id: UUID | None = None) -> Rerun:
+async def remerge(run_harness: RunWorld, job_id: UUID, workspace_id: UUID | None = None) -> RerunResult:
     """Asks for the merge, and tells Temporal."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         made = await remerge_job(conn, workspace_id or run_harness.workspace_id, job_id, ACT)

@@ -18,8 +18,8 @@ from runlane.registry.jobs.finalization import Ending
 from runlane.registry.jobs.staging import Staged, stage
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_step
-from runlane.registry.runs.priority import prioritise_step
-from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.priority import set_step_priority
+from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.registry.run_harness import RunWorld, graph
 from tests.support.scanner.scan_host import Done, ScanHost, enrol
 from tests.support.waiting import until
@@ -27,18 +27,18 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
-FIRST = Owner("first", NOW)
-SECOND = Owner("second", NOW + timedelta(seconds=1))
+FIRST = RunOwner("first", NOW)
+SECOND = RunOwner("second", NOW + timedelta(seconds=1))
 
 
-async def adopt(idle_harness: RunWorld, run_id: UUID, owner: Owner) -> list[UUID]:
+async def adopt(idle_harness: RunWorld, run_id: UUID, owner: RunOwner) -> list[UUID]:
     """Begins to drive a run; answers the batches that are to be settled first."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
-        return (await load(conn, run_id, owner)).orphans
+        return (await adopt_run(conn, run_id, owner)).orphans
 
 
 def call_of(
-    idle_harness: RunWorld, run_id: UUID, owner: Owner, number: int = 1, *, room: int = 10, least: int = 1
+    idle_harness: RunWorld, run_id: UUID, owner: RunOwner, number: int = 1, *, room: int = 10, least: int = 1
 ) -> NextBatches:
     """A call for batches of the step `a`."""
     return NextBatches(
@@ -161,9 +161,9 @@ async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_h
             await merging.execute(f"SELECT FROM {table} FOR KEY SHARE")
         async with idle_harness.pool.acquire() as conn, conn.transaction():
             await conn.execute("SET LOCAL lock_timeout = '5s'")
-            await load(conn, run_id, FIRST)
+            await adopt_run(conn, run_id, FIRST)
             await admit_chunk(conn, run_id, "a")
-            prioritised = await prioritise_step(
+            prioritised = await set_step_priority(
                 conn, StepRef(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
             )
             cancelled = await cancel_step(conn, StepRef(idle_harness.workspace_id, run_id, "a"))

@@ -39,7 +39,7 @@ async def begin(pool: Pool, workspace_id: UUID, steps: int, targets: int) -> Sta
 async def test_request_admits_few_jobs_and_leaves_the_rest_to_the_workflow(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(start, "ADMITTED_AT_ONCE", 10)
+    monkeypatch.setattr(start, "MAX_INLINE_JOBS", 10)
 
     started = await begin(pool, workspace_id, steps=5, targets=6)
 

@@ -13,7 +13,7 @@ from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
 from tests.support.registry.run_harness import BEGUN_ANEW, DISCONNECTED, Gate, RunWorld, graph
 from tests.support.scanner.scan_host import Done
 from tests.support.waiting import until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
@@ -86,7 +86,7 @@ async def test_run_cancelled_while_its_jobs_wait_for_a_worker(deployed_harness: 
 
 
 async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunWorld) -> None:
-    small = replace(deployed_harness, limits=Limits(budget=4, window=2, open_shards=2))
+    small = replace(deployed_harness, limits=DispatchLimits(budget=4, window=2, open_shards=2))
 
     async with deployed_harness.host(always_completed):
         run_id = await small.start(graph(a=[]), count=30)
@@ -168,7 +168,7 @@ async def test_staged_result_is_merged_and_discarded(deployed_harness: RunWorld,
 async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
     deployed_harness: RunWorld, in_bucket: bool
 ) -> None:
-    together = replace(deployed_harness, limits=Limits(least_batch=3))
+    together = replace(deployed_harness, limits=DispatchLimits(min_batch_size=3))
 
     def tool(step_id: str, job: ClaimedJob) -> Done:
         host = job.spec["host"]
@@ -235,7 +235,7 @@ async def test_result_staged_just_before_cancel_is_discarded(
 async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
     deployed_harness: RunWorld, in_bucket: bool
 ) -> None:
-    small = replace(deployed_harness, limits=Limits(budget=1, window=1, open_shards=1))
+    small = replace(deployed_harness, limits=DispatchLimits(budget=1, window=1, open_shards=1))
     gate = Gate()
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
         run_id = await small.start(graph("dnsprobe", a=[]), count=2)

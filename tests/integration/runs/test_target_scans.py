@@ -92,7 +92,7 @@ async def test_each_target_of_a_closed_run_is_told_once_by_how_its_own_jobs_ende
 async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_doubles_nothing(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_events, "TARGETS", 2)
+    monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", 2)
     world = await World.make(pool)
     await scanned(world, {f"t{number}.test": [("completed", None)] for number in range(5)})
     await close(world)
@@ -100,7 +100,7 @@ async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_
     async with pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
-        assert await run_events.tell(conn)
+        assert await run_events.emit_scan_events(conn)
         lost = {row["event_id"] for row in await conn.fetch(TOLD)}
         await transaction.rollback()
     portions = []
@@ -119,7 +119,7 @@ async def test_two_instances_tell_of_no_run_together(pool: Pool) -> None:
     await close(world)
 
     async with pool.acquire() as conn, conn.transaction():
-        assert await run_events.tell(conn)
+        assert await run_events.emit_scan_events(conn)
         assert not await scan_events.tell(pool)
 
     assert len(await pool.fetch(TOLD)) == 1

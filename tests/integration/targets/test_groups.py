@@ -13,7 +13,7 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.registry.automation.schedules import NewSchedule, create_schedule
 from runlane.registry.jobs.admission import admit_chunk
-from runlane.registry.runs.start import ADMITTED_AT_ONCE
+from runlane.registry.runs.start import MAX_INLINE_JOBS
 from runlane.registry.targets.groups import delete_group
 from runlane.workspaces.service import create_workspace
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
@@ -297,7 +297,7 @@ async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
 
     assert (added["changed"], added["targets"]) == (MANY, MANY)
     assert (shown["targets_total"], len(shown["targets"])) == (MANY, 1_000)
-    assert assets == ADMITTED_AT_ONCE
+    assert assets == MAX_INLINE_JOBS
     assert [(chunk.jobs, chunk.is_done) for chunk in chunks] == [
         (0, False), (0, False), (1_000, False), (1_000, False),
     ]  # fmt: skip

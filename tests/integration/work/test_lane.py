@@ -57,7 +57,7 @@ class Lane:
     async def ask(self, queue: str) -> WorkflowHandle[WorkLane, int]:
         return await self.temporal.start_workflow(
             WorkLane.run,
-            WorkLaneInput(self.name, most=2),
+            WorkLaneInput(self.name, max_polls=2),
             id=names.work_lane_workflow_id(self.name),
             task_queue=names.CORE_QUEUE,
             start_signal=names.POLL_SIGNAL,

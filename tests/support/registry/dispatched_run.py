@@ -11,13 +11,13 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs.dispatch import NextBatches, next_batches
-from runlane.registry.runs.service import Owner, load
+from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 
 _CALLS = count(1)
 """Every run has the same owner here, and no two of its calls the same number."""
 
-OWNER = Owner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
+OWNER = RunOwner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: Shape | None = N
         targets = [row["id"] for row in rows]
         definition = await read_definition(conn, workspace_id, {"name": "test", "jobs": {"only": step}})
         started = await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
-        await load(conn, started.run_id, OWNER)
+        await adopt_run(conn, started.run_id, OWNER)
         call = NextBatches(
             run_id=started.run_id,
             workspace_id=workspace_id,

@@ -30,7 +30,7 @@ from runlane.storage import Storage
 from runlane.worker import RUNNER
 from tests.support.scanner.scan_host import Done, ScanHost, ToolFunction, enrol, serve
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 from workflows.registration import WORKFLOWS
 from workflows.run import RunOutcome, RunWorkflow
 
@@ -80,7 +80,7 @@ class RunWorld:
     temporal: Client
     storage: Storage
     workspace_id: UUID
-    limits: Limits = field(default_factory=Limits)
+    limits: DispatchLimits = field(default_factory=DispatchLimits)
     workflows: Sequence[type] = tuple(WORKFLOWS)
     cached_workflows: int = 1000
     """Workflows that the workers of `workers()` keep in memory; 0 replays each at every task."""

@@ -18,8 +18,8 @@ from runlane.registry.automation import firings
 from runlane.settings import Settings
 from runlane.worker import RUNNER
 from tests.support.api_harness import ApiWorld, Caller, open_api
-from workflows.dispatcher import Limits
-from workflows.schedule_firing import ScheduleFire
+from workflows.dispatcher import DispatchLimits
+from workflows.schedule_firing import ScheduleFiringWorkflow
 
 YEARLY = {"cron": "0 0 1 1 *", "jitter_s": 0}
 """Fires by hand only, as far as a test is concerned."""
@@ -53,7 +53,7 @@ class ScheduleWorld:
 
     async def relay(self) -> None:
         """Tells Temporal all commands that are due."""
-        while (await relay_once(self.api.pool, self.client, Limits())).done:
+        while (await relay_once(self.api.pool, self.client, DispatchLimits())).done:
             pass
 
     async def told(self, schedule: str) -> Schedule:
@@ -66,14 +66,14 @@ class ScheduleWorld:
         answer = await self.caller.http.get(f"/v1/schedules/{schedule}/firings", params={"sort": "due_at"})
         return list(answer.json()["items"])
 
-    async def fire(self, schedule: str, hours: int = 0) -> firings.Fired:
+    async def fire(self, schedule: str, hours: int = 0) -> firings.FiringResult:
         """Decides the fire of an hour, as its workflow would ask."""
         due_at = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=hours)
         async with self.api.pool.acquire() as conn, conn.transaction():
-            asked = firings.Fire(
+            asked = firings.DueFiring(
                 UUID(schedule), due_at, f"{names.firing_workflow_id(UUID(schedule))}-{hours}"
             )
-            return await firings.fire(conn, asked)
+            return await firings.process_firing(conn, asked)
 
     async def events(self, like: str) -> list[str]:
         """Types of events, in order."""
@@ -101,7 +101,7 @@ async def served(world: ScheduleWorld) -> AsyncIterator[None]:
     worker = Worker(
         world.client,
         task_queue=names.CORE_QUEUE,
-        workflows=[ScheduleFire],
+        workflows=[ScheduleFiringWorkflow],
         activities=[FireActivities(world.api.pool).decide_fire],
         workflow_runner=RUNNER,
     )

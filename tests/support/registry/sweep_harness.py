@@ -15,7 +15,7 @@ from runlane.db.connection import Pool
 from runlane.maintenance.model import Part, Report
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class SweepWorld:
 
     async def relay(self) -> int:
         """Tells Temporal what commands are due; answers how many it took."""
-        return (await relay_once(self.pool, self.temporal, Limits())).done
+        return (await relay_once(self.pool, self.temporal, DispatchLimits())).done
 
 
 @asynccontextmanager

@@ -7,10 +7,10 @@ from temporalio.client import Client
 from lanes.relays.commands import relay_once
 from lanes.tasks.triggers import start_triggered
 from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs.service import Owner, close_run, load
+from runlane.registry.runs.service import RunOwner, adopt_run, close_run
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller
-from workflows.dispatcher import Limits
+from workflows.dispatcher import DispatchLimits
 
 STEP = {"look": {"run": "dnsprobe"}}
 
@@ -29,7 +29,7 @@ async def relay(world: ApiWorld, settings: Settings) -> None:
     await world.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
     await start_triggered(world.pool)
     client = await Client.connect(settings.temporal_address)
-    await relay_once(world.pool, client, Limits())
+    await relay_once(world.pool, client, DispatchLimits())
 
 
 async def hops_of(world: ApiWorld) -> list[int]:
@@ -42,7 +42,7 @@ async def end_runs(world: ApiWorld) -> int:
     rows = await world.pool.fetch("SELECT id FROM job_histories WHERE closed_at IS NULL")
     for row in rows:
         async with world.pool.acquire() as conn, conn.transaction():
-            await load(conn, row["id"], Owner("workflow", datetime.now(UTC)))
+            await adopt_run(conn, row["id"], RunOwner("workflow", datetime.now(UTC)))
             await conn.execute("DELETE FROM jobs WHERE run_id = $1", row["id"])
             await conn.execute("UPDATE run_steps SET status = 'completed', closed_at = clock_timestamp()")
             await close_run(conn, row["id"], RunVerb.COMPLETE)

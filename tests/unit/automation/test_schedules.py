@@ -7,13 +7,13 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.registry.automation.schedule_spec import (
-    FireOutcome,
+    FiringOutcome,
     Overlap,
-    Timing,
-    decide,
+    ScheduleTiming,
+    decide_firing,
     parse_cron,
-    spec_faults,
-    timing_of,
+    parse_timing,
+    validate_spec,
 )
 
 NOW = datetime(2026, 11, 30, 12, 0, tzinfo=UTC)
@@ -30,8 +30,8 @@ def spec(**changes: object) -> Mapping[str, object]:
 NOBODY = UUID(int=0)
 
 
-def timing(schedule_id: UUID = NOBODY, **changes: object) -> Timing:
-    return timing_of(spec(**changes), schedule_id)
+def timing(schedule_id: UUID = NOBODY, **changes: object) -> ScheduleTiming:
+    return parse_timing(spec(**changes), schedule_id)
 
 
 def local(text: str) -> datetime:
@@ -50,13 +50,13 @@ def local(text: str) -> datetime:
     ],
 )
 def test_cron_expression_fires_when_all_its_fields_fit(cron: str, first: str, second: str) -> None:
-    assert timing(cron=cron).fires(NOW, 2) == [local(first), local(second)]
+    assert timing(cron=cron).next_firings(NOW, 2) == [local(first), local(second)]
 
 
 def test_time_that_the_clocks_jump_over_is_passed_over() -> None:
     berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
 
-    found = berlin.fires(local("2027-03-27T00:00Z"), 2)
+    found = berlin.next_firings(local("2027-03-27T00:00Z"), 2)
 
     assert found == [local("2027-03-27T01:30Z"), local("2027-03-29T00:30Z")]
 
@@ -64,15 +64,15 @@ def test_time_that_the_clocks_jump_over_is_passed_over() -> None:
 def test_time_that_occurs_twice_is_listed_twice_and_known_as_such() -> None:
     berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
 
-    found = berlin.fires(local("2027-10-30T22:00Z"), 2)
+    found = berlin.next_firings(local("2027-10-30T22:00Z"), 2)
 
     assert found == [local("2027-10-31T00:30Z"), local("2027-10-31T01:30Z")]
-    assert all(berlin.is_repeated(each) for each in found)
-    assert not berlin.is_repeated(local("2027-10-30T00:30Z"))
+    assert all(berlin.is_ambiguous(each) for each in found)
+    assert not berlin.is_ambiguous(local("2027-10-30T00:30Z"))
 
 
 def test_intervals_of_many_schedules_do_not_begin_at_one_moment() -> None:
-    first = {timing(uuid4(), every_s=86_400).next_fire(NOW) for _ in range(20)}
+    first = {timing(uuid4(), every_s=86_400).next_firing(NOW) for _ in range(20)}
 
     assert len(first) > 10
 
@@ -80,7 +80,7 @@ def test_intervals_of_many_schedules_do_not_begin_at_one_moment() -> None:
 def test_interval_goes_on_in_even_steps_until_its_end() -> None:
     hourly = timing(every_s=3600, ends_at="2026-11-30T14:30:00Z")
 
-    assert hourly.fires(NOW, 5) == [local("2026-11-30T13:00Z"), local("2026-11-30T14:00Z")]
+    assert hourly.next_firings(NOW, 5) == [local("2026-11-30T13:00Z"), local("2026-11-30T14:00Z")]
 
 
 @pytest.mark.parametrize(
@@ -109,25 +109,25 @@ def test_cron_expression_that_cannot_be_is_refused(cron: str) -> None:
 def test_everything_wrong_with_a_schedule_is_said_at_once(
     changes: Mapping[str, object], faults: set[str]
 ) -> None:
-    assert spec_faults(spec(**changes), NOW).keys() == faults
+    assert validate_spec(spec(**changes), NOW).keys() == faults
 
 
 @pytest.mark.parametrize(
     ("overlap", "waiting", "outcome"),
     [
-        (Overlap.SKIP, 0, FireOutcome.SKIPPED),
-        (Overlap.BUFFER_ONE, 0, FireOutcome.BUFFERED),
-        (Overlap.BUFFER_ONE, 1, FireOutcome.SKIPPED),
-        (Overlap.CANCEL_OTHER, 0, FireOutcome.RAN),
-        (Overlap.ALLOW, 0, FireOutcome.RAN),
+        (Overlap.SKIP, 0, FiringOutcome.SKIPPED),
+        (Overlap.BUFFER_ONE, 0, FiringOutcome.BUFFERED),
+        (Overlap.BUFFER_ONE, 1, FiringOutcome.SKIPPED),
+        (Overlap.CANCEL_OTHER, 0, FiringOutcome.RAN),
+        (Overlap.ALLOW, 0, FiringOutcome.RAN),
     ],
 )
 def test_fire_during_a_run_is_decided_by_the_policy_and_says_why(
-    overlap: Overlap, waiting: int, outcome: FireOutcome
+    overlap: Overlap, waiting: int, outcome: FiringOutcome
 ) -> None:
-    verdict = decide(overlap, is_paused=False, open_runs=1, waiting=waiting)
+    verdict = decide_firing(overlap, is_paused=False, open_runs=1, waiting=waiting)
 
     assert verdict.outcome is outcome
-    assert (verdict.reason is None) is (outcome is FireOutcome.RAN)
-    assert decide(overlap, is_paused=False, open_runs=0, waiting=0).outcome is FireOutcome.RAN
-    assert decide(overlap, is_paused=True, open_runs=0, waiting=0).outcome is FireOutcome.SKIPPED
+    assert (verdict.reason is None) is (outcome is FiringOutcome.RAN)
+    assert decide_firing(overlap, is_paused=False, open_runs=0, waiting=0).outcome is FiringOutcome.RAN
+    assert decide_firing(overlap, is_paused=True, open_runs=0, waiting=0).outcome is FiringOutcome.SKIPPED

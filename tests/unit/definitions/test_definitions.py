@@ -7,7 +7,7 @@ from runlane.registry.definitions.model import (
     BUILTIN,
     MAX_OPTIONS_BYTES,
     MAX_SOURCE_BYTES,
-    foreign_tools,
+    connector_slugs,
     parse_definition,
 )
 
@@ -80,8 +80,8 @@ def test_hostile_sources_are_refused(source: bytes | str) -> None:
 def test_part_of_a_graph_waits_only_for_what_is_in_it() -> None:
     definition = BUILTIN["domain_discovery"]
 
-    behind = definition.following("ports")
-    part = definition.only({"ports", *behind})
+    behind = definition.dependents("ports")
+    part = definition.with_steps({"ports", *behind})
 
     assert behind == {"http", "urls", "findings"}
     assert [(step.step_id, step.needs) for step in part.steps] == [
@@ -215,4 +215,4 @@ def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: o
     (path,) = faults(document)
 
     assert path.startswith(f"jobs.a.{key}")
-    assert not foreign_tools(document)
+    assert not connector_slugs(document)

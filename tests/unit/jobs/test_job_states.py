@@ -21,7 +21,7 @@ from runlane.registry.lifecycle.states import (
     JobVerb,
     Outcome,
     Priority,
-    judge,
+    decide_transition,
 )
 from runlane.work.states import WORK_ITEMS
 
@@ -59,7 +59,9 @@ def test_a_move_that_the_table_lacks_is_a_defect() -> None:
 
 
 def test_tool_failure_is_retried_until_the_budget_is_spent() -> None:
-    verdicts = [judge(Outcome.TOOL_FAILED, failures=n, free_attempts=0) for n in range(MAX_FAILURES)]
+    verdicts = [
+        decide_transition(Outcome.TOOL_FAILED, failures=n, free_attempts=0) for n in range(MAX_FAILURES)
+    ]
 
     assert [verdict.verb for verdict in verdicts] == [JobVerb.RETRY] * 3 + [JobVerb.FAIL]
     assert all(verdict.charged for verdict in verdicts)
@@ -68,7 +70,9 @@ def test_tool_failure_is_retried_until_the_budget_is_spent() -> None:
 
 
 def test_a_lost_attempt_is_never_charged_and_fails_as_infrastructure_at_the_cap() -> None:
-    verdicts = [judge(Outcome.LOST, failures=0, free_attempts=n) for n in range(MAX_FREE_ATTEMPTS)]
+    verdicts = [
+        decide_transition(Outcome.LOST, failures=0, free_attempts=n) for n in range(MAX_FREE_ATTEMPTS)
+    ]
 
     assert {verdict.verb for verdict in verdicts[:-1]} == {JobVerb.RELEASE}
     assert verdicts[-1].verb is JobVerb.FAIL
@@ -77,7 +81,7 @@ def test_a_lost_attempt_is_never_charged_and_fails_as_infrastructure_at_the_cap(
 
 
 def test_a_fatal_outcome_fails_at_once_and_is_not_retryable() -> None:
-    verdict = judge(Outcome.FATAL, failures=0, free_attempts=0)
+    verdict = decide_transition(Outcome.FATAL, failures=0, free_attempts=0)
 
     assert (verdict.verb, verdict.charged, verdict.retryable) == (JobVerb.FAIL, False, False)
 
@@ -88,14 +92,17 @@ def test_only_a_failed_merge_is_retryable() -> None:
     retryable = {
         outcome
         for outcome in decided
-        if judge(outcome, failures=3, free_attempts=19, lives_lost=MAX_LOSSES).retryable
+        if decide_transition(outcome, failures=3, free_attempts=19, worker_losses=MAX_LOSSES).retryable
     }
 
     assert retryable == {Outcome.MERGE_FAILED}
 
 
 def test_job_that_ended_three_lives_of_workers_is_quarantined_and_is_not_charged() -> None:
-    verdicts = [judge(Outcome.LOST, failures=0, free_attempts=n, lives_lost=n + 1) for n in range(MAX_LOSSES)]
+    verdicts = [
+        decide_transition(Outcome.LOST, failures=0, free_attempts=n, worker_losses=n + 1)
+        for n in range(MAX_LOSSES)
+    ]
 
     assert [verdict.verb for verdict in verdicts] == [JobVerb.RELEASE, JobVerb.RELEASE, JobVerb.FAIL]
     assert verdicts[-1].reason == QUARANTINED
@@ -103,7 +110,7 @@ def test_job_that_ended_three_lives_of_workers_is_quarantined_and_is_not_charged
 
 
 def test_job_that_was_given_back_is_not_quarantined_for_what_happened_before() -> None:
-    verdict = judge(Outcome.RELEASED, failures=0, free_attempts=5, lives_lost=MAX_LOSSES)
+    verdict = decide_transition(Outcome.RELEASED, failures=0, free_attempts=5, worker_losses=MAX_LOSSES)
 
     assert verdict.verb is JobVerb.RELEASE
 

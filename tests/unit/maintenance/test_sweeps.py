@@ -13,7 +13,7 @@ from runlane.core.errors import Defect
 from runlane.maintenance.model import SWEEPS, Part, Report, Retention
 from runlane.settings import Settings
 from runlane.storage import StoredObject, object_key, older, workspace_of_key
-from workflows.sweep_schedules import schedule_of
+from workflows.sweep_schedules import build_schedule
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 
@@ -34,7 +34,7 @@ def test_periods_are_those_of_the_documents() -> None:
 
 @pytest.mark.parametrize("name", SWEEPS)
 def test_missed_sweeps_are_made_up_for_by_one(name: str) -> None:
-    schedule = schedule_of(SWEEPS[name])
+    schedule = build_schedule(SWEEPS[name])
 
     assert schedule.policy.catchup_window == SWEEPS[name].every
     assert schedule.spec.intervals[0].every == SWEEPS[name].every

@@ -2,7 +2,7 @@
 
 import re
 
-from runlane.registry.lifecycle.pending_reason import Reason
+from runlane.registry.lifecycle.pending_reason import PendingReason
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs" / "watching.md").read_text()
@@ -14,4 +14,4 @@ def test_every_reason_of_a_pending_job_is_told() -> None:
 
     told = [name for row in rows for name in re.findall(r"`(\w+)`", row.split("|")[1])]
 
-    assert sorted(told) == sorted(Reason)
+    assert sorted(told) == sorted(PendingReason)

@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.pending_reason import (
-    Fleet,
-    LimitUse,
-    Pause,
+    ActivePause,
+    LimitUsage,
     PauseScope,
-    Queued,
-    Reason,
-    Waiting,
+    PendingReason,
+    PendingState,
+    QueuedBatch,
+    WorkerAvailability,
+    describe_no_worker,
     explain,
-    no_worker,
 )
 from runlane.registry.lifecycle.states import StepStatus
 
@@ -25,17 +25,17 @@ texts = st.none() | st.text(max_size=20)
 moments = st.integers(-7_200, 7_200).map(lambda seconds: NOW + timedelta(seconds=seconds))
 counts = st.integers(0, 3)
 uses = st.lists(
-    st.builds(LimitUse, st.just("the workspace"), st.integers(0, 9), st.integers(1, 9)), max_size=3
+    st.builds(LimitUsage, st.just("the workspace"), st.integers(0, 9), st.integers(1, 9)), max_size=3
 )
-fleets = st.builds(Fleet, st.just("probe"), texts, counts, counts, counts, counts, counts)
+fleets = st.builds(WorkerAvailability, st.just("probe"), texts, counts, counts, counts, counts, counts)
 waits = st.builds(
-    Waiting,
+    PendingState,
     as_of=st.just(NOW),
     fleet=fleets,
     due_at=moments,
     failures=st.integers(0, 3),
     blackout=st.none() | st.just("blackout until tomorrow"),
-    pauses=st.lists(st.builds(Pause, st.sampled_from(PauseScope), moments, texts, texts), max_size=3),
+    pauses=st.lists(st.builds(ActivePause, st.sampled_from(PauseScope), moments, texts, texts), max_size=3),
     is_run_started=st.booleans(),
     step_status=st.sampled_from((StepStatus.WAITING, StepStatus.RUNNING, StepStatus.CANCELLED)),
     open_needs=st.lists(st.text(max_size=5), max_size=2),
@@ -44,21 +44,21 @@ waits = st.builds(
     minute_limits=uses,
     concurrency_limits=uses,
     rates=uses,
-    shared=st.none() | st.builds(LimitUse, st.just("x"), st.integers(0, 9), st.integers(1, 9)),
+    shared=st.none() | st.builds(LimitUsage, st.just("x"), st.integers(0, 9), st.integers(1, 9)),
     is_suspect=st.booleans(),
-    queued=st.none() | st.builds(Queued, st.just("scan.x.probe"), moments, counts),
+    queued=st.none() | st.builds(QueuedBatch, st.just("scan.x.probe"), moments, counts),
     ahead=st.integers(0, 20_000),
 )
 
-FREE = Waiting(NOW, Fleet("probe", slots=4), NOW)
+FREE = PendingState(NOW, WorkerAvailability("probe", slots=4), NOW)
 """Held back by nothing."""
 
 
 @given(waits)
-def test_exactly_one_reason_is_given_for_every_pending_job(waiting: Waiting) -> None:
+def test_exactly_one_reason_is_given_for_every_pending_job(waiting: PendingState) -> None:
     explanation = explain(waiting)
 
-    assert [check.reason for check in explanation.checks] == list(Reason)
+    assert [check.reason for check in explanation.checks] == list(PendingReason)
     holding = [check for check in explanation.checks if check.is_holding]
     assert (holding[0].reason, holding[0].text) == (explanation.reason, explanation.text)
     assert all(check.text for check in explanation.checks)
@@ -67,59 +67,59 @@ def test_exactly_one_reason_is_given_for_every_pending_job(waiting: Waiting) -> 
 
 
 @given(waits)
-def test_reason_goes_when_what_it_names_goes(waiting: Waiting) -> None:
+def test_reason_goes_when_what_it_names_goes(waiting: PendingState) -> None:
     """So a person who follows the answers one by one gets to the end of them."""
-    seen: list[Reason] = []
-    while (reason := explain(waiting).reason) not in (Reason.QUEUED, Reason.IN_LINE):
+    seen: list[PendingReason] = []
+    while (reason := explain(waiting).reason) not in (PendingReason.QUEUED, PendingReason.IN_LINE):
         assert reason not in seen
         seen.append(reason)
         waiting = _without(waiting, reason)
 
 
-def _without(waiting: Waiting, reason: Reason) -> Waiting:
+def _without(waiting: PendingState, reason: PendingReason) -> PendingState:
     match reason:
-        case Reason.MAINTENANCE:
+        case PendingReason.MAINTENANCE:
             return _lifted(waiting, PauseScope.PLATFORM)
-        case Reason.WORKSPACE_PAUSED:
+        case PendingReason.WORKSPACE_PAUSED:
             return _lifted(waiting, PauseScope.WORKSPACE)
-        case Reason.RUN_PAUSED:
+        case PendingReason.RUN_PAUSED:
             return _lifted(waiting, PauseScope.RUN)
-        case Reason.TOOLSET_PAUSED:
+        case PendingReason.TOOLSET_PAUSED:
             return _lifted(waiting, PauseScope.TOOLSET)
-        case Reason.RUN_NOT_STARTED:
+        case PendingReason.RUN_NOT_STARTED:
             return replace(waiting, is_run_started=True)
-        case Reason.UPSTREAM | Reason.CANCELLED:
+        case PendingReason.UPSTREAM | PendingReason.CANCELLED:
             return replace(waiting, step_status=StepStatus.RUNNING)
-        case Reason.TARGET_GONE:
+        case PendingReason.TARGET_DELETED:
             return replace(waiting, has_target=True)
-        case Reason.TOOL_OFF:
+        case PendingReason.TOOL_DISABLED:
             return replace(waiting, is_tool_enabled=True)
-        case Reason.BLACKOUT:
+        case PendingReason.BLACKOUT:
             return replace(waiting, blackout=None)
-        case Reason.BACK_OFF:
+        case PendingReason.BACK_OFF:
             return replace(waiting, due_at=NOW)
-        case Reason.MINUTE_LIMIT:
+        case PendingReason.MINUTE_LIMIT:
             return replace(waiting, minute_limits=())
-        case Reason.CONCURRENCY_LIMIT:
+        case PendingReason.CONCURRENCY_LIMIT:
             return replace(waiting, concurrency_limits=())
-        case Reason.RATE:
+        case PendingReason.RATE:
             return replace(waiting, rates=())
-        case Reason.NO_WORKER:
+        case PendingReason.NO_WORKER:
             return replace(waiting, fleet=replace(waiting.fleet, slots=1))
-        case Reason.SHARED_SHARE:
+        case PendingReason.FAIR_SHARE:
             return replace(waiting, shared=None)
-        case Reason.SUSPECT:
+        case PendingReason.SUSPECT:
             return replace(waiting, is_suspect=False)
         case _:
             raise AssertionError(reason)
 
 
-def _lifted(waiting: Waiting, scope: PauseScope) -> Waiting:
+def _lifted(waiting: PendingState, scope: PauseScope) -> PendingState:
     return replace(waiting, pauses=[pause for pause in waiting.pauses if pause.scope is not scope])
 
 
 def test_pause_says_who_when_and_why() -> None:
-    pause = Pause(PauseScope.RUN, NOW, "ana", "customer asked")
+    pause = ActivePause(PauseScope.RUN, NOW, "ana", "customer asked")
 
     explanation = explain(replace(FREE, pauses=[pause]))
 
@@ -127,9 +127,9 @@ def test_pause_says_who_when_and_why() -> None:
 
 
 def test_missing_worker_is_told_with_those_that_nearly_fit() -> None:
-    fleet = Fleet("browser", "office", draining=1, elsewhere=2, forbidden_shared=3)
+    fleet = WorkerAvailability("browser", "office", draining=1, other_network=2, forbidden_shared=3)
 
     text = explain(replace(FREE, fleet=fleet)).text
 
-    assert text.startswith(no_worker("browser", "office"))
+    assert text.startswith(describe_no_worker("browser", "office"))
     assert text.endswith("(1 draining, 2 not in its network, 3 shared, which the workspace does not allow)")

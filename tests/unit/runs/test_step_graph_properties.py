@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
-from runlane.registry.lifecycle.step_graph import Step, doomed_steps, ready_steps, run_verb
+from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
 
 
 @st.composite
@@ -28,7 +28,7 @@ def _with(steps: list[Step], changes: dict[str, StepStatus]) -> list[Step]:
 def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataObject) -> None:
     outcomes: list[StepStatus] = []
     for _ in range(4 * len(steps)):
-        doomed = doomed_steps(steps)
+        doomed = unreachable_steps(steps)
         steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.SKIP) for s in doomed})
         ready = ready_steps(steps)
         steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.OPEN) for s in ready})
@@ -41,7 +41,7 @@ def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataOb
         steps = _with(steps, {step.step_id: outcomes[-1]})
 
     expected = RunVerb.FAIL if StepStatus.FAILED in outcomes else RunVerb.COMPLETE
-    assert run_verb(steps) is expected
+    assert decide_run_end(steps) is expected
 
 
 @given(graphs(), st.data())
@@ -50,7 +50,7 @@ def test_no_step_is_both_ready_and_doomed(steps: list[Step], data: st.DataObject
     steps = _with(steps, changes)
 
     ready = {s.step_id for s in ready_steps(steps)}
-    doomed = {s.step_id for s in doomed_steps(steps)}
+    doomed = {s.step_id for s in unreachable_steps(steps)}
 
     assert not ready & doomed
     assert all(changes[need] is StepStatus.COMPLETED for s in steps if s.step_id in ready for need in s.needs)
