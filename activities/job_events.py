@@ -7,7 +7,14 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads import JobCompleted, JobFailed, JobPayload, JobReleased, JobRetried, JobSkipped
+from runlane.events.payloads.scanning import (
+    JobCompleted,
+    JobFailed,
+    JobPayload,
+    JobReleased,
+    JobRetried,
+    JobSkipped,
+)
 from runlane.registry.jobs.finalization import Attempt, Decision
 from runlane.registry.lifecycle.states import JobVerb
 

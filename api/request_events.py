@@ -22,8 +22,8 @@ from api.dependencies import Access
 from runlane.bus import outbox
 from runlane.core.errors import Defect
 from runlane.events import Leaf, envelope, scrub_text
+from runlane.events.payloads.administration import RequestPayload
 from runlane.events.sizes import fit
-from runlane.events.trail_payloads import RequestPayload
 
 P = ParamSpec("P")
 AnswerT = TypeVar("AnswerT", bound=BaseModel)

@@ -22,10 +22,10 @@ from redis.asyncio import Redis
 from benchmarks.growth import own_database
 from benchmarks.report import Bound
 from lanes.consumer import ordered
+from lanes.consumer.base import open_bus
 from lanes.consumer.counters import Tally
-from lanes.consumer.loop import LaneConfig, run_lane
 from lanes.consumer.ordered import OrderedLoop
-from lanes.consumer.reader import open_bus
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import supervise
 from lanes.sinks.audit import AuditSink

@@ -24,7 +24,7 @@ from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads import JobCancelled
+from runlane.events.payloads.scanning import JobCancelled
 from runlane.integrations import service as integration_service
 from runlane.integrations.model import IntegrationKind
 from runlane.integrations.secrets import IntegrationRef

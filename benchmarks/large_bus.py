@@ -22,7 +22,7 @@ from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, Severity, envelope
-from runlane.events.payloads import JobCancelled
+from runlane.events.payloads.scanning import JobCancelled
 from runlane.notifications import rules
 from runlane.notifications.rules import NewRule
 from runlane.workspaces import api_keys

@@ -7,7 +7,7 @@ from typing import Final
 import structlog
 
 from lanes.consumer.counters import Tallies
-from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import serve_metrics
 from lanes.outages import is_transient, new_backoff
@@ -18,12 +18,9 @@ from lanes.sinks.integrations import IntegrationsSink
 from lanes.sinks.notifications import NotificationSink
 from lanes.sinks.projection import ProjectionSink
 from lanes.sinks.projects import ProjectsSink
-from lanes.tasks.blackouts import run_blackouts
-from lanes.tasks.bulk_operations import run_operations
+from lanes.tasks.backlogs import run_blackouts, run_evaluations, run_operations, run_target_scans
 from lanes.tasks.lane_reports import run_reports
 from lanes.tasks.outage_monitor import run_watch
-from lanes.tasks.project_membership import run_evaluations
-from lanes.tasks.scan_events import run_target_scans
 from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
 from runlane.core.backoff import pause

@@ -15,7 +15,7 @@ import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
 from runlane.events import scrub_text
-from runlane.events.redaction.counters import Door, note_redacted
+from runlane.events.redaction.event_data import Door, note_redacted
 from runlane.events.redaction.scrub import scrub_with_paths
 
 MAX_FRAMES: Final = 40

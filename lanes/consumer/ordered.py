@@ -8,8 +8,8 @@ Source: Event bridge, Delivery guarantees, Ordering.
 from collections.abc import Sequence
 from typing import Final
 
+from lanes.consumer.base import Done, LaneLoop
 from lanes.consumer.entries import NOWHERE, unbroken
-from lanes.consumer.reader import Done, LaneLoop
 from runlane.bus import checkpoints
 from runlane.bus.checkpoints import Position
 from runlane.bus.stream import Entry

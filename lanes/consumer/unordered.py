@@ -14,10 +14,10 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer import reader
+from lanes.consumer import base
+from lanes.consumer.base import MAX_ATTEMPTS, Done, LaneLoop, Tried
 from lanes.consumer.dead_letters import describe
 from lanes.consumer.entries import NOWHERE, Arrival, unbroken
-from lanes.consumer.reader import MAX_ATTEMPTS, Done, LaneLoop, Tried
 from lanes.outages import is_outage
 from runlane.bus import checkpoints
 from runlane.bus.checkpoints import Position
@@ -45,7 +45,7 @@ class UnorderedLoop(LaneLoop):
         stalled = await self._stalled()
         # what was left comes first: more would only be left with it
         is_full = bool(stalled) and self._left_after is not None
-        read = [] if is_full else await self._reader.read_new(reader.BATCH - len(stalled))
+        read = [] if is_full else await self._reader.read_new(base.BATCH - len(stalled))
         arrivals = stalled + await self._arrive(read)
         arrivals.sort(key=lambda arrival: arrival.sequence)
         if not arrivals:
@@ -68,7 +68,7 @@ class UnorderedLoop(LaneLoop):
 
     async def _stalled(self) -> list[Arrival]:
         """What is pending and whose time has come: it never failed, as after a crash, or was idle."""
-        most = reader.BATCH // STALLED_SHARE
+        most = base.BATCH // STALLED_SHARE
         if self._left_after is not None:
             page = await self._reader.read_pending(most, after=self._left_after)
             self._left_after = page[-1].id if len(page) == most else None

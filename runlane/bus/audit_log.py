@@ -17,7 +17,7 @@ import orjson
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, encode_json
 from runlane.events import EVENT_POLICY, BusEvent, Severity, scrub_data
-from runlane.events.redaction.counters import Door
+from runlane.events.redaction.event_data import Door
 
 ARCHIVE_EVENTS: Final = 10_000
 """Events of one object."""

@@ -25,7 +25,7 @@ from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import dead_letters
 from runlane.events import EVENT_CATALOG, Actor, envelope
-from runlane.events.payloads import DeadLetterCreated, DeadLetterRedriven
+from runlane.events.payloads.delivery import DeadLetterCreated, DeadLetterRedriven
 
 RETENTION: Final = timedelta(days=30)
 """How long a letter is kept after it was given up, or redriven."""

@@ -2,10 +2,10 @@
 
 from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, Leaf, find_leaf, require_publishable
 from runlane.events.envelope import Actor, Envelope, envelope
-from runlane.events.payloads import EVENT_SCHEMA_VERSION
+from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, Lane, Policy, Severity, is_subscribed
 from runlane.events.redaction.argv import scrub_argv
-from runlane.events.redaction.redacted import scrub_data
+from runlane.events.redaction.event_data import scrub_data
 from runlane.events.redaction.scrub import Redaction, scrub, scrub_text, use_redaction
 from runlane.events.wire import BusEvent
 

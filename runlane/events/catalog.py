@@ -11,11 +11,10 @@ from types import MappingProxyType
 from typing import Final
 
 from runlane.core.errors import UnknownEvent
-from runlane.events import payloads as p
-from runlane.events.audit_actions import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.leaf import NAME, RESERVED, Leaf, PayloadT
-from runlane.events.leaves import automation, delivery, inventory, scanning, trail, work
-from runlane.events.policy import Policy
+from runlane.events.leaves import administration, automation, delivery, inventory, scanning, work
+from runlane.events.payloads import base
+from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS, Policy
 
 __all__ = [
     "EVENT_CATALOG",
@@ -32,16 +31,16 @@ __all__ = [
 
 class _Catalog:
     __slots__ = ()
-    workspace: Final = trail.Workspace()
-    member: Final = trail.Member()
-    permission_group: Final = trail.PermissionGroup()
-    api_key: Final = trail.ApiKey()
-    network: Final = trail.Network()
-    asset_group: Final = trail.AssetGroup()
-    tool: Final = trail.Tool()
-    operator: Final = trail.Operator()
-    report: Final = trail.Report()
-    audit: Final = trail.Audit()
+    workspace: Final = administration.Workspace()
+    member: Final = administration.Member()
+    permission_group: Final = administration.PermissionGroup()
+    api_key: Final = administration.ApiKey()
+    network: Final = administration.Network()
+    asset_group: Final = administration.AssetGroup()
+    tool: Final = administration.Tool()
+    operator: Final = administration.Operator()
+    report: Final = administration.Report()
+    audit: Final = administration.Audit()
     target: Final = inventory.Target()
     asset: Final = inventory.Asset()
     vulnerability: Final = inventory.Vulnerability()
@@ -62,7 +61,7 @@ EVENT_CATALOG: Final = _Catalog()
 """The tree. Producers name its leaves, never strings."""
 
 
-def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[p.Payload]]]:
+def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[base.Payload]]]:
     for word, child in vars(type(node)).items():
         if isinstance(child, Leaf):
             yield ".".join((*path, word)), child
@@ -70,14 +69,14 @@ def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[p.Pay
             yield from _walk(child, (*path, word))
 
 
-def leaves_of(root: object) -> Mapping[str, Leaf[p.Payload]]:
+def leaves_of(root: object) -> Mapping[str, Leaf[base.Payload]]:
     """All leaves of a tree by name.
 
     Raises:
         UnknownEvent: a leaf's name is not its path, it has no producer without a reason, or the trail would
             keep another list.
     """
-    found: dict[str, Leaf[p.Payload]] = {}
+    found: dict[str, Leaf[base.Payload]] = {}
     for path, leaf in _walk(root, ()):
         if leaf.name != path or not NAME.fullmatch(path):
             raise UnknownEvent(f"the leaf at {path} calls itself {leaf.name}")
@@ -99,7 +98,7 @@ EVENT_POLICY: Final[Mapping[str, Policy]] = MappingProxyType(
 """Policy by name, complete by construction."""
 
 
-def find_leaf(name: str) -> Leaf[p.Payload] | None:
+def find_leaf(name: str) -> Leaf[base.Payload] | None:
     """The leaf of that name, None if the catalog has none (any more)."""
     return LEAVES.get(name)
 

@@ -11,7 +11,7 @@ from pydantic import JsonValue
 
 from runlane.core.errors import Defect
 from runlane.events.leaf import Leaf
-from runlane.events.payloads import Payload
+from runlane.events.payloads.base import Payload
 from runlane.events.schemas import payload_schema
 
 Field: TypeAlias = Mapping[str, JsonValue]

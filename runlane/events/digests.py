@@ -3,7 +3,7 @@ from datetime import timedelta
 from typing import Final, get_args
 
 from runlane.events import EVENT_POLICY, Severity
-from runlane.events.payloads import FindingSeverity
+from runlane.events.payloads.base import FindingSeverity
 
 SEVERITY_ORDER: Final = tuple(Severity)
 """Severities, the least first."""

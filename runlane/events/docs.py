@@ -7,7 +7,7 @@ from pydantic import JsonValue
 
 from runlane.core.errors import Defect
 from runlane.events.catalog import LEAVES, Leaf
-from runlane.events.payloads import EVENT_SCHEMA_VERSION, Payload
+from runlane.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, Severity, is_subscribed
 
 _HEAD: Final = """# Events

@@ -8,9 +8,8 @@ from uuid import UUID
 from runlane.core import names
 from runlane.core.errors import Defect
 from runlane.events.catalog import Leaf, PayloadT, require_publishable
-from runlane.events.payloads import Payload
-from runlane.events.redaction.counters import Door
-from runlane.events.redaction.redacted import scrub_data
+from runlane.events.payloads.base import Payload
+from runlane.events.redaction.event_data import Door, scrub_data
 from runlane.events.redaction.scrub import scrub_text
 
 ATTRIBUTE_NAME: Final = re.compile(r"[a-z0-9]{1,20}")

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
-from runlane.events.payloads import Payload
+from runlane.events.payloads.base import Payload
 from runlane.events.policy import Policy, Severity
 
 PayloadT = TypeVar("PayloadT", bound=Payload)

@@ -11,7 +11,7 @@ from pydantic import JsonValue
 
 from runlane.core import names
 from runlane.events.catalog import LEAVES, Leaf
-from runlane.events.payloads import EVENT_SCHEMA_VERSION, Payload
+from runlane.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, is_subscribed
 
 Document: TypeAlias = dict[str, JsonValue]

@@ -6,8 +6,8 @@ from typing import Final, TypeVar, cast
 import orjson
 from pydantic import JsonValue
 
-from runlane.events.redaction.redacted import METADATA, REDACTED_FIELDS, scrub_data
-from runlane.events.trail_payloads import RequestPayload
+from runlane.events.payloads.administration import RequestPayload
+from runlane.events.redaction.event_data import METADATA, REDACTED_FIELDS, scrub_data
 
 MAX_DATA: Final = 262_144
 """Bytes of the JSON text of an event's data, after redaction: 100,000 of them must fit into a Redis."""

@@ -19,7 +19,7 @@ from cloudevents.core.v1.event import CloudEvent
 from runlane.core import names
 from runlane.core.errors import Defect, Invalid
 from runlane.events.envelope import ATTRIBUTE_NAME, Envelope
-from runlane.events.payloads import EVENT_SCHEMA_VERSION
+from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 
 CONTENT_TYPE: Final = "application/json"
 SPEC_VERSION: Final = "1.0"

@@ -18,7 +18,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import Defect, Unavailable
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.delivery_payloads import (
+from runlane.events.payloads.delivery import (
     IntegrationDeliveryFailed,
     IntegrationFailed,
     IntegrationPayload,

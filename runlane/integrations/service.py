@@ -23,7 +23,7 @@ from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import integrations
 from runlane.events import EVENT_CATALOG, Severity, envelope
-from runlane.events.delivery_payloads import IntegrationPayload, IntegrationSettingsUpdated
+from runlane.events.payloads.delivery import IntegrationPayload, IntegrationSettingsUpdated
 from runlane.integrations import secrets
 from runlane.integrations.deliveries import schedule_senders
 from runlane.integrations.model import IntegrationKind, find_filter_errors

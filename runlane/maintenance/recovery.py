@@ -30,7 +30,7 @@ from runlane.db import commands
 from runlane.db.commands import CommandKind, write_start
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobResetStuck
+from runlane.events.payloads.scanning import JobResetStuck
 from runlane.registry.lifecycle import events as lifecycle_events
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatus

@@ -25,7 +25,7 @@ from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobResultCleaned
+from runlane.events.payloads.scanning import JobResultCleaned
 from runlane.maintenance.model import Retention
 
 OUTBOX_DAYS: Final = 7

@@ -20,7 +20,6 @@ from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import notifications
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
-from runlane.events.delivery_payloads import NotificationPayload
 from runlane.events.digests import (
     DIGEST_THRESHOLD,
     DIGEST_WINDOW,
@@ -28,6 +27,7 @@ from runlane.events.digests import (
     count_individual,
     get_severity,
 )
+from runlane.events.payloads.delivery import NotificationPayload
 from runlane.notifications.model import (
     BULK_DIGEST_IDLE,
     DIGEST_IDLE,

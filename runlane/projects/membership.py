@@ -18,7 +18,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.automation_payloads import ProjectAssets, ProjectTriggerMatched
+from runlane.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.registry.definitions.trigger_queue import (
     HOPS_EXCEEDED,
     MAX_HOPS,

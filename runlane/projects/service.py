@@ -23,7 +23,7 @@ from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import assets, project_assets, projects
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.automation_payloads import ProjectPayload
+from runlane.events.payloads.automation import ProjectPayload
 from runlane.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.registry.targets.selection import find_missing_targets, pin_groups
 

@@ -11,7 +11,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.automation_payloads import StatisticSnapshotCreated
+from runlane.events.payloads.automation import StatisticSnapshotCreated
 from runlane.events.wire import format_time
 from runlane.statistics.model import METRICS, CounterKey, Granularity, StatisticKind
 

@@ -11,7 +11,7 @@ from runlane.core import names
 from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
 from runlane.events.leaf import PayloadT
-from runlane.events.work_payloads import (
+from runlane.events.payloads.work import (
     WorkItemCancelled,
     WorkItemDone,
     WorkItemFailed,

@@ -25,7 +25,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import internal_networks
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
+from runlane.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 
 _PREFIX_LENGTH: Final = 12
 _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"

@@ -12,8 +12,7 @@ from runlane.core.names import validate_resource_name
 from runlane.db import commands, locks
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads import WorkspaceCreated
-from runlane.events.trail_payloads import WorkspaceUpdated
+from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceUpdated
 
 
 async def create_workspace(conn: Connection, name: str, networks: Sequence[str] = ()) -> UUID:

@@ -18,13 +18,8 @@ from runlane.bus.outbox import publish_quietly
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import (
-    AssetDiscovered,
-    JobCancelled,
-    JobCreated,
-    TargetCreated,
-    VulnerabilityDetected,
-)
+from runlane.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
+from runlane.events.payloads.scanning import JobCancelled, JobCreated
 from runlane.tools.vulnerabilities import Severity
 from tests.chaos.bus_tenants import Tenant
 from tests.e2e.installation import AWAY

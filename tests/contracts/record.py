@@ -9,7 +9,7 @@ from pathlib import Path
 
 from runlane.events.catalog import LEAVES
 from runlane.events.compatibility import Shapes, breaking_changes, shapes_of
-from runlane.events.payloads import EVENT_SCHEMA_VERSION
+from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 
 BASELINE = Path(__file__).parent / f"events-v{EVENT_SCHEMA_VERSION}.json"
 

@@ -2,10 +2,8 @@
 
 from typing import Final
 
-from runlane.events import automation_payloads as a
-from runlane.events import payloads as p
-from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
+from runlane.events.payloads import administration, automation
 from runlane.events.policy import Severity
 
 _ACTS: Final = "runlane.bus.audit"
@@ -18,22 +16,26 @@ _CANCEL: Final = "runlane.registry.runs.cancel"
 
 class _WorkflowRun:
     __slots__ = ()
-    started: Final = transient("workflow.run.started", p.RunPayload, Severity.NONE, _RUNS)
+    started: Final = transient("workflow.run.started", automation.RunPayload, Severity.NONE, _RUNS)
     completed: Final = transient(
-        "workflow.run.completed", p.RunPayload, Severity.INFO, _RUNS, is_outbound=True
+        "workflow.run.completed", automation.RunPayload, Severity.INFO, _RUNS, is_outbound=True
     )
-    failed: Final = transient("workflow.run.failed", p.RunPayload, Severity.MEDIUM, _RUNS, is_outbound=True)
+    failed: Final = transient(
+        "workflow.run.failed", automation.RunPayload, Severity.MEDIUM, _RUNS, is_outbound=True
+    )
     cancelled: Final = transient(
-        "workflow.run.cancelled", p.RunPayload, Severity.INFO, _CANCEL, is_outbound=True
+        "workflow.run.cancelled", automation.RunPayload, Severity.INFO, _CANCEL, is_outbound=True
     )
 
 
 class _WorkflowStep:
     __slots__ = ()
-    completed: Final = transient("workflow.step.completed", p.StepPayload, Severity.NONE, _RUNS)
-    failed: Final = transient("workflow.step.failed", p.StepPayload, Severity.LOW, _RUNS, is_outbound=True)
+    completed: Final = transient("workflow.step.completed", automation.StepPayload, Severity.NONE, _RUNS)
+    failed: Final = transient(
+        "workflow.step.failed", automation.StepPayload, Severity.LOW, _RUNS, is_outbound=True
+    )
     cancelled: Final = transient(
-        "workflow.step.cancelled", p.StepPayload, Severity.INFO, _CANCEL, is_outbound=True
+        "workflow.step.cancelled", automation.StepPayload, Severity.INFO, _CANCEL, is_outbound=True
     )
 
 
@@ -41,7 +43,7 @@ class _WorkflowTrigger:
     __slots__ = ()
     stopped: Final = transient(
         "workflow.trigger.stopped",
-        p.TriggerStopped,
+        automation.TriggerStopped,
         Severity.LOW,
         "runlane.registry.automation.triggers",
         is_outbound=True,
@@ -52,9 +54,9 @@ class Workflow:
     """Saved definitions and their runs."""
 
     __slots__ = ()
-    created: Final = audited("workflow.created", t.WorkflowPayload, Severity.NONE, _ACTS)
-    updated: Final = audited("workflow.updated", t.WorkflowPayload, Severity.NONE, _ACTS)
-    deleted: Final = audited("workflow.deleted", t.WorkflowPayload, Severity.NONE, _ACTS)
+    created: Final = audited("workflow.created", administration.WorkflowPayload, Severity.NONE, _ACTS)
+    updated: Final = audited("workflow.updated", administration.WorkflowPayload, Severity.NONE, _ACTS)
+    deleted: Final = audited("workflow.deleted", administration.WorkflowPayload, Severity.NONE, _ACTS)
     run: Final = _WorkflowRun()
     step: Final = _WorkflowStep()
     trigger: Final = _WorkflowTrigger()
@@ -63,26 +65,31 @@ class Workflow:
 class _ProjectAssets:
     __slots__ = ()
     added: Final = transient(
-        "project.assets.added", a.ProjectAssets, Severity.INFO, _MEMBERSHIPS, is_outbound=True
+        "project.assets.added", automation.ProjectAssets, Severity.INFO, _MEMBERSHIPS, is_outbound=True
     )
-    removed: Final = transient("project.assets.removed", a.ProjectAssets, Severity.NONE, _MEMBERSHIPS)
+    removed: Final = transient(
+        "project.assets.removed", automation.ProjectAssets, Severity.NONE, _MEMBERSHIPS
+    )
 
 
 class _ProjectTrigger:
     __slots__ = ()
     matched: Final = transient(
-        "project.trigger.matched", a.ProjectTriggerMatched, Severity.NONE, "runlane.projects.membership"
+        "project.trigger.matched",
+        automation.ProjectTriggerMatched,
+        Severity.NONE,
+        "runlane.projects.membership",
     )
 
 
 class _ProjectRun:
     __slots__ = ()
-    started: Final = transient("project.run.started", a.ProjectRun, Severity.NONE, _PROJECT_RUNS)
+    started: Final = transient("project.run.started", automation.ProjectRun, Severity.NONE, _PROJECT_RUNS)
     completed: Final = transient(
-        "project.run.completed", a.ProjectRun, Severity.INFO, _PROJECT_RUNS, is_outbound=True
+        "project.run.completed", automation.ProjectRun, Severity.INFO, _PROJECT_RUNS, is_outbound=True
     )
     failed: Final = transient(
-        "project.run.failed", a.ProjectRun, Severity.MEDIUM, _PROJECT_RUNS, is_outbound=True
+        "project.run.failed", automation.ProjectRun, Severity.MEDIUM, _PROJECT_RUNS, is_outbound=True
     )
 
 
@@ -90,9 +97,9 @@ class Project:
     """Scopes of assets with runs of their own."""
 
     __slots__ = ()
-    created: Final = audited("project.created", a.ProjectPayload, Severity.NONE, _PROJECTS)
-    updated: Final = audited("project.updated", a.ProjectPayload, Severity.NONE, _PROJECTS)
-    deleted: Final = audited("project.deleted", a.ProjectPayload, Severity.NONE, _PROJECTS)
+    created: Final = audited("project.created", automation.ProjectPayload, Severity.NONE, _PROJECTS)
+    updated: Final = audited("project.updated", automation.ProjectPayload, Severity.NONE, _PROJECTS)
+    deleted: Final = audited("project.deleted", automation.ProjectPayload, Severity.NONE, _PROJECTS)
     assets: Final = _ProjectAssets()
     trigger: Final = _ProjectTrigger()
     run: Final = _ProjectRun()
@@ -101,7 +108,10 @@ class Project:
 class _StatisticSnapshot:
     __slots__ = ()
     created: Final = transient(
-        "statistic.snapshot.created", a.StatisticSnapshotCreated, Severity.NONE, "runlane.statistics.daily"
+        "statistic.snapshot.created",
+        automation.StatisticSnapshotCreated,
+        Severity.NONE,
+        "runlane.statistics.daily",
     )
 
 

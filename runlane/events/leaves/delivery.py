@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from runlane.events import delivery_payloads as d
-from runlane.events import payloads as p
 from runlane.events.leaf import audited, transient
+from runlane.events.payloads import delivery
 from runlane.events.policy import Severity
 
 _LETTERS: Final = "runlane.bus.dead_letters"
@@ -21,13 +20,13 @@ class Notification:
 
     __slots__ = ()
     created: Final = transient(
-        "notification.created", d.NotificationPayload, Severity.NONE, "runlane.notifications.service"
+        "notification.created", delivery.NotificationPayload, Severity.NONE, "runlane.notifications.service"
     )
     sent: Final = transient(
-        "notification.sent", d.NotificationPayload, Severity.NONE, why_reserved=_NO_SENDING
+        "notification.sent", delivery.NotificationPayload, Severity.NONE, why_reserved=_NO_SENDING
     )
     failed: Final = transient(
-        "notification.failed", d.NotificationFailed, Severity.LOW, why_reserved=_NO_SENDING
+        "notification.failed", delivery.NotificationFailed, Severity.LOW, why_reserved=_NO_SENDING
     )
 
 
@@ -35,7 +34,7 @@ class _IntegrationSettings:
     __slots__ = ()
     updated: Final = audited(
         "integration.settings.updated",
-        d.IntegrationSettingsUpdated,
+        delivery.IntegrationSettingsUpdated,
         Severity.INFO,
         _INTEGRATIONS,
         is_outbound=True,
@@ -45,10 +44,10 @@ class _IntegrationSettings:
 class _IntegrationSync:
     __slots__ = ()
     completed: Final = transient(
-        "integration.sync.completed", d.IntegrationSynced, Severity.NONE, why_reserved=_NO_SYNC
+        "integration.sync.completed", delivery.IntegrationSynced, Severity.NONE, why_reserved=_NO_SYNC
     )
     failed: Final = transient(
-        "integration.sync.failed", d.IntegrationFailed, Severity.MEDIUM, is_outbound=True,
+        "integration.sync.failed", delivery.IntegrationFailed, Severity.MEDIUM, is_outbound=True,
         why_reserved=_NO_SYNC,
     )  # fmt: skip
 
@@ -56,28 +55,30 @@ class _IntegrationSync:
 class _IntegrationDelivery:
     __slots__ = ()
     failed: Final = transient(
-        "integration.delivery.failed", d.IntegrationDeliveryFailed, Severity.LOW, _PUMPING
+        "integration.delivery.failed", delivery.IntegrationDeliveryFailed, Severity.LOW, _PUMPING
     )
 
 
 class _IntegrationEndpoint:
     __slots__ = ()
-    disabled: Final = transient("integration.endpoint.disabled", d.IntegrationFailed, Severity.HIGH, _PUMPING)
+    disabled: Final = transient(
+        "integration.endpoint.disabled", delivery.IntegrationFailed, Severity.HIGH, _PUMPING
+    )
     recovered: Final = transient(
-        "integration.endpoint.recovered", d.IntegrationPayload, Severity.INFO, _PUMPING
+        "integration.endpoint.recovered", delivery.IntegrationPayload, Severity.INFO, _PUMPING
     )
 
 
 class _IntegrationTicket:
     __slots__ = ()
     created: Final = transient(
-        "integration.ticket.created", d.IntegrationTicket, Severity.INFO, _PUMPING, is_outbound=True
+        "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _PUMPING, is_outbound=True
     )
     updated: Final = transient(
-        "integration.ticket.updated", d.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
+        "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
     )
     closed: Final = transient(
-        "integration.ticket.closed", d.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
+        "integration.ticket.closed", delivery.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
     )
 
 
@@ -86,10 +87,14 @@ class Integration:
 
     __slots__ = ()
     connected: Final = audited(
-        "integration.connected", d.IntegrationPayload, Severity.INFO, _INTEGRATIONS, is_outbound=True
+        "integration.connected", delivery.IntegrationPayload, Severity.INFO, _INTEGRATIONS, is_outbound=True
     )
     disconnected: Final = audited(
-        "integration.disconnected", d.IntegrationPayload, Severity.MEDIUM, _INTEGRATIONS, is_outbound=True
+        "integration.disconnected",
+        delivery.IntegrationPayload,
+        Severity.MEDIUM,
+        _INTEGRATIONS,
+        is_outbound=True,
     )
     settings: Final = _IntegrationSettings()
     sync: Final = _IntegrationSync()
@@ -102,5 +107,5 @@ class DeadLetter:
     """Events that a sink could not handle."""
 
     __slots__ = ()
-    created: Final = transient("dead_letter.created", p.DeadLetterCreated, Severity.MEDIUM, _LETTERS)
-    redriven: Final = audited("dead_letter.redriven", p.DeadLetterRedriven, Severity.INFO, _LETTERS)
+    created: Final = transient("dead_letter.created", delivery.DeadLetterCreated, Severity.MEDIUM, _LETTERS)
+    redriven: Final = audited("dead_letter.redriven", delivery.DeadLetterRedriven, Severity.INFO, _LETTERS)

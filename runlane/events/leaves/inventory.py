@@ -2,10 +2,8 @@
 
 from typing import Final
 
-from runlane.events import inventory_payloads as i
-from runlane.events import payloads as p
-from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
+from runlane.events.payloads import administration, inventory
 from runlane.events.policy import Severity
 
 _ACTS: Final = "runlane.bus.audit"
@@ -20,15 +18,15 @@ _CHANGES: Final = "runlane.registry.inventory.events"
 class _TargetScan:
     __slots__ = ()
     started: Final = transient(
-        "target.scan.started", i.TargetScanPayload, Severity.NONE,
+        "target.scan.started", inventory.TargetScanPayload, Severity.NONE,
         why_reserved="`workflow.run.started` says it once for all targets of a run",
     )  # fmt: skip
     completed: Final = transient(
-        "target.scan.completed", i.TargetScanPayload, Severity.INFO, _SCANS, is_outbound=True,
+        "target.scan.completed", inventory.TargetScanPayload, Severity.INFO, _SCANS, is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
     failed: Final = transient(
-        "target.scan.failed", i.TargetScanPayload, Severity.MEDIUM, _SCANS, is_outbound=True,
+        "target.scan.failed", inventory.TargetScanPayload, Severity.MEDIUM, _SCANS, is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
 
@@ -38,11 +36,15 @@ class Target:
 
     __slots__ = ()
     created: Final = audited(
-        "target.created", p.TargetCreated, Severity.INFO, "runlane.registry.targets.service", is_outbound=True
+        "target.created",
+        inventory.TargetCreated,
+        Severity.INFO,
+        "runlane.registry.targets.service",
+        is_outbound=True,
     )
-    updated: Final = audited("target.updated", t.TargetUpdated, Severity.NONE, _ACTS)
+    updated: Final = audited("target.updated", administration.TargetUpdated, Severity.NONE, _ACTS)
     deleted: Final = audited(
-        "target.deleted", t.TargetDeleted, Severity.LOW, is_outbound=True,
+        "target.deleted", administration.TargetDeleted, Severity.LOW, is_outbound=True,
         why_reserved="targets stay: an exclusion keeps runs away from one",
     )  # fmt: skip
     scan: Final = _TargetScan()
@@ -51,42 +53,51 @@ class Target:
 class _AssetService:
     __slots__ = ()
     discovered: Final = transient(
-        "asset.service.discovered", p.AssetServiceDiscovered, Severity.INFO, _MERGE, is_outbound=True,
+        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
     closed: Final = transient(
-        "asset.service.closed", i.AssetServicePayload, Severity.NONE, _CHANGES, is_batchable=True
+        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _CHANGES, is_batchable=True
     )
 
 
 class _AssetPort:
     __slots__ = ()
     opened: Final = transient(
-        "asset.port.opened", p.AssetPortOpened, Severity.LOW, _MERGE, is_outbound=True, is_batchable=True
+        "asset.port.opened",
+        inventory.AssetPortOpened,
+        Severity.LOW,
+        _MERGE,
+        is_outbound=True,
+        is_batchable=True,
     )
     closed: Final = transient(
-        "asset.port.closed", i.AssetPortClosed, Severity.NONE, _CHANGES, is_batchable=True
+        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _CHANGES, is_batchable=True
     )
 
 
 class _AssetUrl:
     __slots__ = ()
     discovered: Final = transient(
-        "asset.url.discovered", p.AssetUrlDiscovered, Severity.NONE, _MERGE, is_batchable=True
+        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE, is_batchable=True
     )
 
 
 class _AssetTechnology:
     __slots__ = ()
     detected: Final = transient(
-        "asset.technology.detected", p.AssetTechnologyDetected, Severity.NONE, _MERGE, is_batchable=True
+        "asset.technology.detected",
+        inventory.AssetTechnologyDetected,
+        Severity.NONE,
+        _MERGE,
+        is_batchable=True,
     )
 
 
 class _AssetCertificate:
     __slots__ = ()
     expired: Final = transient(
-        "asset.certificate.expired", i.AssetCertificateExpired, Severity.MEDIUM, _CHANGES, is_outbound=True,
+        "asset.certificate.expired", inventory.AssetCertificateExpired, Severity.MEDIUM, _CHANGES, is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
 
@@ -94,7 +105,11 @@ class _AssetCertificate:
 class _AssetScreenshot:
     __slots__ = ()
     captured: Final = transient(
-        "asset.screenshot.captured", i.AssetScreenshotCaptured, Severity.NONE, _MERGE, is_batchable=True
+        "asset.screenshot.captured",
+        inventory.AssetScreenshotCaptured,
+        Severity.NONE,
+        _MERGE,
+        is_batchable=True,
     )
 
 
@@ -103,14 +118,26 @@ class Asset:
 
     __slots__ = ()
     discovered: Final = transient(
-        "asset.discovered", p.AssetDiscovered, Severity.INFO, _MERGE, is_outbound=True, is_batchable=True
+        "asset.discovered",
+        inventory.AssetDiscovered,
+        Severity.INFO,
+        _MERGE,
+        is_outbound=True,
+        is_batchable=True,
     )
-    updated: Final = transient("asset.updated", i.AssetUpdated, Severity.NONE, _CHANGES, is_batchable=True)
+    updated: Final = transient(
+        "asset.updated", inventory.AssetUpdated, Severity.NONE, _CHANGES, is_batchable=True
+    )
     disappeared: Final = transient(
-        "asset.disappeared", i.AssetPayload, Severity.LOW, _CHANGES, is_outbound=True, is_batchable=True
+        "asset.disappeared",
+        inventory.AssetPayload,
+        Severity.LOW,
+        _CHANGES,
+        is_outbound=True,
+        is_batchable=True,
     )
     deleted: Final = audited(
-        "asset.deleted", i.AssetPayload, Severity.LOW, is_outbound=True,
+        "asset.deleted", inventory.AssetPayload, Severity.LOW, is_outbound=True,
         why_reserved="assets stay: one that is not seen any more is told by `asset.disappeared`",
     )  # fmt: skip
     service: Final = _AssetService()
@@ -124,7 +151,7 @@ class Asset:
 class _VulnerabilityStatus:
     __slots__ = ()
     updated: Final = audited(
-        "vulnerability.status.updated", i.VulnerabilityStatusUpdated, Severity.INFO, _JUDGING,
+        "vulnerability.status.updated", inventory.VulnerabilityStatusUpdated, Severity.INFO, _JUDGING,
         is_outbound=True,
     )  # fmt: skip
 
@@ -132,11 +159,11 @@ class _VulnerabilityStatus:
 class _VulnerabilityAnalysis:
     __slots__ = ()
     completed: Final = transient(
-        "vulnerability.analysis.completed", i.VulnerabilityAnalysis, Severity.INFO, is_outbound=True,
+        "vulnerability.analysis.completed", inventory.VulnerabilityAnalysis, Severity.INFO, is_outbound=True,
         why_reserved=_NO_ANALYSIS,
     )  # fmt: skip
     failed: Final = transient(
-        "vulnerability.analysis.failed", i.VulnerabilityAnalysis, Severity.LOW, is_outbound=True,
+        "vulnerability.analysis.failed", inventory.VulnerabilityAnalysis, Severity.LOW, is_outbound=True,
         why_reserved=_NO_ANALYSIS,
     )  # fmt: skip
 
@@ -146,16 +173,20 @@ class Vulnerability:
 
     __slots__ = ()
     detected: Final = transient(
-        "vulnerability.detected", p.VulnerabilityDetected, Severity.HIGH, _MERGE, is_outbound=True
+        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, is_outbound=True
     )
     reopened: Final = transient(
-        "vulnerability.reopened", i.VulnerabilityChanged, Severity.MEDIUM, _CHANGES, is_outbound=True
+        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _CHANGES, is_outbound=True
     )
     resolved: Final = transient(
-        "vulnerability.resolved", i.VulnerabilityChanged, Severity.INFO, _CHANGES, is_outbound=True
+        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _CHANGES, is_outbound=True
     )
     bulk_updated: Final = audited(
-        "vulnerability.bulk_updated", i.VulnerabilitiesUpdated, Severity.INFO, _JUDGING, is_outbound=True
+        "vulnerability.bulk_updated",
+        inventory.VulnerabilitiesUpdated,
+        Severity.INFO,
+        _JUDGING,
+        is_outbound=True,
     )
     status: Final = _VulnerabilityStatus()
     analysis: Final = _VulnerabilityAnalysis()
@@ -166,14 +197,14 @@ class Issue:
 
     __slots__ = ()
     created: Final = transient(
-        "issue.created", i.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.created", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
     )
     closed: Final = transient(
-        "issue.closed", i.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.closed", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
     )
     reopened: Final = transient(
-        "issue.reopened", i.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.reopened", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
     )
     commented: Final = transient(
-        "issue.commented", i.IssueCommented, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.commented", inventory.IssueCommented, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
     )

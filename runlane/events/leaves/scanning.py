@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from runlane.events import payloads as p
-from runlane.events import trail_payloads as t
 from runlane.events.leaf import audited, transient
+from runlane.events.payloads import administration, scanning
 from runlane.events.policy import Severity
 
 _SCHEDULES: Final = "runlane.registry.automation.schedules"
@@ -15,15 +14,15 @@ _WORKERS: Final = "runlane.registry.fleet.service"
 
 class _ScanSchedule:
     __slots__ = ()
-    created: Final = audited("scan.schedule.created", p.ScheduleCreated, Severity.NONE, _SCHEDULES)
-    updated: Final = audited("scan.schedule.updated", p.ScheduleUpdated, Severity.NONE, _SCHEDULES)
-    deleted: Final = audited("scan.schedule.deleted", p.ScheduleDeleted, Severity.LOW, _SCHEDULES)
-    fired: Final = transient("scan.schedule.fired", p.ScheduleFired, Severity.NONE, _FIRES)
+    created: Final = audited("scan.schedule.created", scanning.ScheduleCreated, Severity.NONE, _SCHEDULES)
+    updated: Final = audited("scan.schedule.updated", scanning.ScheduleUpdated, Severity.NONE, _SCHEDULES)
+    deleted: Final = audited("scan.schedule.deleted", scanning.ScheduleDeleted, Severity.LOW, _SCHEDULES)
+    fired: Final = transient("scan.schedule.fired", scanning.ScheduleFired, Severity.NONE, _FIRES)
     skipped: Final = transient(
-        "scan.schedule.skipped", p.ScheduleSkipped, Severity.LOW, _FIRES, is_outbound=True
+        "scan.schedule.skipped", scanning.ScheduleSkipped, Severity.LOW, _FIRES, is_outbound=True
     )
     missed: Final = transient(
-        "scan.schedule.missed", p.ScheduleMissed, Severity.MEDIUM, _FIRES, is_outbound=True
+        "scan.schedule.missed", scanning.ScheduleMissed, Severity.MEDIUM, _FIRES, is_outbound=True
     )
 
 
@@ -38,7 +37,7 @@ class _JobResult:
     __slots__ = ()
     cleaned: Final = transient(
         "job.result.cleaned",
-        p.JobResultCleaned,
+        scanning.JobResultCleaned,
         Severity.NONE,
         "runlane.maintenance.retention",
         is_batchable=True,
@@ -50,26 +49,40 @@ class Job:
 
     __slots__ = ()
     created: Final = transient(
-        "job.created", p.JobCreated, Severity.NONE, "runlane.registry.jobs.admission", is_batchable=True
+        "job.created",
+        scanning.JobCreated,
+        Severity.NONE,
+        "runlane.registry.jobs.admission",
+        is_batchable=True,
     )
     started: Final = transient(
-        "job.started", p.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", is_batchable=True
+        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", is_batchable=True
     )
-    completed: Final = transient("job.completed", p.JobCompleted, Severity.NONE, _VERDICTS, is_batchable=True)
+    completed: Final = transient(
+        "job.completed", scanning.JobCompleted, Severity.NONE, _VERDICTS, is_batchable=True
+    )
     failed: Final = transient(
-        "job.failed", p.JobFailed, Severity.MEDIUM, _VERDICTS, is_outbound=True, is_batchable=True
+        "job.failed", scanning.JobFailed, Severity.MEDIUM, _VERDICTS, is_outbound=True, is_batchable=True
     )
     skipped: Final = transient(
-        "job.skipped", p.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events", is_batchable=True
+        "job.skipped",
+        scanning.JobSkipped,
+        Severity.NONE,
+        "runlane.registry.lifecycle.events",
+        is_batchable=True,
     )
     cancelled: Final = audited(
-        "job.cancelled", p.JobCancelled, Severity.INFO, "runlane.registry.runs.cancel", is_outbound=True,
+        "job.cancelled", scanning.JobCancelled, Severity.INFO, "runlane.registry.runs.cancel", is_outbound=True,
         is_batchable=True,
     )  # fmt: skip
-    retried: Final = transient("job.retried", p.JobRetried, Severity.NONE, _VERDICTS, is_batchable=True)
-    released: Final = transient("job.released", p.JobReleased, Severity.NONE, _VERDICTS, is_batchable=True)
+    retried: Final = transient(
+        "job.retried", scanning.JobRetried, Severity.NONE, _VERDICTS, is_batchable=True
+    )
+    released: Final = transient(
+        "job.released", scanning.JobReleased, Severity.NONE, _VERDICTS, is_batchable=True
+    )
     reset_stuck: Final = transient(
-        "job.reset_stuck", p.JobResetStuck, Severity.LOW, "runlane.maintenance.recovery",
+        "job.reset_stuck", scanning.JobResetStuck, Severity.LOW, "runlane.maintenance.recovery",
         is_outbound=True, is_batchable=True,
     )  # fmt: skip
     result: Final = _JobResult()
@@ -78,10 +91,10 @@ class Job:
 class _WorkerNetwork:
     __slots__ = ()
     connected: Final = transient(
-        "worker.network.connected", p.WorkerNetworkConnected, Severity.INFO, _WORKERS
+        "worker.network.connected", scanning.WorkerNetworkConnected, Severity.INFO, _WORKERS
     )
     disconnected: Final = transient(
-        "worker.network.disconnected", p.WorkerNetworkConnected, Severity.MEDIUM,
+        "worker.network.disconnected", scanning.WorkerNetworkConnected, Severity.MEDIUM,
         why_reserved="a worker is of its network for good: `worker.left` or `worker.timed_out` tell its end",
     )  # fmt: skip
 
@@ -89,7 +102,7 @@ class _WorkerNetwork:
 class _WorkerCommand:
     __slots__ = ()
     executed: Final = audited(
-        "worker.command.executed", t.WorkerCommandExecuted, Severity.MEDIUM, "runlane.bus.audit"
+        "worker.command.executed", administration.WorkerCommandExecuted, Severity.MEDIUM, "runlane.bus.audit"
     )
 
 
@@ -97,15 +110,15 @@ class Worker:
     """Scan hosts."""
 
     __slots__ = ()
-    joined: Final = transient("worker.joined", p.WorkerJoined, Severity.INFO, _WORKERS)
-    left: Final = transient("worker.left", p.WorkerLeft, Severity.INFO, _WORKERS)
+    joined: Final = transient("worker.joined", scanning.WorkerJoined, Severity.INFO, _WORKERS)
+    left: Final = transient("worker.left", scanning.WorkerLeft, Severity.INFO, _WORKERS)
     timed_out: Final = transient(
-        "worker.timed_out", p.WorkerTimedOut, Severity.HIGH, "runlane.registry.fleet.presence"
+        "worker.timed_out", scanning.WorkerTimedOut, Severity.HIGH, "runlane.registry.fleet.presence"
     )
-    rejected: Final = transient("worker.rejected", p.WorkerRejected, Severity.HIGH, _WORKERS)
+    rejected: Final = transient("worker.rejected", scanning.WorkerRejected, Severity.HIGH, _WORKERS)
     credential_rotated: Final = audited(
         "worker.credential_rotated",
-        p.WorkerCredentialRotated,
+        scanning.WorkerCredentialRotated,
         Severity.LOW,
         "runlane.registry.fleet.credentials",
     )

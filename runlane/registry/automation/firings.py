@@ -18,7 +18,7 @@ from runlane.core.errors import NotFound, Refused
 from runlane.db.commands import CommandKind, write_fire
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import ScheduleFired, ScheduleMissed, ScheduleSkipped
+from runlane.events.payloads.scanning import ScheduleFired, ScheduleMissed, ScheduleSkipped
 from runlane.registry.automation.schedule_spec import (
     MISSED_GRACE_S,
     FiringDecision,

@@ -25,7 +25,7 @@ from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedule_firings, schedules
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import ScheduleCreated, ScheduleDeleted, ScheduleUpdated
+from runlane.events.payloads.scanning import ScheduleCreated, ScheduleDeleted, ScheduleUpdated
 from runlane.registry.automation.schedule_spec import MAX_SCHEDULES, parse_timing, validate_spec
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle import wakeups

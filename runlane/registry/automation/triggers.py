@@ -17,7 +17,7 @@ from runlane.core.errors import Refused
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads import TriggerStopped
+from runlane.events.payloads.automation import TriggerStopped
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.definitions.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run

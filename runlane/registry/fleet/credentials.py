@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, Unauthenticated
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.payloads import WorkerCredentialRotated
+from runlane.events.payloads.scanning import WorkerCredentialRotated
 from runlane.registry.fleet.service import Presented, Worker, WorkerStatus, new_token
 from runlane.workspaces.api_keys import hash_secret
 

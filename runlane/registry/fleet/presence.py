@@ -23,7 +23,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope
-from runlane.events.payloads import WorkerTimedOut
+from runlane.events.payloads.scanning import WorkerTimedOut
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.routing import call_blocked
 from runlane.registry.fleet.service import event_of, read_row

@@ -35,12 +35,7 @@ from runlane.core.errors import Conflict, NotFound, Unauthenticated
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.catalog import Leaf, PayloadT
-from runlane.events.payloads import (
-    WorkerJoined,
-    WorkerLeft,
-    WorkerNetworkConnected,
-    WorkerRejected,
-)
+from runlane.events.payloads.scanning import WorkerJoined, WorkerLeft, WorkerNetworkConnected, WorkerRejected
 from runlane.registry.fleet import polls, routing
 from runlane.registry.fleet.routing import call_blocked, call_stranded, look_after
 from runlane.registry.lifecycle.guards import IN_PROGRESS

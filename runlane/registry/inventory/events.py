@@ -12,21 +12,19 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.inventory_payloads import (
+from runlane.events.payloads.inventory import (
     AssetCertificateExpired,
+    AssetDiscovered,
     AssetPayload,
     AssetPortClosed,
-    AssetScreenshotCaptured,
-    AssetServicePayload,
-    AssetUpdated,
-    VulnerabilityChanged,
-)
-from runlane.events.payloads import (
-    AssetDiscovered,
     AssetPortOpened,
+    AssetScreenshotCaptured,
     AssetServiceDiscovered,
+    AssetServicePayload,
     AssetTechnologyDetected,
+    AssetUpdated,
     AssetUrlDiscovered,
+    VulnerabilityChanged,
     VulnerabilityDetected,
 )
 from runlane.registry.inventory.observations import MergeJob

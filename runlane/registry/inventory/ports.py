@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.events.payloads import AssetServiceDiscovered
+from runlane.events.payloads.inventory import AssetServiceDiscovered
 from runlane.registry.inventory.events import (
     port_closed,
     port_opened,

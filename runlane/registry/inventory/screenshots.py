@@ -6,7 +6,7 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.db.connection import Connection
-from runlane.events.inventory_payloads import AssetScreenshotCaptured
+from runlane.events.payloads.inventory import AssetScreenshotCaptured
 from runlane.registry.inventory.events import screenshot_captured
 from runlane.registry.inventory.observations import Ledger, MergeJob, chunks, columns
 from runlane.registry.inventory.subjects import find_services, owned, pin_assets

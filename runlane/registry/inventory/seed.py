@@ -6,7 +6,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.events import Envelope
-from runlane.events.payloads import AssetDiscovered
+from runlane.events.payloads.inventory import AssetDiscovered
 from runlane.registry.inventory.events import asset_discovered
 
 _ENSURE: Final = """

@@ -8,7 +8,7 @@ from uuid import UUID
 import orjson
 
 from runlane.db.connection import Connection
-from runlane.events.payloads import AssetDiscovered
+from runlane.events.payloads.inventory import AssetDiscovered
 from runlane.registry.inventory.events import asset_disappeared, asset_discovered, asset_reappeared
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,

@@ -16,7 +16,7 @@ from runlane.core import names
 from runlane.core.errors import NotFound
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.inventory_payloads import VulnerabilitiesUpdated, VulnerabilityStatusUpdated
+from runlane.events.payloads.inventory import VulnerabilitiesUpdated, VulnerabilityStatusUpdated
 
 MAX_FINDINGS: Final = 1_000
 """Findings that one request judges."""

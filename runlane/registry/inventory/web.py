@@ -8,7 +8,7 @@ from uuid import UUID
 import orjson
 
 from runlane.db.connection import Connection
-from runlane.events.payloads import AssetServiceDiscovered
+from runlane.events.payloads.inventory import AssetServiceDiscovered
 from runlane.registry.inventory.events import (
     certificate_expired,
     service_discovered,

@@ -24,7 +24,7 @@ from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobCreated
+from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.seed import ensure_primary_assets

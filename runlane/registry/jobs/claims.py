@@ -21,7 +21,7 @@ from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobStarted
+from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.jobs.staging import Delivery, StagedMember, stage
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may

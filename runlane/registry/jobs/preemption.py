@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.db import commands
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobReleased
+from runlane.events.payloads.scanning import JobReleased
 from runlane.registry.fleet.presence import notify_workers
 from runlane.registry.lifecycle.guards import job_may
 from runlane.registry.lifecycle.states import JOBS, JobVerb, Outcome

@@ -9,7 +9,7 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobCreated, JobSkipped
+from runlane.events.payloads.scanning import JobCreated, JobSkipped
 
 
 def job_created_event(job_id: UUID, run_id: UUID, template: Record, cause: str | None = None) -> Envelope:

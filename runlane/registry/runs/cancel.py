@@ -21,7 +21,8 @@ from runlane.core.errors import Conflict, NotFound
 from runlane.db import commands
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobCancelled, RunPayload, StepPayload
+from runlane.events.payloads.automation import RunPayload, StepPayload
+from runlane.events.payloads.scanning import JobCancelled
 from runlane.registry.fleet.presence import _notify, notify_workers
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP

@@ -15,8 +15,8 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.automation_payloads import ProjectRun
-from runlane.events.inventory_payloads import TargetScanPayload
+from runlane.events.payloads.automation import ProjectRun
+from runlane.events.payloads.inventory import TargetScanPayload
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb

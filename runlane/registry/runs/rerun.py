@@ -27,7 +27,7 @@ from runlane.db import commands
 from runlane.db.commands import write_start
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import JobRetried
+from runlane.events.payloads.scanning import JobRetried
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission

@@ -12,7 +12,7 @@ from runlane.core.errors import Conflict, NotFound, Refused
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import RunPayload, StepPayload
+from runlane.events.payloads.automation import RunPayload, StepPayload
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.jobs.finalization import slow_of
 from runlane.registry.lifecycle import wakeups

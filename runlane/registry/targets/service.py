@@ -31,7 +31,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import targets
 from runlane.events import EVENT_CATALOG, Actor, envelope
-from runlane.events.payloads import TargetCreated
+from runlane.events.payloads.inventory import TargetCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.registry.targets.networks import AddressSpace, get_address_space, pin_network

@@ -23,9 +23,9 @@ from runlane.core.errors import Defect, TooLarge
 from runlane.db.connection import Pool
 from runlane.events import Envelope, envelope, sizes
 from runlane.events.catalog import EVENT_CATALOG
-from runlane.events.payloads import WorkerRejected
+from runlane.events.payloads.administration import AssetGroupPayload
+from runlane.events.payloads.scanning import WorkerRejected
 from runlane.events.sizes import MAX_DATA
-from runlane.events.trail_payloads import AssetGroupPayload
 from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.api_harness import ApiWorld, Caller
 from tests.support.databases import Database

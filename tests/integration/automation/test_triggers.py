@@ -14,7 +14,7 @@ from runlane.bus.audit import AuditContext
 from runlane.bus.checkpoints import read_bus
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import VulnerabilityDetected
+from runlane.events.payloads.inventory import VulnerabilityDetected
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition

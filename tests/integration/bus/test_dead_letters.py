@@ -9,7 +9,7 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.consumer import redrive
-from lanes.consumer.reader import MAX_ATTEMPTS
+from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bus import dead_letters
 from runlane.bus.audit import AuditContext

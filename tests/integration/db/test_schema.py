@@ -9,7 +9,7 @@ from api.inventory import schemas as inventory_schemas
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
-from runlane.events.payloads import FindingSeverity
+from runlane.events.payloads.base import FindingSeverity
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
-from runlane.events.payloads import FindingSeverity
+from runlane.events.payloads.base import FindingSeverity
 from runlane.integrations import service as integration_service
 from runlane.integrations.deliveries import EXISTING_DELIVERIES
 from runlane.integrations.model import DIGEST_ABOVE

@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.inventory_payloads import VulnerabilityChanged
+from runlane.events.payloads.inventory import VulnerabilityChanged
 from runlane.integrations.model import MAX_BREAKER_DELAY, MAX_LOSSES, RETRY_DELAYS, IntegrationKind
 from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.settings import Settings

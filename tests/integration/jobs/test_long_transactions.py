@@ -14,7 +14,7 @@ from redis.asyncio import Redis
 from activities.job_events import events_of
 from benchmarks import growth
 from benchmarks.growth import Scene
-from lanes.consumer import reader
+from lanes.consumer import base
 from lanes.relays.outbox import PLANNER
 from runlane.bus import outbox
 from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
@@ -185,7 +185,7 @@ async def test_server_ends_a_transaction_of_ours_that_nobody_continues(
 async def test_lane_that_waits_for_events_keeps_no_transaction_open(
     pool: Pool, redis: Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reader, "BLOCK", timedelta(seconds=20))
+    monkeypatch.setattr(base, "BLOCK", timedelta(seconds=20))
     query = "SELECT state, backend_xid, backend_xmin FROM pg_stat_activity WHERE application_name = $1"
 
     async def waits() -> bool:

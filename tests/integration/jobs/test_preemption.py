@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from lanes.tasks.blackouts import interrupt_all
+from lanes.tasks.backlogs import interrupt_all
 from runlane.bus.audit import AuditContext
 from runlane.registry.policies.blackout_windows import Once, Policy
 from runlane.registry.policies.blackouts import NewWindow, add_window, remove_window

@@ -9,8 +9,8 @@ import asyncpg
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import reader
-from lanes.consumer.reader import MAX_ATTEMPTS
+from lanes.consumer import base
+from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bus.retries import CRASHED
 from runlane.core import names
@@ -171,10 +171,10 @@ async def test_an_event_at_which_its_process_stands_still_each_time_is_dead_lett
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
             await super().handle(conn, events)
             if any(event.sequence == 10 for event in events):
-                await asyncio.sleep(1.5 * reader.PAUSED.total_seconds())
+                await asyncio.sleep(1.5 * base.PAUSED.total_seconds())
 
-    monkeypatch.setattr(reader, "PAUSED", timedelta(milliseconds=400))
-    monkeypatch.setattr(reader, "BLOCK", timedelta(milliseconds=20))
+    monkeypatch.setattr(base, "PAUSED", timedelta(milliseconds=400))
+    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=20))
     monkeypatch.setattr(Still, "is_ordered", is_ordered)
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(30)])
 

@@ -6,10 +6,11 @@ from uuid import UUID, uuid4
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import reader
+from lanes.consumer import base
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.events import EVENT_CATALOG, Actor, envelope, payloads
+from runlane.events import EVENT_CATALOG, Actor, envelope
+from runlane.events.payloads import inventory
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     are_published,
@@ -30,7 +31,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 @pytest.fixture(autouse=True)
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "BLOCK", timedelta(milliseconds=100))
+    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=100))
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
@@ -71,7 +72,7 @@ async def test_a_row_says_who_did_what(
     target = uuid4()
     event = envelope(
         EVENT_CATALOG.target.created,
-        payloads.TargetCreated(target_id=target, kind="domain", value="lab.test", network_id=None),
+        inventory.TargetCreated(target_id=target, kind="domain", value="lab.test", network_id=None),
         workspace_id=workspace_id,
         subject=f"target/{target}",
         actor=Actor("key-1", "api_key"),

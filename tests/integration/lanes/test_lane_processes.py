@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import reader
-from lanes.consumer.reader import MAX_ATTEMPTS
+from lanes.consumer import base
+from lanes.consumer.base import MAX_ATTEMPTS
 from runlane.bus.retries import CRASHED
 from runlane.core import names
 from runlane.db.connection import Pool
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 @pytest.fixture(autouse=True)
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(reader, "STANDBY", timedelta(milliseconds=20))
+    monkeypatch.setattr(base, "STANDBY", timedelta(milliseconds=20))
     with quick_lanes(monkeypatch):
         yield
 

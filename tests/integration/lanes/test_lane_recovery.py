@@ -5,9 +5,9 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
+from lanes.consumer.base import open_bus
 from lanes.consumer.counters import Tally
 from lanes.consumer.ordered import OrderedLoop
-from lanes.consumer.reader import open_bus
 from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedLoop
 from lanes.relays.outbox import Relay

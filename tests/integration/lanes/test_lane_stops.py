@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer.reader import MAX_ATTEMPTS
+from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bus.retries import Attempts
 from runlane.core import names

@@ -8,7 +8,7 @@ import pytest
 import structlog.testing
 from redis.asyncio import Redis
 
-from lanes.consumer.reader import BLOCK
+from lanes.consumer.base import BLOCK
 from lanes.runner import run_lanes, supervise
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool

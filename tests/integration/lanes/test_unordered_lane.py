@@ -9,8 +9,8 @@ import asyncpg
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import reader, unordered
-from lanes.consumer.reader import BATCH, MAX_ATTEMPTS
+from lanes.consumer import base, unordered
+from lanes.consumer.base import BATCH, MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -84,7 +84,7 @@ async def pending(redis: Redis) -> int:
 async def test_an_event_that_fails_holds_up_no_other_and_the_checkpoint_waits_for_it(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reader, "MAX_ATTEMPTS", 1_000)
+    monkeypatch.setattr(base, "MAX_ATTEMPTS", 1_000)
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)

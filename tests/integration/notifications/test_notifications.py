@@ -9,14 +9,15 @@ import pytest
 import structlog.testing
 from redis.asyncio import Redis
 
-from lanes.consumer import reader
+from lanes.consumer import base
 from lanes.sinks.notifications import NotificationSink
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Pool
-from runlane.events import EVENT_CATALOG, BusEvent, Severity, envelope, payloads
+from runlane.events import EVENT_CATALOG, BusEvent, Severity, envelope
 from runlane.events.digests import DIGEST_THRESHOLD
+from runlane.events.payloads import inventory
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.notifications import rules
@@ -38,7 +39,7 @@ pytestmark = pytest.mark.integration
 async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is_killed(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reader, "BLOCK", timedelta(milliseconds=50))
+    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=50))
     await add_key(pool, settings, workspace_id, "ann")
     await add_key(pool, settings, workspace_id, "ben", ["jobs:read", "notifications:read"])
     await add_key(pool, settings, workspace_id, "host", ["worker:join"])
@@ -257,7 +258,7 @@ async def test_rules_of_targets_and_groups_find_the_target_of_a_job_and_of_an_as
     await save(pool, of_target)
     of_group = NewRule(workspace_id, "shops", [], Severity.HIGH, group="shops", recipients=["ben"])
     await save(pool, of_group)
-    found = payloads.VulnerabilityDetected(
+    found = inventory.VulnerabilityDetected(
         vulnerability_id=uuid4(), asset_id=asset, check_id="x", severity="high", url=None
     )
     subject = names.vulnerability_subject(found.vulnerability_id)

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from lanes.tasks.blackouts import interrupt_all
+from lanes.tasks.backlogs import interrupt_all
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool

@@ -12,12 +12,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from lanes.sinks.projects import ProjectsSink
-from lanes.tasks.project_membership import evaluate
+from lanes.tasks.backlogs import evaluate
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads import AssetDiscovered
+from runlane.events.payloads.inventory import AssetDiscovered
 from runlane.projects import membership
 from runlane.projects.membership import AssetChange
 from runlane.projects.model import MembershipRule, RuleKind

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from lanes.sinks.projects import ProjectsSink
-from lanes.tasks.project_membership import evaluate
+from lanes.tasks.backlogs import evaluate
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import BusEvent, Envelope

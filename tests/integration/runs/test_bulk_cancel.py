@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from activities.job_events import events_of
-from lanes.tasks.bulk_operations import carry_on, run_operations
+from lanes.tasks.backlogs import carry_on, run_operations
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid, NotFound

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from activities.job_events import events_of
-from lanes.tasks.bulk_operations import carry_on
+from lanes.tasks.backlogs import carry_on
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.core import names

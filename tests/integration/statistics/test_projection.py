@@ -10,12 +10,13 @@ import structlog.testing
 from redis.asyncio import Redis
 
 from lanes import outages
-from lanes.consumer import reader, unordered
+from lanes.consumer import base, unordered
 from lanes.sinks.projection import ProjectionSink
 from lanes.tasks import summaries
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope, envelope, payloads
+from runlane.events import EVENT_CATALOG, BusEvent, Envelope, envelope
+from runlane.events.payloads import automation, scanning
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
@@ -50,7 +51,7 @@ KEPT = "SELECT assets, ports, services, findings_high AS high FROM target_summar
 @pytest.fixture
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(outages, "FIRST_PAUSE", timedelta(milliseconds=5))
-    monkeypatch.setattr(reader, "BLOCK", timedelta(milliseconds=50))
+    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=50))
     monkeypatch.setattr(unordered, "IDLE", timedelta(milliseconds=100))
     monkeypatch.setattr(unordered, "LOOK", timedelta(0))
     with structlog.testing.capture_logs():
@@ -73,7 +74,7 @@ class Stumbling(ProjectionSink):
 
 def completed(workspace_id: UUID) -> Envelope:
     job = uuid4()
-    payload = payloads.JobCompleted(
+    payload = scanning.JobCompleted(
         job_id=job, run_id=job, step_id="a", tool_id="noop", attempt=1, records=0, quarantined=0, new=0
     )
     return envelope(
@@ -83,7 +84,7 @@ def completed(workspace_id: UUID) -> Envelope:
 
 def run_event(world: World, what: str) -> Envelope:
     leaf = EVENT_CATALOG.workflow.run.completed if what == "completed" else EVENT_CATALOG.workflow.run.started
-    payload = payloads.RunPayload(run_id=world.run_id, name="r", kind="workflow", reason=None)
+    payload = automation.RunPayload(run_id=world.run_id, name="r", kind="workflow", reason=None)
     subject = names.run_subject(world.run_id)
     return envelope(leaf, payload, workspace_id=world.workspace_id, subject=subject)
 

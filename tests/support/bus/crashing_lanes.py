@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.integrations import IntegrationsSink

@@ -22,7 +22,9 @@ from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
-from runlane.events.payloads import FindingSeverity, JobCancelled, VulnerabilityDetected
+from runlane.events.payloads.base import FindingSeverity
+from runlane.events.payloads.inventory import VulnerabilityDetected
+from runlane.events.payloads.scanning import JobCancelled
 from runlane.integrations import sender as integration_sender
 from runlane.integrations import service as integration_service
 from runlane.integrations.model import IntegrationKind

@@ -17,8 +17,8 @@ import structlog.testing
 from redis.asyncio import Redis
 
 from lanes import outages
-from lanes.consumer import reader, unordered
-from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer import base, unordered
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import Part, supervise
@@ -28,7 +28,8 @@ from runlane.bus.queries import count_unpublished
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.embedded import binaries
-from runlane.events import EVENT_CATALOG, Envelope, envelope, payloads
+from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events.payloads import scanning
 from runlane.settings import Settings
 from tests.support.waiting import until
 
@@ -47,8 +48,8 @@ def quick_lanes(
     `idle`: how long what a lane without order has set aside rests.
     """
     monkeypatch.setattr(outages, "FIRST_PAUSE", timedelta(milliseconds=5))
-    monkeypatch.setattr(reader, "BLOCK", block)
-    monkeypatch.setattr(reader, "STANDBY", timedelta(milliseconds=20))
+    monkeypatch.setattr(base, "BLOCK", block)
+    monkeypatch.setattr(base, "STANDBY", timedelta(milliseconds=20))
     if idle is not None:
         monkeypatch.setattr(unordered, "IDLE", idle)
         monkeypatch.setattr(unordered, "LOOK", timedelta(0))
@@ -73,7 +74,7 @@ def cluster(folder: Path) -> Iterator[str]:
 def created(workspace_id: UUID, job_id: UUID | None = None) -> Envelope:
     """An event that the audit trail does not keep."""
     job = job_id or uuid4()
-    payload = payloads.JobCreated(
+    payload = scanning.JobCreated(
         job_id=job, run_id=job, step_id="ports", tool_id="portprobe", attempt=0,
         category="ports_scanner", target_id=None, asset_id=None,
     )  # fmt: skip
@@ -84,7 +85,7 @@ def created(workspace_id: UUID, job_id: UUID | None = None) -> Envelope:
 def cancelled(workspace_id: UUID, job_id: UUID | None = None, reason: str | None = None) -> Envelope:
     """An event that the audit trail keeps."""
     job = job_id or uuid4()
-    payload = payloads.JobCancelled(
+    payload = scanning.JobCancelled(
         job_id=job, run_id=job, step_id="ports", tool_id="portprobe", attempt=0, reason=reason
     )
     subject = names.job_subject(job)

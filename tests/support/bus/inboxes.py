@@ -6,7 +6,8 @@ from uuid import UUID, uuid4
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.db.connection import Pool, Record
-from runlane.events import EVENT_CATALOG, BusEvent, Envelope, envelope, payloads
+from runlane.events import EVENT_CATALOG, BusEvent, Envelope, envelope
+from runlane.events.payloads import scanning
 from runlane.notifications import service as notification_service
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
@@ -16,7 +17,7 @@ from tests.support.bus.event_bus import produce
 def failed(workspace_id: UUID, run_id: UUID | None = None, error: str = "no") -> Envelope:
     """An event of medium severity."""
     job = uuid4()
-    payload = payloads.JobFailed(
+    payload = scanning.JobFailed(
         job_id=job, run_id=run_id or job, step_id="ports", tool_id="portprobe", attempt=1,
         reason="fatal", error=error, failures=1,
     )  # fmt: skip
@@ -27,7 +28,7 @@ def failed(workspace_id: UUID, run_id: UUID | None = None, error: str = "no") ->
 def cancelled(workspace_id: UUID, run_id: UUID) -> Envelope:
     """An event that the cancel of a run has set off; its severity is info."""
     job = uuid4()
-    payload = payloads.JobCancelled(
+    payload = scanning.JobCancelled(
         job_id=job, run_id=run_id, step_id="ports", tool_id="portprobe", attempt=0, reason=None
     )
     subject = names.job_subject(job)

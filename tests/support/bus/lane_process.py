@@ -17,8 +17,8 @@ from enum import StrEnum
 import structlog
 
 from lanes import outages
-from lanes.consumer import reader, unordered
-from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer import base, unordered
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.runner import supervise
 from lanes.sinks.audit import AuditSink
 from runlane.db.connection import Connection
@@ -76,10 +76,10 @@ async def lane_process(
 
 
 def _main(database_url: str, redis_url: str, kind: str, deed: str, sequence: str) -> None:
-    reader.PAUSED = PAUSED  # type: ignore[misc]  # sooner than in life
+    base.PAUSED = PAUSED  # type: ignore[misc]  # sooner than in life
     outages.FIRST_PAUSE = timedelta(milliseconds=5)  # type: ignore[misc]  # likewise
-    reader.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]  # likewise
-    reader.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]  # likewise
+    base.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]  # likewise
+    base.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]  # likewise
     unordered.IDLE = timedelta(milliseconds=100)  # type: ignore[misc]  # likewise
     unordered.LOOK = timedelta(0)  # type: ignore[misc]  # likewise
     sink = Planted(Deed(deed), int(sequence), is_ordered=kind == "ordered")

@@ -21,12 +21,12 @@ from runlane.events import (
     catalog,
     find_leaf,
     is_subscribed,
-    payloads,
     require_publishable,
 )
-from runlane.events.audit_actions import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.catalog import NAME, RESERVED, Leaf
 from runlane.events.docs import render_events
+from runlane.events.payloads import base, scanning
+from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.redaction.scrub import is_credential_name
 from tests.support.paths import ROOT
 
@@ -100,13 +100,13 @@ def test_a_reserved_event_may_not_be_published(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
-def test_no_field_of_a_payload_would_be_dropped_by_the_scrub(leaf: Leaf[payloads.Payload]) -> None:
+def test_no_field_of_a_payload_would_be_dropped_by_the_scrub(leaf: Leaf[base.Payload]) -> None:
     assert [field for field in leaf.payload.model_fields if is_credential_name(field)] == []
     assert leaf.payload.__doc__
 
 
 @pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
-def test_the_producer_of_a_leaf_exists_and_names_its_branch(leaf: Leaf[payloads.Payload]) -> None:
+def test_the_producer_of_a_leaf_exists_and_names_its_branch(leaf: Leaf[base.Payload]) -> None:
     if leaf.is_reserved:
         return
     spec = importlib.util.find_spec(leaf.producer)
@@ -125,7 +125,7 @@ def test_every_lane_is_subscribed_to_something() -> None:
 
 MISSPELT = """
 from uuid import uuid4
-from runlane.events import EVENT_CATALOG, Severity, envelope, payloads
+from runlane.events import EVENT_CATALOG, Severity, envelope; from runlane.events.payloads import scanning as payloads
 from runlane.events.leaf import Leaf, audited
 
 EVENT_CATALOG.job.craeted
@@ -171,7 +171,7 @@ def test_the_page_names_every_event_and_payload() -> None:
 
 def test_a_field_that_may_be_null_must_still_be_given() -> None:
     with pytest.raises(ValueError, match="asset_id"):
-        payloads.JobCreated.model_validate(
+        scanning.JobCreated.model_validate(
             {
                 "job_id": uuid4(), "run_id": uuid4(), "step_id": "s", "tool_id": "t", "attempt": 0,
                 "category": "c", "target_id": None,

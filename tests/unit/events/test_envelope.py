@@ -7,7 +7,8 @@ from uuid import UUID
 import pytest
 
 from runlane.core.errors import Defect, Invalid
-from runlane.events import EVENT_CATALOG, Actor, BusEvent, envelope, payloads
+from runlane.events import EVENT_CATALOG, Actor, BusEvent, envelope
+from runlane.events.payloads import base, scanning
 from runlane.events.wire import decode, sequence_of, to_fields, validate
 
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
@@ -16,8 +17,8 @@ SUBJECT = f"job/{JOB}"
 MOMENT = datetime(2026, 11, 30, 10, 0, 0, 5, tzinfo=UTC)
 
 
-def failed(error: str | None, reason: str = "budget") -> payloads.JobFailed:
-    return payloads.JobFailed(
+def failed(error: str | None, reason: str = "budget") -> scanning.JobFailed:
+    return scanning.JobFailed(
         job_id=JOB, run_id=JOB, step_id="ports", tool_id="portprobe", attempt=4,
         reason=reason, error=error, failures=4,
     )  # fmt: skip
@@ -75,7 +76,7 @@ def test_hops_and_trace_context_become_attributes_when_there_are_any() -> None:
 
 def test_a_credential_in_an_error_is_masked_before_the_error_is_cut() -> None:
     token = "T" * 60
-    text = "x" * (payloads.MAX_ERROR - 30) + " " + token
+    text = "x" * (base.MAX_ERROR - 30) + " " + token
 
     made = envelope(EVENT_CATALOG.job.failed, failed(text), workspace_id=WORKSPACE, subject=SUBJECT)
 
@@ -87,7 +88,7 @@ def test_hostile_text_becomes_storable_and_is_cut() -> None:
     payload = failed("a\x00b\ud800c", reason="r" * 10_000)
 
     assert payload.error == "a\ufffdb\ufffdc"
-    assert len(payload.reason) == payloads.MAX_TEXT
+    assert len(payload.reason) == base.MAX_TEXT
 
 
 @pytest.mark.parametrize("subject", ["", "job 1", "job/\n", "jöb/1", "x" * 300])

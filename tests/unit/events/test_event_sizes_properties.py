@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.events import scrub_data, sizes
-from runlane.events.trail_payloads import AssetGroupPayload
+from runlane.events.payloads.administration import AssetGroupPayload
 
 JSON = st.recursive(
     st.none() | st.integers(0, 10**6) | st.text(max_size=300),

@@ -9,11 +9,12 @@ from uuid import UUID
 import pytest
 from pydantic import JsonValue, create_model
 
-from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope, payloads
+from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
 from runlane.events.catalog import EVENT_CATALOG, RESERVED, Leaf
 from runlane.events.compatibility import breaking_changes, shapes_of
+from runlane.events.payloads import base, scanning
+from runlane.events.payloads.administration import NetworkPayload
 from runlane.events.schemas import ATTRIBUTES, OPTIONAL, asyncapi_document, event_schemas
-from runlane.events.trail_payloads import NetworkPayload
 from runlane.events.wire import to_fields
 from tests.contracts.record import BASELINE, recorded
 from tests.support.paths import ROOT
@@ -60,7 +61,7 @@ def test_the_schemas_say_which_data_goes_with_which_type() -> None:
     assert cases["job.created"] == {"$ref": "#/$defs/JobCreated"}
     created = document["$defs"]["JobCreated"]
     assert "additionalProperties" not in created
-    assert set(created["required"]) == set(payloads.JobCreated.model_fields)
+    assert set(created["required"]) == set(scanning.JobCreated.model_fields)
 
 
 def test_the_asyncapi_document_has_what_the_specification_asks_for() -> None:
@@ -95,9 +96,9 @@ def test_what_an_entry_carries_is_what_the_documents_name() -> None:
     assert ATTRIBUTES.keys() - OPTIONAL <= fields.keys()
 
 
-def like(leaf: Leaf[payloads.Payload], **fields: object) -> Leaf[payloads.Payload]:
+def like(leaf: Leaf[base.Payload], **fields: object) -> Leaf[base.Payload]:
     """A leaf whose payload has these fields."""
-    made = create_model("Like", __base__=payloads.Payload, **fields)  # type: ignore[call-overload]  # by name
+    made = create_model("Like", __base__=base.Payload, **fields)  # type: ignore[call-overload]  # by name
     return replace(leaf, payload=made)
 
 

@@ -1,8 +1,8 @@
-"""Payloads of notifications, integrations and dead letters; `runlane.events.payloads` says the rules."""
+"""Payloads of notifications, integrations and dead letters; `runlane.events.payloads.scanning` says the rules."""
 
 from uuid import UUID
 
-from runlane.events.payloads import Count, ErrorText, Payload, Text
+from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class NotificationPayload(Payload):
@@ -56,3 +56,27 @@ class IntegrationTicket(IntegrationPayload):
 
     reference: Text
     vulnerability_id: UUID | None
+
+
+class DeadLetterCreated(Payload):
+    """A lane has given an event up."""
+
+    letter_id: UUID
+    lane: str
+    event_id: UUID
+    event_type: str
+    sequence: Count
+    attempts: Count
+    error: ErrorText
+
+
+class DeadLetterRedriven(Payload):
+    """The lane of a dead letter has handled it once more, or failed to."""
+
+    letter_id: UUID
+    lane: str
+    event_id: UUID
+    event_type: str
+    sequence: Count
+    has_succeeded: bool
+    error: ErrorText | None

@@ -7,8 +7,8 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer.loop import LaneConfig, run_lane
-from lanes.consumer.reader import MAX_ATTEMPTS
+from lanes.consumer.base import MAX_ATTEMPTS
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
 from runlane.bus.retries import Attempts
 from runlane.bus.stream import LaneReader

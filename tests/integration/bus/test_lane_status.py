@@ -10,9 +10,9 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import reader, unordered
+from lanes.consumer import base, unordered
 from lanes.consumer.counters import Tallies
-from lanes.consumer.loop import LaneConfig, run_lane
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
 from lanes.tasks.lane_reports import Reporter
 from runlane.bus import checkpoints
@@ -129,7 +129,7 @@ async def test_instance_that_stands_still_loses_its_turn_and_the_order_holds(
 ) -> None:
     await publish(pool, settings, workspace_id, 250)
     paused = Pausing()
-    monkeypatch.setattr(reader, "PAUSED", timedelta(milliseconds=300))
+    monkeypatch.setattr(base, "PAUSED", timedelta(milliseconds=300))
 
     async with running(lane(settings, paused)):
         await paused.is_paused.wait()

@@ -1,11 +1,11 @@
-"""Payloads of what becomes of targets, assets and findings; `runlane.events.payloads` says the rules."""
+"""Payloads of what becomes of targets, assets and findings; `runlane.events.payloads.scanning` says the rules."""
 
 from typing import Annotated
 from uuid import UUID
 
 from pydantic import Field
 
-from runlane.events.payloads import Count, ErrorText, FindingSeverity, Payload, Text
+from runlane.events.payloads.base import Count, ErrorText, FindingSeverity, Payload, Text
 
 Port = Annotated[int, Field(ge=1, le=65535)]
 
@@ -119,3 +119,71 @@ class IssueCommented(IssuePayload):
     """Somebody said something about an issue."""
 
     comment_id: UUID
+
+
+class TargetCreated(Payload):
+    """Something may be scanned now. `kind`: domain, ip …; `network_id`: of its internal network."""
+
+    target_id: UUID
+    kind: Text
+    value: Text
+    network_id: UUID | None
+
+
+class AssetDiscovered(Payload):
+    """The inventory has a new asset."""
+
+    asset_id: UUID
+    target_id: UUID
+    value: Text
+    run_id: UUID
+
+
+class AssetServiceDiscovered(Payload):
+    """Something answers on a port of an asset."""
+
+    service_id: UUID
+    asset_id: UUID
+    value: Text
+    port: Annotated[int, Field(ge=1, le=65535)]
+    protocol: Text
+    run_id: UUID | None = None
+
+
+class AssetPortOpened(Payload):
+    """A port that was closed or unknown is open."""
+
+    asset_id: UUID
+    address: Text
+    port: Annotated[int, Field(ge=1, le=65535)]
+    protocol: Text
+    run_id: UUID | None = None
+
+
+class AssetUrlDiscovered(Payload):
+    """A URL of an asset was seen for the first time."""
+
+    url_id: UUID
+    asset_id: UUID
+    url: Text
+    run_id: UUID | None = None
+
+
+class AssetTechnologyDetected(Payload):
+    """A service runs a technology, or another version of it."""
+
+    service_id: UUID
+    name: Text
+    version: Text | None
+    run_id: UUID | None = None
+
+
+class VulnerabilityDetected(Payload):
+    """A new finding. Its severity goes before that of the policy."""
+
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: Text
+    severity: FindingSeverity
+    url: Text | None
+    run_id: UUID | None = None

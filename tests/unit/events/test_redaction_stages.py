@@ -23,16 +23,8 @@ from runlane.cli.commands import processes
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import print_error
 from runlane.core.errors import Invalid, Unavailable
-from runlane.events import (
-    EVENT_CATALOG,
-    Actor,
-    Redaction,
-    envelope,
-    payloads,
-    scrub,
-    scrub_argv,
-    use_redaction,
-)
+from runlane.events import EVENT_CATALOG, Actor, Redaction, envelope, scrub, scrub_argv, use_redaction
+from runlane.events.payloads import inventory
 from runlane.gateway import activity_results
 from runlane.logs import configure
 from runlane.settings import Settings
@@ -123,7 +115,7 @@ def test_a_problem_of_the_api_is_clean(kind: type[Unavailable | Invalid]) -> Non
 def test_an_event_is_clean() -> None:
     event = envelope(
         EVENT_CATALOG.target.created,
-        payloads.TargetCreated(target_id=ID, kind="domain", value=SAID.rpartition(" ")[0], network_id=None),
+        inventory.TargetCreated(target_id=ID, kind="domain", value=SAID.rpartition(" ")[0], network_id=None),
         workspace_id=ID,
         subject="target/x",
         actor=Actor(SECRETS[1], "api_key"),

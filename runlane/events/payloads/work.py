@@ -1,8 +1,8 @@
-"""Payloads of work items; `runlane.events.payloads` says the rules."""
+"""Payloads of work items; `runlane.events.payloads.scanning` says the rules."""
 
 from uuid import UUID
 
-from runlane.events.payloads import Count, ErrorText, Payload, Text
+from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class WorkItemPayload(Payload):

@@ -1,4 +1,6 @@
-"""The data of an event without credentials, with a note of which fields were dropped.
+"""The Prometheus counter of redacted fields and values.
+
+The data of an event without credentials, with a note of which fields were dropped.
 
 The note is `metadata.redactedFields`: so a row of the audit trail says that a password was changed, and an
 integration is told the same. It is data, not an attribute, since trail and integrations keep data only.
@@ -6,10 +8,34 @@ integration is told the same. It is data, not an attribute, since trail and inte
 
 import re
 from collections.abc import Mapping
+from enum import StrEnum
+from itertools import product
 from typing import Final, cast
 
-from runlane.events.redaction.counters import Door, note_redacted
+from prometheus_client import Counter
+
 from runlane.events.redaction.scrub import Scrubbed, scrub_with_paths
+
+
+class Door(StrEnum):
+    """The stage at which data is redacted."""
+
+    EVENT = "event"  # before an event enters the outbox
+    AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event
+    LOG = "log"
+
+
+_REDACTED: Final = Counter("bridge_redacted_total", "Credentials dropped or masked.", ["door", "kind"])
+_SERIES: Final = {labels: _REDACTED.labels(*labels) for labels in product(Door, ("dropped", "masked"))}
+
+
+def note_redacted(door: Door, *, dropped: int, masked: int) -> None:
+    """Count fields dropped because of their name and values masked because of their format."""
+    if dropped:
+        _SERIES[door, "dropped"].inc(dropped)
+    if masked:
+        _SERIES[door, "masked"].inc(masked)
+
 
 METADATA: Final = "metadata"
 REDACTED_FIELDS: Final = "redactedFields"

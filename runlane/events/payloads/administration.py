@@ -1,10 +1,10 @@
-"""Payloads of what people do to their workspace; `runlane.events.payloads` says the rules."""
+"""Payloads of what people do to their workspace; `runlane.events.payloads.scanning` says the rules."""
 
 from uuid import UUID
 
 from pydantic import JsonValue
 
-from runlane.events.payloads import Count, Payload, Text
+from runlane.events.payloads.base import Count, Payload, Text
 
 
 class ActPayload(Payload):
@@ -130,3 +130,46 @@ class AuditExported(Payload):
     first_at: Text
     last_at: Text
     events: Count
+
+
+class WorkspaceCreated(Payload):
+    """A tenant exists."""
+
+    workspace_id: UUID
+    name: Text
+
+
+class ApiKeyCreated(Payload):
+    """An API key was made; the key itself is told once, to its maker."""
+
+    key_id: UUID
+    name: Text
+    scopes: tuple[Text, ...]
+
+
+class ApiKeyRevoked(Payload):
+    """An API key is good for nothing any more."""
+
+    key_id: UUID
+    name: Text
+
+
+class ApiKeyRotated(Payload):
+    """An API key was replaced by another one and expires."""
+
+    key_id: UUID
+    name: Text
+    replaced_by: UUID
+    expires_at: Text
+
+
+class OperatorActed(Payload):
+    """A person acted on runs or jobs. `action`: run.cancel, job.rerun …; `value`: what was set or made."""
+
+    action: Text
+    run_id: UUID | None
+    step_id: Text | None
+    job_id: UUID | None
+    value: Text | None
+    jobs: Count | None
+    reason: Text | None

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from lanes.consumer import reader, unordered
+from lanes.consumer import base, unordered
 from runlane.bus import stream
 from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.events import LEAVES, SUBSCRIPTIONS, Lane, find_leaf
@@ -71,7 +71,7 @@ def test_each_lane_reads_the_domains_of_the_document_and_no_more_than_is_said() 
 
 
 def test_limits_are_those_of_the_document_and_the_design() -> None:
-    assert reader.MAX_ATTEMPTS == 5
+    assert base.MAX_ATTEMPTS == 5
     assert timedelta(seconds=30) == unordered.IDLE
     assert Settings.model_fields["stream_max_length"].default == 100_000
     assert timedelta(days=7) == stream.RETENTION
