@@ -1,6 +1,6 @@
 """The work queue's rules: states, kinds of work, their handlers, what a failure means. Pure.
 
-What a package that brings kinds or handlers needs is exported here; docs/work-queue.md says how.
+This package exports the plugin API described in docs/guides/work-queue.md.
 """
 
 from runlane.work.effects import FollowUp, Options

@@ -7,8 +7,8 @@ from typing import Final
 
 import orjson
 
-JOBS: Final = Path("docs/chaos-ledger.ndjson")
-BUS: Final = Path("docs/bus-ledger.ndjson")
+JOBS: Final = Path("benchmarks/chaos-ledger.ndjson")
+BUS: Final = Path("benchmarks/bus-ledger.ndjson")
 
 
 def note(ledger: Path, found: Mapping[str, object]) -> None:

@@ -62,7 +62,7 @@ class Rule:
 
 
 def rules(heartbeat_s: float) -> list[Rule]:
-    """What docs/chaos.md promises. A frozen or cut-off worker is only missed by its heartbeats."""
+    """Return the recovery targets. Only missed heartbeats reveal a frozen or partitioned worker."""
     return [
         Rule(Strike.STOP, "released", 1.0, share=0.95, is_to_be_claimed=True),
         Rule(Strike.KILL, "lost", 3.0),

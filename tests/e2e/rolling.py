@@ -110,7 +110,7 @@ class Callers:
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """Replaces the processes of an installation as `docs/upgrading.md` says."""
+    """Replaces the processes of an installation as `docs/operations/upgrading.md` says."""
 
     installation: Installation
 

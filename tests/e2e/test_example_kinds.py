@@ -1,4 +1,4 @@
-"""The README of the example package, carried out by a shell."""
+"""Run the shell commands in the README of the example plugin."""
 
 import hashlib
 import os
@@ -30,7 +30,7 @@ def test_readme_of_the_example_seals_a_folder_after_a_retry(install: Install, tm
     )
 
     assert done.returncode == 0, done.stderr
-    assert "is held up by digest_file" in done.stderr
+    assert "is blocked by digest_file" in done.stderr
     assert "FileNotFoundError" in done.stdout
     digest = hashlib.sha256(b"hello\n").hexdigest()
     assert hashlib.sha256(f"{digest}  a.txt\n".encode()).hexdigest() in done.stdout

@@ -343,7 +343,7 @@ def test_schema_for_editors_has_the_keys_that_are_read() -> None:
 
 
 def test_page_about_connectors_tells_every_key_and_every_limit_as_it_is() -> None:
-    page = (ROOT / "docs" / "connectors.md").read_text()
+    page = (ROOT / "docs/reference/connector-manifest.md").read_text()
     rows = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in page.splitlines() if line[:1] == "|"
     ]

@@ -1,4 +1,4 @@
-"""The page that says how an event is added is carried out on a copy of the repository."""
+"""Apply the snippets of the "Add an event" guide to a copy of the repository."""
 
 import os
 import re
@@ -12,70 +12,76 @@ import pytest
 
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs/howto/add-an-event.md"
+PAGE = ROOT / "docs/guides/add-an-event.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-PLACE = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before)(?: "(.+)")?)?\n', re.MULTILINE)
-COPIED = ("runlane", "lanes", "api", "activities", "workflows")
-TOUCHED = ("runlane/events", "runlane/db/issues.py", "lanes/assignments.py", "lanes/runner.py")
+LOCATION = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before|inside)(?: "(.+)")?)?\n', re.MULTILINE)
+PACKAGES = ("runlane", "lanes", "api", "activities", "workflows")
+CHANGED_PATHS = (
+    "runlane/events",
+    "runlane/registry/inventory/issues.py",
+    "lanes/sinks/assignments.py",
+    "lanes/runner.py",
+)
 
 CHECK = """
 from uuid import uuid4
 
-from lanes.assignments import AssignmentSink
+from lanes.sinks.assignments import AssignmentSink
 from lanes.runner import SINKS
 from runlane.events import EVENT_CATALOG, LEAVES, SUBSCRIPTIONS, Lane, envelope
 from runlane.events.inventory_payloads import IssueAssigned
 
-said = IssueAssigned(issue_id=uuid4(), vulnerability_id=None, title="t", assignee="somebody")
-event = envelope(EVENT_CATALOG.issue.assigned, said, workspace_id=uuid4(), subject="issue/1")
-assert event.data["assignee"] == "somebody"
+payload = IssueAssigned(issue_id=uuid4(), vulnerability_id=None, title="t", assignee="alice")
+event = envelope(EVENT_CATALOG.issue.assigned, payload, workspace_id=uuid4(), subject="issue/1")
+assert event.data["assignee"] == "alice"
 assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys()
 assert [name for name in LEAVES if AssignmentSink().accepts(name)] == ["issue.assigned"]
 """
 
 
 class Step(NamedTuple):
-    """A part of the page: what is put where."""
+    """A snippet and its insertion point."""
 
     path: str
-    how: str
+    position: str
     anchor: str
     text: str
 
 
 def steps() -> list[Step]:
-    """What the page says, in order."""
+    """Parse the snippets in order."""
     found = []
     for block in BLOCK.findall(PAGE.read_text()):
-        _, *parts = PLACE.split(block)
-        for path, how, anchor, text in zip(*(iter(parts),) * 4, strict=True):
-            found.append(Step(path, how or "", anchor or "", text))
+        _, *parts = LOCATION.split(block)
+        for path, position, anchor, text in zip(*(iter(parts),) * 4, strict=True):
+            found.append(Step(path, position or "", anchor or "", text))
     return found
 
 
-def carry_out(step: Step, root: Path) -> None:
-    """Does one step; an anchor stands exactly once in its file."""
+def apply_step(step: Step, root: Path) -> None:
+    """Insert a snippet. Its anchor must occur exactly once in the file."""
     path = root / step.path
-    if not step.how:
+    if not step.position:
         assert not path.exists()
         path.write_text(step.text)
         return
     source = path.read_text()
-    if step.how == "at the end":
+    if step.position == "at the end":
         path.write_text(f"{source}\n\n{step.text}")
         return
     assert source.count(step.anchor) == 1, step
-    if step.how == "before":
+    if step.position == "before":
         path.write_text(source.replace(step.anchor, f"{step.text.strip()} {step.anchor}"))
     else:
-        line_end = source.index("\n", source.index(step.anchor)) + 1
+        terminator = "\n\n\n" if step.position == "inside" else "\n"
+        line_end = (source + terminator).index(terminator, source.index(step.anchor)) + 1
         path.write_text(source[:line_end] + step.text + source[line_end:])
 
 
 @pytest.fixture
-def copy(tmp_path: Path) -> Path:
-    """The repository without its tests; what mypy knows of it comes along."""
-    for folder in COPIED:
+def checkout(tmp_path: Path) -> Path:
+    """Copy the source packages and the mypy cache."""
+    for folder in PACKAGES:
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     if (ROOT / ".mypy_cache").exists():
@@ -84,7 +90,7 @@ def copy(tmp_path: Path) -> Path:
 
 
 def run(root: Path, *arguments: str) -> None:
-    """Runs Python in the copy."""
+    """Run Python in the copy."""
     environment = {**os.environ, "PYTHONPATH": str(root)}
     done = subprocess.run(
         [sys.executable, *arguments],
@@ -99,12 +105,12 @@ def run(root: Path, *arguments: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_event_with_a_sink_is_added_as_the_page_says_in_less_than_sixty_lines(copy: Path) -> None:
+def test_guide_adds_a_working_event_in_under_sixty_lines(checkout: Path) -> None:
     lines = [line for step in steps() for line in step.text.splitlines() if line.strip()]
 
     for step in steps():
-        carry_out(step, copy)
+        apply_step(step, checkout)
 
     assert len(lines) < 60
-    run(copy, "-c", CHECK)
-    run(copy, "-m", "mypy", *TOUCHED)
+    run(checkout, "-c", CHECK)
+    run(checkout, "-m", "mypy", *CHANGED_PATHS)

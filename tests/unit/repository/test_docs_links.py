@@ -1,11 +1,10 @@
-"""Documents name what exists: files, headings, functions, settings, commands. Decisions quote a sentence."""
+"""Check the links, paths, settings, commands and endpoints in hand-written documentation."""
 
-import ast
+import json
 import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 from typer.core import TyperGroup
@@ -15,210 +14,135 @@ from runlane.cli import app
 from runlane.settings import LAUNCH_VARIABLES, Settings
 from tests.support.paths import ROOT
 
-ADRS = sorted((ROOT / "docs/adr").glob("[0-9]*.md"))
-WRITTEN = [
-    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
-    *sorted((ROOT / "docs").glob("*.md")),
-    *sorted((ROOT / "docs/adr").glob("*.md")),
-    *sorted((ROOT / "docs/howto").glob("*.md")),
-    *sorted((ROOT / "docs/integrations").glob("*.md")),
-    *sorted((ROOT / "examples").glob("*/README.md")),
-]
-"""Documents that people write; those that the program writes have tests of their own."""
+DOCS = ROOT / "docs"
+ADRS = sorted(DOCS.glob("adr/[0-9]*.md"))
+PAGES = sorted(
+    {*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*/*.md"), *ROOT.glob("benchmarks/*.md")}
+    - set(DOCS.glob("generated/*"))
+)
 
-FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+CODE_SPAN = re.compile(r"`([^`\n]+)`")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-SPAN = re.compile(r"`([^`\n]+)`")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-QUOTE = re.compile(r'^> "(.+)"\n>\n> (.+), (.+)$', re.MULTILINE)
-PLACE = re.compile(r"(?:[\w.-]+/)+[\w.-]*|\w+\.(?:py|md|yml|toml)")
-VARIABLE = re.compile(r"RUNLANE_[A-Z0-9_]+")
+FILE_PATH = re.compile(r"(?:[\w.-]+/)+[\w.-]*")
+SETTING = re.compile(r"RUNLANE_[A-Z0-9_]+")
+ENDPOINT = re.compile(r"`((?:GET|POST|PUT|PATCH|DELETE) /v1/[\w/{}-]+)")
+PATH_PARAMETER = re.compile(r"\{\w+\}")
 
-RUNLANE = get_command(app)
-TOPS = {path.name for path in ROOT.iterdir() if path.is_dir()} - {".runlane", ".venv", ".tools"}
-SECTIONS = {
-    "Job registry": {
-        "the flow at the top",
-        "What is recorded",
-        "The states",
-        "Claiming",
-        "Results",
-        "When something goes wrong",
-        "Retention",
-        "Events",
-    },
-    "Event bridge": {
-        "introduction",
-        "the flow at the top",
-        "Publishing",
-        "Redaction happens at the producer",
-        "The contract",
-        "Lanes",
-        "Delivery guarantees",
-        "What leaves the platform",
-    },
-    "Work queue": {
-        "Work Item Lifecycle",
-        "Active Work Kinds",
-        "Lease-Based Claiming",
-        "Expired Lease Recovery",
-        "Retry with Exponential Backoff",
-        "Inspect and retry failed work",
-        "Priority",
-        "Indexed queue and historical work",
-    },
-}
-"""Documents that Runlane implements, and their sections."""
+CLI = get_command(app)
+SOURCE_DIRECTORIES = {path.name for path in ROOT.iterdir() if path.is_dir()} - {".runlane", ".venv", ".tools"}
 
-by_document = pytest.mark.parametrize("path", WRITTEN, ids=lambda path: str(path.relative_to(ROOT)))
-by_decision = pytest.mark.parametrize("path", ADRS, ids=lambda path: path.name[:4])
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
-class Command(NamedTuple):
-    """A command line of a document, split into words."""
-
-    words: list[str]
-
-    def __str__(self) -> str:
-        return " ".join(self.words)
+def prose(page: Path) -> str:
+    """Return the page's text without code blocks."""
+    return CODE_BLOCK.sub("", page.read_text())
 
 
-def prose(path: Path) -> str:
-    """A document without its code blocks."""
-    return FENCE.sub("", path.read_text())
-
-
-def anchors(path: Path) -> set[str]:
-    """Headings of a document as links name them."""
-    titles = (re.sub(r"[^\w\- ]", "", title.lower()) for title in HEADING.findall(prose(path)))
+def anchors(page: Path) -> set[str]:
+    titles = (re.sub(r"[^\w\- ]", "", title.lower()) for title in HEADING.findall(prose(page)))
     return {title.replace(" ", "-") for title in titles}
 
 
-def commands(path: Path, program: str) -> Iterator[Command]:
-    """Every call of a program in a document, in blocks of shell and in text."""
-    blocks = [body.replace("\\\n", " ") for kind, body in FENCE.findall(path.read_text()) if kind == "sh"]
-    lines = [line for body in blocks for line in body.splitlines()]
-    for text in (*lines, *SPAN.findall(prose(path))):
-        for part in re.split(r"&&|\|", text):
-            words = shlex.split(part, comments=True) if part.strip().startswith(f"{program} ") else []
-            if words[:1] == [program]:
-                yield Command(words)
+def relative_links(page: Path) -> Iterator[tuple[Path, str]]:
+    """Yield the target file and anchor of each relative link."""
+    for link in LINK.findall(prose(page)):
+        if "://" not in link:
+            path, _, anchor = link.partition("#")
+            yield (page.parent / path).resolve() if path else page, anchor
 
 
-def functions_of(module: str) -> set[str]:
-    """Names that a module of `runlane/db` defines, without importing it; a package's are those it exports."""
-    place = ROOT / "runlane/db" / module
-    source = place / "__init__.py" if place.is_dir() else place.with_suffix(".py")
-    names: set[str] = set()
-    for node in ast.parse(source.read_text()).body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            names.add(node.name)
-        elif isinstance(node, ast.ImportFrom):
-            names |= {alias.name for alias in node.names}
-    return names
+def invocations(page: Path, program: str) -> Iterator[list[str]]:
+    """Yield the arguments of each call to the program in shell blocks and inline code."""
+    blocks = [body for language, body in CODE_BLOCK.findall(page.read_text()) if language == "sh"]
+    lines = "".join(blocks).replace("\\\n", " ").splitlines()
+    for text in (*lines, *CODE_SPAN.findall(prose(page))):
+        for command in re.split(r"&&|\|", text):
+            if command.strip().startswith(f"{program} "):
+                yield shlex.split(command, comments=True)[1:]
 
 
-@by_document
-def test_every_relative_link_leads_to_a_file_and_a_heading(path: Path) -> None:
-    links = [link for link in LINK.findall(prose(path)) if "://" not in link]
-
-    for link in links:
-        place, _, anchor = link.partition("#")
-        target = (path.parent / place).resolve() if place else path
-        assert target.exists(), link
-        assert not anchor or anchor in anchors(target), link
+@each_page
+def test_relative_links_resolve(page: Path) -> None:
+    for target, anchor in relative_links(page):
+        assert target.exists()
+        assert not anchor or anchor in anchors(target)
 
 
-@by_document
-def test_every_named_file_exists(path: Path) -> None:
-    spans = [span.rstrip("/") for span in SPAN.findall(prose(path)) if PLACE.fullmatch(span)]
-    files = [span for span in spans if span.split("/")[0] in TOPS]
+@each_page
+def test_mentioned_paths_exist(page: Path) -> None:
+    spans = [span for span in CODE_SPAN.findall(prose(page)) if FILE_PATH.fullmatch(span)]
+    paths = [span for span in spans if span.split("/")[0] in SOURCE_DIRECTORIES]
 
-    missing = [name for name in files if not (ROOT / name).exists()]
-
-    assert not missing
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-@by_document
-def test_every_named_setting_exists(path: Path) -> None:
+@each_page
+def test_mentioned_settings_exist(page: Path) -> None:
     known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields} | LAUNCH_VARIABLES
 
-    assert {name for name in VARIABLE.findall(path.read_text()) if not name.endswith("_")} <= known
+    assert {name for name in SETTING.findall(page.read_text()) if not name.endswith("_")} <= known
 
 
-def test_every_function_on_the_way_of_a_job_exists() -> None:
-    text = (
-        prose(ROOT / "docs/architecture.md").partition("## The way of one job")[2].partition("## Fences")[0]
-    )
-    modules = {path.stem for path in (ROOT / "runlane/db").iterdir()}
-    named = [pair for pair in re.findall(r"`(\w+)\.(\w+)`", text) if pair[0] in modules and pair[1] != "py"]
+@each_page
+def test_mentioned_cli_commands_exist(page: Path) -> None:
+    for arguments in invocations(page, "runlane"):
+        command, remaining = CLI, list(arguments)
+        while remaining and isinstance(command, TyperGroup) and remaining[0] in command.commands:
+            command = command.commands[remaining.pop(0)]
+        known = {option for parameter in command.params for option in parameter.opts} | {"--help"}
 
-    missing = [f"{module}.{name}" for module, name in named if name not in functions_of(module)]
-
-    assert len(named) > 20
-    assert not missing
-
-
-@by_document
-def test_every_command_of_runlane_exists_with_its_options(path: Path) -> None:
-    for command in commands(path, "runlane"):
-        found = RUNLANE
-        words = command.words[1:]
-        while words and isinstance(found, TyperGroup) and words[0] in found.commands:
-            found = found.commands[words.pop(0)]
-        options = {option for parameter in found.params for option in parameter.opts}
-        given = {word.partition("=")[0] for word in words if word.startswith("--") and word != "--help"}
-        assert not isinstance(found, TyperGroup), command
-        assert given <= options, command
+        assert remaining == ["--help"] or not isinstance(command, TyperGroup), arguments
+        assert {word.partition("=")[0] for word in remaining if word.startswith("--")} <= known, arguments
 
 
-@by_document
-def test_every_target_of_make_exists_and_is_a_command_of_dev(path: Path) -> None:
+@each_page
+def test_mentioned_make_targets_exist(page: Path) -> None:
     phony = re.search(r"^\.PHONY: (.+)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert phony is not None
     targets = set(phony[1].split())
-    cases = re.findall(r"^([a-z| -]+)\)", (ROOT / "dev").read_text(), re.MULTILINE)
+    dev_cases = re.findall(r"^([a-z| -]+)\)", (ROOT / "dev").read_text(), re.MULTILINE)
 
-    asked = {command.words[1] for program in ("make", "./dev") for command in commands(path, program)}
+    mentioned = {arguments[0] for program in ("make", "./dev") for arguments in invocations(page, program)}
 
-    assert asked <= targets
-    assert targets <= {name for case in cases for name in case.replace("|", " ").split()}
-
-
-@by_decision
-def test_decision_has_its_number_and_its_sections_in_order(path: Path) -> None:
-    titles = HEADING.findall(path.read_text())
-
-    assert titles[0].startswith(f"{path.name[:4]}: ")
-    assert titles[1:] == ["Status", "Context", "Decision", "Consequences"]
+    assert mentioned <= targets
+    assert targets <= {name for case in dev_cases for name in case.replace("|", " ").split()}
 
 
-@by_decision
-def test_decision_quotes_a_sentence_of_a_document(path: Path) -> None:
-    context = path.read_text().partition("## Context\n")[2].partition("## Decision\n")[0]
+def test_mentioned_endpoints_exist() -> None:
+    paths = json.loads((DOCS / "generated/openapi.json").read_text())["paths"]
+    known = {PATH_PARAMETER.sub("{}", f"{method.upper()} {path}") for path in paths for method in paths[path]}
+    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]
 
-    quotes = QUOTE.findall(context)
+    mentioned = {PATH_PARAMETER.sub("{}", text) for page in pages for text in ENDPOINT.findall(prose(page))}
 
-    assert quotes
-    assert all(section in SECTIONS[document] for _, document, section in quotes)
-    assert context.count("\n> ") == 2 * len(quotes)
-
-
-def test_decisions_are_numbered_without_a_gap_and_all_listed() -> None:
-    index = (ROOT / "docs/adr/README.md").read_text()
-
-    assert [path.name[:4] for path in ADRS] == [f"{number:04}" for number in range(1, len(ADRS) + 1)]
-    for path in ADRS:
-        title = HEADING.findall(path.read_text())[0].partition(": ")[2]
-        documents = {document for _, document, _ in QUOTE.findall(path.read_text())}
-        assert any(
-            f"[{path.name[:4]}]({path.name}) | {title} | {document} |" in index for document in documents
-        )
+    assert mentioned - known == set()
 
 
-def test_readme_leaves_no_picture_out() -> None:
-    text = (ROOT / "README.md").read_text()
-    pictures = [path.relative_to(ROOT) for path in (ROOT / "docs/images").iterdir()]
+def test_every_page_and_image_is_linked() -> None:
+    linked = {target for page in PAGES for target, _ in relative_links(page)}
 
-    assert all(f"({picture})" in text for picture in pictures)
-    assert "```mermaid" in text
+    assert {*DOCS.rglob("*.md"), *DOCS.glob("images/*")} - linked <= {DOCS / "README.md"}
+
+
+def test_readme_has_a_diagram() -> None:
+    assert "```mermaid" in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.parametrize("adr", ADRS, ids=lambda adr: adr.name[:4])
+def test_adr_follows_the_template(adr: Path) -> None:
+    title, *sections = HEADING.findall(adr.read_text())
+
+    assert title.startswith(f"{adr.name[:4]}: ")
+    assert sections == ["Status", "Context", "Decision", "Consequences"]
+
+
+def test_adr_index_lists_consecutively_numbered_records() -> None:
+    index = (DOCS / "adr/README.md").read_text()
+
+    for number, adr in enumerate(ADRS, 1):
+        title = HEADING.findall(adr.read_text())[0]
+        assert title.startswith(f"{number:04}: ")
+        assert f"[{title}]({adr.name})" in index

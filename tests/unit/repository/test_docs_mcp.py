@@ -1,14 +1,14 @@
-"""The page for agents has every tool with its scope."""
+"""Check the MCP guide against the registered tools."""
 
 import re
 
 from api.mcp.tools import TOOLS
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs" / "mcp.md").read_text()
+PAGE = (ROOT / "docs/guides/mcp.md").read_text()
 
 
-def test_every_tool_is_told_with_its_scope() -> None:
-    told = dict(re.findall(r"^\| `(\w+)` \|.*\| `([\w:]+)` \|$", PAGE, re.MULTILINE))
+def test_guide_lists_every_tool_with_its_scope() -> None:
+    documented = dict(re.findall(r"^\| `(\w+)` \|.*\| `([\w:]+)` \|$", PAGE, re.MULTILINE))
 
-    assert told == {name: tool.scope for name, tool in TOOLS.items()}
+    assert documented == {name: tool.scope for name, tool in TOOLS.items()}

@@ -24,7 +24,7 @@ from runlane.work.packages import ENTRY_POINTS, load_registry
 from tests.support.paths import ROOT
 from tests.support.work.kind_packages import Install, install_example, installing
 
-PAGE = ROOT / "docs/work-queue.md"
+PAGE = ROOT / "docs/guides/work-queue.md"
 PLAIN = Options()
 
 
