@@ -336,7 +336,7 @@ class Settings(BaseSettings):
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
             f"{self.gateway_host}:{self.gateway_port}",
         )
-        return {"networks": self.outbound_allowed_networks, "own_urls": " ".join(own)}
+        return {"networks": self.outbound_allowed_networks, "platform_urls": " ".join(own)}
 
     @property
     def secret_key_texts(self) -> list[str]:
