@@ -276,7 +276,7 @@ class Settings(BaseSettings):
             "window": self.dispatch_max_in_flight,
             "budget": self.dispatch_max_per_workflow,
             "open_shards": self.max_open_shards,
-            "least_batch": self.dispatch_min_batch_size,
+            "min_batch_size": self.dispatch_min_batch_size,
         }
 
     @property
