@@ -29,7 +29,7 @@ from uuid import uuid4
 from lanes.sinks.assignments import AssignmentSink
 from lanes.runner import SINKS
 from runlane.events import EVENT_CATALOG, LEAVES, SUBSCRIPTIONS, Lane, envelope
-from runlane.events.inventory_payloads import IssueAssigned
+from runlane.events.payloads.inventory import IssueAssigned
 
 payload = IssueAssigned(issue_id=uuid4(), vulnerability_id=None, title="t", assignee="alice")
 event = envelope(EVENT_CATALOG.issue.assigned, payload, workspace_id=uuid4(), subject="issue/1")
