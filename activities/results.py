@@ -36,7 +36,7 @@ from runlane.registry.jobs.finalization import Attempt, Decision, Ending
 from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.storage import Storage
-from runlane.tools import Category, Parsed
+from runlane.tools import Category, ParsedRecords
 
 log = structlog.get_logger(__name__)
 
@@ -264,7 +264,7 @@ def _by_finder(attempts: Sequence[Attempt]) -> Mapping[DiscoverySource, list[Att
     return groups
 
 
-def _merge_job(attempt: Attempt, parsed: Parsed) -> MergeJob:
+def _merge_job(attempt: Attempt, parsed: ParsedRecords) -> MergeJob:
     return MergeJob(
         job_id=attempt.job_id,
         attempt=attempt.attempt,
@@ -282,7 +282,7 @@ def _merge_job(attempt: Attempt, parsed: Parsed) -> MergeJob:
     )
 
 
-def _completed(attempt: Attempt, parsed: Parsed, counts: MergeSummary | None) -> Decision:
+def _completed(attempt: Attempt, parsed: ParsedRecords, counts: MergeSummary | None) -> Decision:
     decision = finalization.decide(attempt, Outcome.COMPLETED)
     summary: dict[str, object] = {"records": len(parsed.records)}
     if attempt.error:

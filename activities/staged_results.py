@@ -19,8 +19,8 @@ import orjson
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, Attempt, StagedBody
 from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
-from runlane.tools import SAMPLE_REASONS, Category, Parsed, Record, parse_records
-from runlane.tools.staged import lines, portions
+from runlane.tools import MAX_SAMPLE_REASONS, Category, ParsedRecords, Record, parse_records
+from runlane.tools.staged import chunk_spans, line_spans
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class LargeList:
         Raises:
             ValueError: two of its objects have no comma between them.
         """
-        return cls(body, tuple(portions(body, start, end)))
+        return cls(body, tuple(chunk_spans(body, start, end)))
 
     def portions(self) -> Iterator[list[object]]:
         """Its values, so many at a time."""
@@ -65,7 +65,7 @@ class LargeRecords(Collection[Record]):
         return any(each == record for each in self)
 
 
-def parse_large(category: Category, values: LargeList) -> Parsed:
+def parse_large(category: Category, values: LargeList) -> ParsedRecords:
     """Reads the records of a large result once, to count them; a malformed one is counted and left out.
 
     Raises:
@@ -77,8 +77,8 @@ def parse_large(category: Category, values: LargeList) -> Parsed:
         parsed = parse_records(category, portion)
         count += len(parsed.records)
         quarantined += parsed.quarantined
-        sample = (*sample, *parsed.sample)[:SAMPLE_REASONS]
-    return Parsed(LargeRecords(category, values, count), quarantined, sample)
+        sample = (*sample, *parsed.sample)[:MAX_SAMPLE_REASONS]
+    return ParsedRecords(LargeRecords(category, values, count), quarantined, sample)
 
 
 LARGE_BODY_BYTES: Final = 256 * 1024
@@ -104,11 +104,11 @@ _TAIL_BYTES: Final = 16
 class Found:
     """What an attempt found: its records if it completed, and the first of them as text for an error log."""
 
-    parsed: Parsed
+    parsed: ParsedRecords
     partial: str | None
 
 
-NOTHING: Final = Found(Parsed((), 0, ()), None)
+NOTHING: Final = Found(ParsedRecords((), 0, ()), None)
 """Of an attempt without records."""
 
 
@@ -152,7 +152,7 @@ async def _load(storage: Storage, staged: StagedBody) -> bytes:
 def _read(body: bytes, attempts: Sequence[Attempt]) -> Mapping[UUID, Found]:
     if body.count(b",") > MAX_VALUES:
         raise ValueError(f"more than {MAX_VALUES} values")
-    found = dict(_line(body, start, end) for start, end in lines(body) if not body[start:end].isspace())
+    found = dict(_line(body, start, end) for start, end in line_spans(body) if not body[start:end].isspace())
     return {each.job_id: _found(each, found.get(each.body_of, [])) for each in attempts}
 
 
@@ -181,7 +181,7 @@ def _found(attempt: Attempt, raws: list[object] | LargeList) -> Found:
     return Found(_parsed(attempt, raws), _partial(first))
 
 
-def _parsed(attempt: Attempt, raws: list[object] | LargeList) -> Parsed:
+def _parsed(attempt: Attempt, raws: list[object] | LargeList) -> ParsedRecords:
     category = Category(attempt.category)
     if attempt.staged is not Outcome.COMPLETED:
         return NOTHING.parsed

@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.schemas import Answer, JsonObject, ReasonRequest
-from runlane.tools import Category, FansOut
+from runlane.tools import Category, FanOut
 from runlane.tools.connectors import MAX_SOURCE_BYTES
 
 
@@ -30,7 +30,7 @@ class Connector(Answer):
     )
     version: str
     category: Category
-    fans_out: FansOut
+    fans_out: FanOut
     enabled: bool = Field(description="false: nothing new of it is begun")
     image: str
     digest: str = Field(description="the only image that runs")

@@ -54,7 +54,7 @@ from runlane.registry.runs.attempts import (
 from runlane.registry.runs.bulk import CancelFilter
 from runlane.registry.runs.explain import explain_job, explain_run, list_backlog
 from runlane.storage import CorruptObject
-from runlane.tools.staged import TooManyBytes, own_lines
+from runlane.tools.staged import TooManyBytes, filter_lines
 
 router = APIRouter(tags=["jobs"])
 
@@ -201,7 +201,7 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
         if result.object_key is not None:
             storage = reader.resources.storage
             body = await storage.load(result.object_key, size_bytes=result.size_bytes, sha256=result.sha256)
-        lines = await asyncio.to_thread(own_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
+        lines = await asyncio.to_thread(filter_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
     except (CorruptObject, TooManyBytes) as error:
         raise Conflict("the kept result cannot be read", code="result.unreadable") from error
     if not lines:

@@ -60,7 +60,7 @@ async def seed_tools(pool: Pool) -> None:
         [t.category for t in tools],
         [t.fans_out for t in tools],
         [t.toolset for t in tools],
-        [t.shape for t in tools],
+        [t.process_mode for t in tools],
         [t.version for t in tools],
         [t.timeout_s for t in tools],
         [t.parallelism for t in tools],

@@ -12,15 +12,17 @@ from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
 from runlane.settings import Settings, alias_conflicts, unknown_variables
 from runlane.tools import Toolset
-from runlane.tools.adapters import programs_of
+from runlane.tools.adapters import required_programs
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 OPTIONAL_TOOLS: Final = {
-    **{program.name: f"the tool set {each}" for each in Toolset for program in programs_of(each)},
+    **{program.name: f"the tool set {each}" for each in Toolset for program in required_programs(each)},
     "dockerd": "a private container engine for tests",
 }
-OTHER_NAMES: Final = {program.name: program.others for each in Toolset for program in programs_of(each)}
+OTHER_NAMES: Final = {
+    program.name: program.aliases for each in Toolset for program in required_programs(each)
+}
 FREE_BYTES: Final = 1 << 30
 VERSION_TIMEOUT_S: Final = 20
 

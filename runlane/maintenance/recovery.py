@@ -36,7 +36,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatus
 from runlane.registry.policies import blackouts
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
-from runlane.tools import FansOut
+from runlane.tools import FanOut
 
 CAUSE: Final = "sweep"
 """Value of `jobs.cause` and `job_histories.trigger` of what this sweep began."""
@@ -51,7 +51,7 @@ JOIN tools k ON k.id = j.tool_id
 JOIN run_steps s ON s.run_id = j.run_id AND s.step_id = j.step_id
 JOIN job_histories h ON h.id = j.run_id
 WHERE j.retryable AND j.id > $1 AND j.failures_before + j.failures < {MAX_FAILURES} AND {_WANTED}
-  AND (j.asset_id IS NOT NULL OR k.fans_out = '{FansOut.TARGETS}')
+  AND (j.asset_id IS NOT NULL OR k.fans_out = '{FanOut.TARGETS}')
 ORDER BY j.id LIMIT $2
 """
 

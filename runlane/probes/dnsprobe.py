@@ -14,7 +14,7 @@ from runlane.probes.stream import serve_stream
 from runlane.probes.transfer import ZoneCopy, is_below_any, transfer_zone
 from runlane.probes.words import DEFAULT_WORDS
 from runlane.tools import TOOLS
-from runlane.tools.hosts import MalformedHost, is_under, normalise_name
+from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 from runlane.tools.subdomains import RECORD_TYPES
 
 Records: TypeAlias = Mapping[str, tuple[str, ...]]
@@ -173,13 +173,13 @@ def _values(records: Records) -> set[str]:
 def _name_in(value: str) -> str | None:
     """The name at the end of a CNAME, MX or NS record."""
     with suppress(MalformedHost):
-        return normalise_name(value.rsplit(maxsplit=1)[-1], underscores=True)
+        return normalize_name(value.rsplit(maxsplit=1)[-1], underscores=True)
     return None
 
 
 def _zone_of(job: ProbeJob) -> str:
     try:
-        return normalise_name(job.target.host, underscores=True)
+        return normalize_name(job.target.host, underscores=True)
     except MalformedHost as error:
         raise BadInput(f"target.host: a domain is needed: {error}") from error
 
@@ -191,7 +191,7 @@ def _words_of(job: ProbeJob) -> list[str]:
     if len(words) > MAX_WORDS:
         raise BadInput(f"option wordlist: at most {MAX_WORDS} words")
     try:
-        return [normalise_name(word, underscores=True) for word in words]
+        return [normalize_name(word, underscores=True) for word in words]
     except MalformedHost as error:
         raise BadInput(f"option wordlist: {error}") from error
 

@@ -14,7 +14,7 @@ from runlane.core.rate import RequestSpacer
 from runlane.probes.job import BadInput, Options, ProbeTarget, Refused
 from runlane.probes.resolver import Resolver
 from runlane.tools.addresses import is_allowed, parse_address
-from runlane.tools.hosts import MalformedHost, normalise_host
+from runlane.tools.hosts import MalformedHost, normalize_host
 
 CONNECT_S: Final = 5.0
 """Seconds for one TCP connection, unless said otherwise."""
@@ -71,7 +71,7 @@ class Egress:
             raise BadInput(f"{address!r} is not an address")
         if not self._may_contact(address):
             raise Refused(f"{address} may not be contacted")
-        return normalise_host(address)
+        return normalize_host(address)
 
     def permit_place(self, host: str, port: int | None = None) -> None:
         """Judges a host by its name, and a port, for what is excluded; where it leads is judged elsewhere.
@@ -80,14 +80,14 @@ class Egress:
             Refused: it is excluded.
         """
         with suppress(MalformedHost):
-            if self._denied.has_place(normalise_host(host)):
+            if self._denied.covers(normalize_host(host)):
                 raise Refused(f"{host} is excluded")
         if port in self._denied.ports:
             raise Refused(f"port {port} is excluded")
 
     def _may_contact(self, address: str) -> bool:
         is_open = is_allowed(address, self._allow, is_bound=self._is_bound)
-        return is_open and not self._denied.has_place(address)
+        return is_open and not self._denied.covers(address)
 
     async def pace(self) -> None:
         """Waits until one more connection or request may be made: all of a job pass here, evenly apart."""
@@ -130,5 +130,5 @@ def target_host(target: ProbeTarget) -> str:
         BadInput: it is neither a name nor an address.
     """
     with suppress(MalformedHost):
-        return normalise_host(target.host)
+        return normalize_host(target.host)
     raise BadInput(f"{target.host[:100]!r} is neither a name nor an address")

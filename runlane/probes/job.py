@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from runlane.core.json_values import JsonValue, is_unstorable
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
-from runlane.tools.exclusions import Denied, parse_denied, read_denied
+from runlane.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
 
 MAX_ERROR: Final = 2_000
@@ -88,7 +88,7 @@ class Options:
     """The host is bound to an internal network: nothing but `allow` may be contacted."""
 
     @property
-    def denied(self) -> Denied:
+    def denied(self) -> DenyList:
         """The exclusions, ready to be asked."""
         return parse_denied(self.deny)
 
@@ -195,7 +195,7 @@ def _parse_options(raw: Mapping[str, JsonValue], of_target: JsonValue, default_t
     is_bound = raw.get("bound") is True
     # it is sent packets like any other host, and the option comes from whoever wrote the definition
     if resolver is not None and not (
-        is_allowed(resolver[0], allow, is_bound=is_bound) and not parse_denied(deny).has_place(resolver[0])
+        is_allowed(resolver[0], allow, is_bound=is_bound) and not parse_denied(deny).covers(resolver[0])
     ):
         raise Refused(f"option resolver: {resolver[0]} may not be contacted")
     return Options(float(timeout_s), allow, resolver, raw, deny, is_bound=is_bound)

@@ -10,7 +10,7 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.resolver
 
-from runlane.tools.hosts import MalformedHost, normalise_name
+from runlane.tools.hosts import MalformedHost, normalize_name
 
 QUESTION_S: Final = 6.0
 """Seconds for one question with its repetitions."""
@@ -54,7 +54,7 @@ class Resolver:
             NoVerdict: see there.
         """
         try:
-            question = dns.name.from_text(f"{normalise_name(host, underscores=True)}.")
+            question = dns.name.from_text(f"{normalize_name(host, underscores=True)}.")
         except MalformedHost:
             return ()
         found: list[str] = []

@@ -20,7 +20,7 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from runlane.tools.hosts import MalformedHost, is_under, normalise_name
+from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 
 MAX_RECORDS: Final = 10_000
 MAX_BYTES: Final = 8 * 1024 * 1024
@@ -99,7 +99,7 @@ async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[
 
 def _keep(copy: ZoneCopy, rrset: dns.rrset.RRset) -> None:
     try:
-        name = normalise_name(rrset.name.to_text(omit_final_dot=True), underscores=True)
+        name = normalize_name(rrset.name.to_text(omit_final_dot=True), underscores=True)
     except MalformedHost:
         return  # a wildcard, or escaped characters
     if is_under(name, copy.zone):

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
-from runlane.tools.hosts import MalformedHost, normalise_name
+from runlane.tools.hosts import MalformedHost, normalize_name
 from runlane.tools.target_files import check_tags
 from runlane.tools.vulnerabilities import Severity
 
@@ -72,7 +72,7 @@ def parse_rules(rules: Sequence[MembershipRule]) -> tuple[dict[str, MembershipRu
 
 def _domain(text: str) -> str:
     try:
-        return normalise_name(text.removeprefix("*."))
+        return normalize_name(text.removeprefix("*."))
     except MalformedHost as error:
         raise ValueError(str(error)) from error
 

@@ -11,7 +11,7 @@ from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.adapters.adapter import Adapter, ToolJob
 from runlane.tools.adapters.jobs import BadTarget, read_job
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
 
 
@@ -23,7 +23,7 @@ class Refusal:
     error: str
 
 
-async def pin(job: ClaimedJob, adapter: Adapter, options: Options) -> ToolJob | Refusal:
+async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | Refusal:
     """The job with the one address that may be contacted, or why there is none.
 
     A host without an address is no error: its result is empty.
@@ -57,7 +57,7 @@ async def pin(job: ClaimedJob, adapter: Adapter, options: Options) -> ToolJob | 
     return replace(tool_job, address=addresses[0])
 
 
-def options_of(options: Options, job: ClaimedJob) -> Options:
+def options_of(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
     """The options of one job: what is excluded for its target alone comes on top, and its share of a rate.
 
     Raises:

@@ -9,7 +9,7 @@ import orjson
 from runlane.protocol import ClaimedJob, Member
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR
-from runlane.tools.adapters.adapter import Conclusion, Raw
+from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
 
 MAX_ARGUMENT: Final = 1_000
 """Characters of an argument that are told to the API."""
@@ -77,7 +77,7 @@ class Book:
             shown = tuple(argument[:MAX_ARGUMENT] for argument in argv)
             self._open[job_id] = _Entry(entry.job, shown)
 
-    def record(self, job_id: str, raw: Raw) -> None:
+    def record(self, job_id: str, raw: RawRecord) -> None:
         """Keeps a record, as long as there is room for it."""
         entry = self._open.get(job_id)
         if entry is None:
@@ -96,11 +96,11 @@ class Book:
             entry.unreadable += 1
             entry.first_fault = entry.first_fault or reason
 
-    def records(self, job_id: str) -> list[Raw]:
+    def records(self, job_id: str) -> list[RawRecord]:
         """What was found of an open job."""
         return [orjson.loads(text) for text in self._open[job_id].records]
 
-    def conclude(self, job_id: str, conclusion: Conclusion) -> None:
+    def conclude(self, job_id: str, conclusion: ToolOutcome) -> None:
         """Ends a job whose child ended by itself."""
         if job_id not in self._open:
             return

@@ -9,7 +9,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.book import Book
 from runlane.tools.adapters.adapter import Adapter
-from runlane.tools.adapters.options import BadOption, Options, read_options
+from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 
 
 class BookedBatch(ABC):
@@ -42,5 +42,5 @@ class BookedBatch(ABC):
         await self._work_off(options)
 
     @abstractmethod
-    async def _work_off(self, options: Options) -> None:
+    async def _work_off(self, options: ToolOptions) -> None:
         """Works the batch off with these options."""

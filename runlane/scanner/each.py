@@ -18,17 +18,17 @@ from runlane.scanner.endings import refuse, settle, with_diagnostics
 from runlane.scanner.running import How, RunEnd, Runner, Running
 from runlane.tools.adapters.adapter import (
     Adapter,
-    Conclusion,
-    Each,
-    Ended,
-    Raw,
-    Reader,
+    OutputReader,
+    PerJob,
+    ProcessResult,
+    RawRecord,
     Stage,
+    ToolContext,
     ToolJob,
-    Workplace,
+    ToolOutcome,
 )
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 
 _MOST_LOSSES: Final = 2
@@ -41,7 +41,7 @@ class _Turn:
 
     claimed: ClaimedJob
     pinned: ToolJob
-    options: Options
+    options: ToolOptions
     deadline: float
 
 
@@ -49,7 +49,7 @@ class EachBatch(BookedBatch):
     """One child for each job."""
 
     def __init__(
-        self, runner: Runner, spec: BatchSpec, adapter: Adapter, way: Each, on_finished: Callable[[], None]
+        self, runner: Runner, spec: BatchSpec, adapter: Adapter, way: PerJob, on_finished: Callable[[], None]
     ) -> None:
         super().__init__(spec, adapter, on_finished)
         self._runner = runner
@@ -77,12 +77,12 @@ class EachBatch(BookedBatch):
         for run in self._runs.values():
             run.kill()
 
-    async def _work_off(self, options: Options) -> None:
+    async def _work_off(self, options: ToolOptions) -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(min(self._spec.tool.parallelism, len(self._spec.jobs))):
                 group.create_task(self._work(options))
 
-    async def _work(self, options: Options) -> None:
+    async def _work(self, options: ToolOptions) -> None:
         while self._waiting and not self._is_stopped:
             job = self._waiting.popleft()
             losses = 0
@@ -93,14 +93,14 @@ class EachBatch(BookedBatch):
     def _is_wanted(self, job: ClaimedJob) -> bool:
         return self._book.is_open(job.job_id) and not self._is_stopped
 
-    async def _attempt(self, job: ClaimedJob, options: Options) -> bool:
+    async def _attempt(self, job: ClaimedJob, options: ToolOptions) -> bool:
         """Does one job; True if the launcher was lost meanwhile and the job is still to be done."""
         pinned = await pin(job, self._adapter, options)
         if isinstance(pinned, Refusal):
             refuse(self._book, job.job_id, pinned)
             return False
         turn = _Turn(job, pinned, options_of(options, job), self._loop.time() + self._spec.timeout_s)
-        found: list[Raw] = []
+        found: list[RawRecord] = []
         for stage in self._way.stages:
             if not self._is_wanted(job):
                 return False
@@ -119,10 +119,12 @@ class EachBatch(BookedBatch):
             found = self._book.records(job.job_id) if self._book.is_open(job.job_id) else []
         return False
 
-    async def _run_stage(self, stage: Stage, turn: _Turn, found: Sequence[Raw]) -> tuple[RunEnd, Conclusion]:
+    async def _run_stage(
+        self, stage: Stage, turn: _Turn, found: Sequence[RawRecord]
+    ) -> tuple[RunEnd, ToolOutcome]:
         job = turn.claimed
         async with self._runner.workplace() as folder:
-            command, reader = stage(turn.pinned, turn.options, Workplace(str(folder), tuple(found)))
+            command, reader = stage(turn.pinned, turn.options, ToolContext(str(folder), tuple(found)))
             self._book.begin(job.job_id, command.argv)
             run = self._runner.child(job, max(1.0, turn.deadline - self._loop.time()))
             self._runs[job.job_id] = run
@@ -133,10 +135,10 @@ class EachBatch(BookedBatch):
             finally:
                 del self._runs[job.job_id]
         if end.how is not How.EXITED:
-            return end, Conclusion()
-        return end, reader.conclude(Ended(end.code, end.stderr, end.output))
+            return end, ToolOutcome()
+        return end, reader.conclude(ProcessResult(end.code, end.stderr, end.output))
 
-    def _take(self, job_id: str, reader: Reader, line: bytes) -> None:
+    def _take(self, job_id: str, reader: OutputReader, line: bytes) -> None:
         if not self._book.is_open(job_id):
             return
         self._spec.hear(job_id, line)

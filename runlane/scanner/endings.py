@@ -9,7 +9,7 @@ from runlane.scanner.address_pinning import Refusal
 from runlane.scanner.book import Book
 from runlane.scanner.lines import MAX_ERROR
 from runlane.scanner.running import How, RunEnd
-from runlane.tools.adapters.adapter import Conclusion
+from runlane.tools.adapters.adapter import ToolOutcome
 
 _OUTCOMES: Final[Mapping[How, Outcome]] = {
     How.TIMED_OUT: Outcome.TIMED_OUT,
@@ -22,7 +22,7 @@ _OUTCOMES: Final[Mapping[How, Outcome]] = {
 def refuse(book: Book, job_id: str, refusal: Refusal) -> None:
     """Ends a job for which no program is started."""
     if refusal.outcome is Outcome.COMPLETED:
-        book.conclude(job_id, Conclusion(complete=True, note=refusal.error))
+        book.conclude(job_id, ToolOutcome(complete=True, note=refusal.error))
     else:
         book.end(job_id, refusal.outcome, refusal.error)
 
@@ -35,7 +35,7 @@ def settle(book: Book, job_ids: Sequence[str], end: RunEnd) -> None:
             book.end(job_id, outcome, with_tail(end.error, end.stderr))
 
 
-def with_diagnostics(conclusion: Conclusion, end: RunEnd) -> Conclusion:
+def with_diagnostics(conclusion: ToolOutcome, end: RunEnd) -> ToolOutcome:
     """A failure says what the program wrote last."""
     if conclusion.failure is None:
         return conclusion

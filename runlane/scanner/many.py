@@ -17,9 +17,9 @@ from runlane.scanner.booked import BookedBatch
 from runlane.scanner.endings import refuse, settle, with_diagnostics, with_tail
 from runlane.scanner.programs import Bounds, ProgramHost, Run, private_folder
 from runlane.scanner.running import How, RunEnd
-from runlane.tools.adapters.adapter import Adapter, Many, ToolJob, Workplace
+from runlane.tools.adapters.adapter import Adapter, PerBatch, ToolContext, ToolJob
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
 from runlane.tools.records import MalformedRecord
 
@@ -33,7 +33,12 @@ class ManyBatch(BookedBatch):
     """One child for all jobs."""
 
     def __init__(
-        self, host: ProgramHost, spec: BatchSpec, adapter: Adapter, way: Many, on_finished: Callable[[], None]
+        self,
+        host: ProgramHost,
+        spec: BatchSpec,
+        adapter: Adapter,
+        way: PerBatch,
+        on_finished: Callable[[], None],
     ) -> None:
         super().__init__(spec, adapter, on_finished)
         self._host = host
@@ -66,7 +71,7 @@ class ManyBatch(BookedBatch):
         if self._run is not None:
             self._run.kill()
 
-    async def _work_off(self, options: Options) -> None:
+    async def _work_off(self, options: ToolOptions) -> None:
         self._members = await self._pin_all(options)
         rounds = -(-len(self._spec.jobs) // self._spec.tool.parallelism)
         deadline = self._loop.time() + rounds * self._spec.timeout_s
@@ -90,7 +95,7 @@ class ManyBatch(BookedBatch):
             groups.setdefault((*read_denied(claimed.target.get("deny")), *alone), []).append(job)
         return list(groups.values())
 
-    async def _pin_all(self, options: Options) -> dict[str, ToolJob]:
+    async def _pin_all(self, options: ToolOptions) -> dict[str, ToolJob]:
         slots = asyncio.Semaphore(_PINS_AT_ONCE)
 
         async def pin_one(job: ClaimedJob) -> ToolJob | None:
@@ -98,7 +103,7 @@ class ManyBatch(BookedBatch):
                 pinned = await pin(job, self._adapter, options)
             try:
                 if not isinstance(pinned, Refusal):
-                    self._way.key_of(pinned)
+                    self._way.job_key(pinned)
                     return pinned
                 refuse(self._book, job.job_id, pinned)
             except BadTarget as error:
@@ -109,7 +114,9 @@ class ManyBatch(BookedBatch):
         self._on_finished()
         return {job.job_id: job for job in pinned if job is not None}
 
-    async def _do(self, members: Sequence[ToolJob], options: Options, deadline: float) -> list[list[ToolJob]]:
+    async def _do(
+        self, members: Sequence[ToolJob], options: ToolOptions, deadline: float
+    ) -> list[list[ToolJob]]:
         """Runs one child; answers the groups that are to be tried again."""
         end = await self._run_child(members, options, deadline)
         if end.how is How.LOST:
@@ -133,16 +140,16 @@ class ManyBatch(BookedBatch):
         wanted = [job for job in members if self._book.is_open(job.job_id)]
         return len(wanted) > 1 and self._loop.time() < deadline and not self._is_stopped
 
-    def _conclude(self, members: Sequence[ToolJob], options: Options, end: RunEnd) -> None:
+    def _conclude(self, members: Sequence[ToolJob], options: ToolOptions, end: RunEnd) -> None:
         for job in members:
             if self._book.is_open(job.job_id):
                 conclusion = self._way.conclude(job, options, self._book.records(job.job_id))
                 self._book.conclude(job.job_id, with_diagnostics(conclusion, end))
 
-    async def _run_child(self, members: Sequence[ToolJob], options: Options, deadline: float) -> RunEnd:
+    async def _run_child(self, members: Sequence[ToolJob], options: ToolOptions, deadline: float) -> RunEnd:
         by_key: dict[str, list[str]] = defaultdict(list)
         for job in members:
-            by_key[self._way.key_of(job)].append(job.job_id)
+            by_key[self._way.job_key(job)].append(job.job_id)
         bounds = Bounds(
             timeout_s=max(1.0, deadline - self._loop.time()),
             silence_s=self._adapter.silence_s,
@@ -150,7 +157,7 @@ class ManyBatch(BookedBatch):
             address_space_bytes=self._adapter.address_space_bytes,
         )
         async with private_folder(self._host.folder) as folder:
-            command = self._way.command(members, options, Workplace(str(folder)))
+            command = self._way.command(members, options, ToolContext(str(folder)))
             for job in members:
                 self._book.begin(job.job_id, command.argv)
             self._run = Run(self._host, self._adapter, bounds, self._spec.mark)

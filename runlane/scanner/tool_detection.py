@@ -14,7 +14,7 @@ from runlane.core.errors import Unavailable
 from runlane.scanner.children import ChildSpec, Launcher
 from runlane.scanner.confinement import Limits
 from runlane.tools import TOOLS
-from runlane.tools.adapters import ADAPTERS, programs_of
+from runlane.tools.adapters import ADAPTERS, required_programs
 from runlane.tools.adapters.adapter import Program
 
 log = structlog.get_logger(__name__)
@@ -48,7 +48,7 @@ async def find_tools(slots: Mapping[str, int], launcher: Launcher) -> Toolbox:
     paths: dict[str, str] = {}
     versions: dict[str, str] = {}
     for toolset, count in slots.items():
-        found = {program.name: await _find(program, launcher) for program in programs_of(toolset)}
+        found = {program.name: await _find(program, launcher) for program in required_programs(toolset)}
         missing = sorted(name for name, place in found.items() if place is None)
         if missing:
             log.info("tool_set_left_out", toolset=toolset, missing=missing)
@@ -63,7 +63,7 @@ async def find_tools(slots: Mapping[str, int], launcher: Launcher) -> Toolbox:
 
 
 async def _find(program: Program, launcher: Launcher) -> tuple[str, str] | None:
-    for name in (program.name, *program.others):
+    for name in (program.name, *program.aliases):
         path = shutil.which(name)
         if path is None:
             continue
@@ -91,5 +91,5 @@ async def _version_of(program: Program, path: str, launcher: Launcher) -> str | 
     except (Unavailable, TimeoutError) as error:
         log.warning("version_not_told", program=program.name, error=str(error))
         return None
-    match = re.search(program.version_sign, said.decode(errors="replace"))
+    match = re.search(program.version_pattern, said.decode(errors="replace"))
     return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION] if match else None

@@ -14,7 +14,7 @@ from runlane.scanner.many import ManyBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS, Tool
 from runlane.tools.adapters import ADAPTERS
-from runlane.tools.adapters.adapter import Each, Many
+from runlane.tools.adapters.adapter import PerBatch, PerJob
 from runlane.tools.connectors import Manifest, read_manifest
 
 Begin: TypeAlias = Callable[[BatchSpec, Callable[[], None]], Batch]
@@ -51,11 +51,11 @@ def carry(programs: ProgramHost, containers: ContainerHost | None, claimed: Clai
         return NotCarried(f"this host does not carry the tool {tool.name}")
 
     def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
-        match adapter.way:
-            case Each() as way:
+        match adapter.execution:
+            case PerJob() as way:
                 runner = ProgramRunner(programs, adapter, spec.mark, spec.limits.batch_output_bytes)
                 return EachBatch(runner, spec, adapter, way, ended)
-            case Many() as way:
+            case PerBatch() as way:
                 return ManyBatch(programs, spec, adapter, way, ended)
 
     return Carried(tool, programs.versions[tool.name], begin)
@@ -74,8 +74,8 @@ def _connector(containers: ContainerHost | None, claimed: Claimed) -> Carried | 
     if refusal is not None:
         return NotCarried(refusal)
     adapter = manifest.adapter()
-    way = adapter.way
-    if not isinstance(way, Each):
+    way = adapter.execution
+    if not isinstance(way, PerJob):
         raise Defect("a connector has one container for each job")
 
     def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:

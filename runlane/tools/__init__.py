@@ -1,7 +1,4 @@
-"""The tools that a job can name, and how the records of each category are read. Pure.
-
-`TOOLS` is the only list of tools, `CATEGORIES` the only list of record formats.
-"""
+"""The catalog of built-in scan tools and the record parser for each category. Nothing here does I/O."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -26,14 +23,14 @@ from runlane.tools.url_discovery import UrlRecord
 from runlane.tools.vulnerabilities import FindingRecord
 
 __all__ = [
-    "CATEGORIES",
+    "RECORD_PARSERS",
     "TOOLS",
     "Category",
-    "FansOut",
+    "FanOut",
     "MalformedRecord",
-    "Parsed",
+    "ParsedRecords",
+    "ProcessMode",
     "Record",
-    "Shape",
     "Tool",
     "Toolset",
     "parse_records",
@@ -41,14 +38,14 @@ __all__ = [
 
 Record: TypeAlias = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | FindingRecord | ScreenshotRecord
 
-SAMPLE_REASONS: Final = 5
-"""Reasons of refused records that are kept with the attempt."""
+MAX_SAMPLE_REASONS: Final = 5
+"""Maximum number of rejection reasons stored with an attempt."""
 
 
 class Toolset(StrEnum):
-    """Tools that a worker carries whole or not at all; part of the task queue's name."""
+    """A group of tools that a worker installs together. It is part of the task queue name."""
 
-    PROBE = "probe"  # our own programs
+    PROBE = "probe"  # the built-in probes
     SUBFINDER = "subfinder"
     NAABU = "naabu"
     HTTPX = "httpx"
@@ -56,59 +53,59 @@ class Toolset(StrEnum):
     KATANA = "katana"
     NMAP = "nmap"
     BROWSER = "browser"
-    CONTAINER = "container"  # connectors: tools that come as an image
+    CONTAINER = "container"  # connectors
 
 
-class Shape(StrEnum):
-    """How the jobs of a batch become child processes."""
+class ProcessMode(StrEnum):
+    """How the jobs of a batch map to child processes."""
 
-    STREAM = "stream"  # one child for the batch; jobs, cancels and outcomes are JSON Lines
-    EACH = "each"  # one child for each job, up to the tool's parallelism
-    MANY = "many"  # one child for all; dies when its last job is cancelled
+    STREAM = "stream"  # one process per batch; jobs, cancellations and outcomes are JSON Lines
+    PER_JOB = "each"  # one process per job, up to the tool's parallelism
+    PER_BATCH = "many"  # one process per batch, killed when its last job is cancelled
 
 
-class FansOut(StrEnum):
-    """What a step has one job for each of."""
+class FanOut(StrEnum):
+    """The unit of fan-out: a step creates one job for each of these."""
 
     TARGETS = "targets"
     ASSETS = "assets"
     SERVICES = "services"  # open ports of assets
-    WEB_SERVICES = "web_services"  # services that answered HTTP
+    WEB_SERVICES = "web_services"  # services that responded to HTTP
 
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """One tool: what it finds, from what, and how it is run."""
+    """A scan tool's input, output category and execution limits."""
 
     name: str
     category: Category
-    fans_out: FansOut
+    fans_out: FanOut
     timeout_s: float
-    """Limit of one job; the batch's limit follows from it and from `parallelism`."""
+    """Timeout of one job. The batch timeout is derived from this and `parallelism`."""
     parallelism: int
-    """Jobs of a batch that are worked on at once."""
+    """Maximum number of concurrent jobs in a batch."""
     toolset: Toolset = Toolset.PROBE
-    shape: Shape = Shape.STREAM
+    process_mode: ProcessMode = ProcessMode.STREAM
     max_batch: int = 25
     large_max_batch: int = 100
     heartbeat_s: float = 30.0
-    """Silence after which a host counts as frozen."""
+    """Time without a heartbeat after which the worker is considered frozen."""
     version: str = "1.0.0"
     """Recorded with each attempt."""
 
 
 @dataclass(frozen=True, slots=True)
-class Parsed:
-    """Records of one result: what could be read, and how much could not."""
+class ParsedRecords:
+    """The valid records of a result and the number of malformed ones."""
 
     records: Collection[Record]
     quarantined: int
     sample: tuple[str, ...]
-    """Up to five reasons, in order of appearance."""
+    """The first `MAX_SAMPLE_REASONS` rejection reasons."""
 
 
-def _many(name: str, category: Category, fans_out: FansOut, timeout_s: float) -> Tool:
-    """A foreign program that takes a list; large batches would make one bad member cost many."""
+def _per_batch_tool(name: str, category: Category, fans_out: FanOut, timeout_s: float) -> Tool:
+    """Describe an external program that takes a target list. Small batches limit one bad target's impact."""
     return Tool(
         name,
         category,
@@ -116,13 +113,15 @@ def _many(name: str, category: Category, fans_out: FansOut, timeout_s: float) ->
         timeout_s=timeout_s,
         parallelism=10,
         toolset=Toolset(name),
-        shape=Shape.MANY,
+        process_mode=ProcessMode.PER_BATCH,
         large_max_batch=50,
     )
 
 
-def _each(name: str, category: Category, fans_out: FansOut, toolset: Toolset, timeout_s: float) -> Tool:
-    """A foreign program with a process for each job."""
+def _per_job_tool(
+    name: str, category: Category, fans_out: FanOut, toolset: Toolset, timeout_s: float
+) -> Tool:
+    """Describe an external program that runs once per job."""
     return Tool(
         name,
         category,
@@ -130,61 +129,59 @@ def _each(name: str, category: Category, fans_out: FansOut, toolset: Toolset, ti
         timeout_s=timeout_s,
         parallelism=3,
         toolset=toolset,
-        shape=Shape.EACH,
+        process_mode=ProcessMode.PER_JOB,
         max_batch=6,
         large_max_batch=12,
     )
 
 
 _ALL: Final = (
-    Tool("dnsprobe", Category.SUBDOMAINS, FansOut.TARGETS, timeout_s=120, parallelism=5),
-    Tool("portprobe", Category.PORTS_SCANNER, FansOut.ASSETS, timeout_s=300, parallelism=25),
-    Tool("webprobe", Category.HTTP_PROBE, FansOut.SERVICES, timeout_s=60, parallelism=10),
-    Tool("webcrawl", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool("webcheck", Category.VULNERABILITIES, FansOut.WEB_SERVICES, timeout_s=120, parallelism=5),
-    Tool("noop", Category.BENCH, FansOut.TARGETS, timeout_s=25_200, parallelism=100),
-    _many("naabu", Category.PORTS_SCANNER, FansOut.ASSETS, timeout_s=300),
-    _many("httpx", Category.HTTP_PROBE, FansOut.SERVICES, timeout_s=60),
-    _many("nuclei", Category.VULNERABILITIES, FansOut.WEB_SERVICES, timeout_s=900),
-    _many("katana", Category.URL_DISCOVERY, FansOut.WEB_SERVICES, timeout_s=300),
-    _each("subfinder", Category.SUBDOMAINS, FansOut.TARGETS, Toolset.SUBFINDER, timeout_s=900),
-    _each("nmap", Category.PORTS_SCANNER, FansOut.ASSETS, Toolset.NMAP, timeout_s=300),
-    _each("screenshot", Category.SCREENSHOT, FansOut.WEB_SERVICES, Toolset.BROWSER, timeout_s=60),
+    Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=120, parallelism=5),
+    Tool("portprobe", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, parallelism=25),
+    Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
+    Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
+    Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=120, parallelism=5),
+    Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100),
+    _per_batch_tool("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300),
+    _per_batch_tool("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60),
+    _per_batch_tool("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900),
+    _per_batch_tool("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300),
+    _per_job_tool("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, Toolset.SUBFINDER, timeout_s=900),
+    _per_job_tool("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, Toolset.NMAP, timeout_s=300),
+    _per_job_tool("screenshot", Category.SCREENSHOT, FanOut.WEB_SERVICES, Toolset.BROWSER, timeout_s=60),
 )
 
 TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})
-"""Every tool by its name."""
 
 
-def _refuse_all(raw: object) -> Record:
-    raise MalformedRecord("this category has no records")
+def _reject_record(raw: object) -> Record:
+    raise MalformedRecord("This category does not accept records.")
 
 
-CATEGORIES: Final[Mapping[Category, Callable[[object], Record]]] = MappingProxyType(
+RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = MappingProxyType(
     {
-        Category.SUBDOMAINS: subdomains.parse,
-        Category.PORTS_SCANNER: ports_scanner.parse,
-        Category.HTTP_PROBE: http_probe.parse,
-        Category.URL_DISCOVERY: url_discovery.parse,
-        Category.VULNERABILITIES: vulnerabilities.parse,
-        Category.SCREENSHOT: screenshot.parse,
-        Category.BENCH: _refuse_all,
+        Category.SUBDOMAINS: subdomains.parse_subdomain_record,
+        Category.PORTS_SCANNER: ports_scanner.parse_port_record,
+        Category.HTTP_PROBE: http_probe.parse_http_record,
+        Category.URL_DISCOVERY: url_discovery.parse_url_record,
+        Category.VULNERABILITIES: vulnerabilities.parse_finding_record,
+        Category.SCREENSHOT: screenshot.parse_screenshot_record,
+        Category.BENCH: _reject_record,
     }
 )
-"""Reader of one record, for every category (total: asserted by a test)."""
 
 
-def parse_records(category: Category, raws: Iterable[object]) -> Parsed:
-    """Reads the records of a result; a malformed one is counted and left out, never an error."""
-    parse = CATEGORIES[category]
+def parse_records(category: Category, raw_records: Iterable[object]) -> ParsedRecords:
+    """Parse the records of a result, counting and skipping the malformed ones."""
+    parse = RECORD_PARSERS[category]
     records: list[Record] = []
     quarantined = 0
     sample: list[str] = []
-    for raw in raws:
+    for raw in raw_records:
         try:
             records.append(parse(raw))
         except MalformedRecord as error:
             quarantined += 1
-            if len(sample) < SAMPLE_REASONS:
+            if len(sample) < MAX_SAMPLE_REASONS:
                 sample.append(error.reason)
-    return Parsed(tuple(records), quarantined, tuple(sample))
+    return ParsedRecords(tuple(records), quarantined, tuple(sample))

@@ -1,8 +1,8 @@
-"""Which IP addresses may be contacted: the pure half of the egress policy.
+"""The egress policy's rules for which IP addresses may be contacted.
 
-The standard library's `is_global` says yes to addresses that lead inside (NAT64 and 6to4 forms of a private
-address, site-local, multicast) and its tables differ between patch releases, so the special-purpose ranges
-are written out here.
+The special-purpose ranges are listed here because the standard library's `is_global` varies between patch
+releases and accepts addresses that reach internal networks (NAT64, 6to4, site-local and multicast).
+
 Source: IANA IPv4 and IPv6 Special-Purpose Address Registries; RFC 6890, RFC 6052, RFC 3056.
 """
 
@@ -15,16 +15,16 @@ Address: TypeAlias = IPv4Address | IPv6Address
 Network: TypeAlias = IPv4Network | IPv6Network
 
 METADATA: Final[tuple[Network, ...]] = (
-    IPv4Network("169.254.0.0/16"),  # link-local, with 169.254.169.254
+    IPv4Network("169.254.0.0/16"),  # link-local, including 169.254.169.254
     IPv6Network("fd00:ec2::/32"),
     IPv6Network("fe80::/10"),  # the IPv6 form of link-local
     IPv4Network("100.100.100.200/32"),
-    IPv4Network("168.63.129.16/32"),  # looks global, is answered by the hypervisor
+    IPv4Network("168.63.129.16/32"),  # a global address that the hypervisor intercepts
     IPv6Network("fd20:ce::254/128"),
 )
-"""Where clouds hand out the host's own credentials. No allow-list opens these."""
+"""Cloud metadata endpoints, which serve the host's credentials. Allow-lists cannot permit them."""
 
-_NEVER: Final[tuple[Network, ...]] = (
+_ALWAYS_DENIED: Final[tuple[Network, ...]] = (
     *METADATA,
     IPv4Network("0.0.0.0/8"),  # "this host": Linux connects 0.0.0.0 to loopback
     IPv6Network("::/128"),
@@ -58,7 +58,7 @@ _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 
 def parse_address(text: str) -> Address | None:
-    """Address in canonical form, or None for anything else, scoped addresses (`fe80::1%eth0`) included."""
+    """Parse an IP address. Return None for invalid text and for scoped addresses such as `fe80::1%eth0`."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -69,7 +69,7 @@ def parse_address(text: str) -> Address | None:
 
 
 def unwrap(address: Address) -> Address:
-    """The IPv4 address that an IPv4-mapped, NAT64 or 6to4 address stands for; any other one unchanged."""
+    """Return the IPv4 address embedded in an IPv4-mapped, NAT64 or 6to4 address, or the address itself."""
     if isinstance(address, IPv4Address):
         return address
     if address.ipv4_mapped is not None:
@@ -80,42 +80,42 @@ def unwrap(address: Address) -> Address:
 
 
 def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:
-    """Whether a connection to `address` may be opened.
+    """Return whether `address`, after `unwrap`, may be contacted.
 
-    Global addresses always may, others only inside `allow` (CIDRs); cloud metadata, multicast and unspecified
-    addresses never. From a host that is bound to an internal network nothing but `allow` may be contacted.
-    The address that counts is the unwrapped one. Text that is no address is not allowed.
+    Global addresses and those in the CIDRs `allow` are permitted. A worker that is bound to an internal
+    network may contact only `allow`. Cloud metadata, multicast, unspecified and invalid addresses are always
+    denied.
 
     Raises:
-        ValueError: `allow` holds something that is no CIDR.
+        ValueError: `allow` contains an invalid CIDR.
     """
     parsed = parse_address(address) if isinstance(address, str) else address
     if parsed is None:
         return False
     effective = unwrap(parsed)
-    if _is_in(effective, _NEVER):
+    if _is_in(effective, _ALWAYS_DENIED):
         return False
     return (_is_global(effective) and not is_bound) or _is_in(effective, parse_networks(tuple(allow)))
 
 
 def is_network_allowed(network: Network, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:
-    """Whether every address of `network` passes `is_allowed`. Meant for small networks: it asks for each."""
+    """Return whether every address passes `is_allowed`. Takes linear time, so use it on small networks."""
     return all(is_allowed(address, allow, is_bound=is_bound) for address in network)
 
 
-def is_never_contacted(network: Network) -> bool:
-    """Whether no allow-list opens any address of a network."""
-    return any(_is_part(network, each) for each in _NEVER)
+def is_always_denied(network: Network) -> bool:
+    """Return whether the whole network is denied regardless of allow-lists."""
+    return any(is_subnet(network, forbidden) for forbidden in _ALWAYS_DENIED)
 
 
 @lru_cache(maxsize=4096)
-def is_inside_only(text: str, allow: tuple[str, ...]) -> bool:
-    """Whether an address or network may be contacted from inside only: it is not global, and in `allow`.
+def is_internal_only(text: str, allow: tuple[str, ...]) -> bool:
+    """Return whether an address or network is not global and is permitted only by `allow`.
 
-    A name never is: where it leads is known when it is resolved, and then the policy of the host decides.
+    Returns False for domain names, which the worker checks after resolving them.
 
     Raises:
-        ValueError: `allow` holds something that is no CIDR.
+        ValueError: `allow` contains an invalid CIDR.
     """
     address = parse_address(text)
     if address is not None:
@@ -124,26 +124,21 @@ def is_inside_only(text: str, allow: tuple[str, ...]) -> bool:
         network = ip_network(text, strict=False)
     except ValueError:
         return False
-    return any(overlap(network, each) for each in parse_networks(allow)) and not is_network_allowed(network)
+    return any(overlap(network, cidr) for cidr in parse_networks(allow)) and not is_network_allowed(network)
 
 
-def overlap(one: Network, other: Network) -> bool:
-    """Whether two networks have an address in common."""
-    # addresses of two versions have no order
-    return one.version == other.version and one.overlaps(other)
+def overlap(network: Network, other: Network) -> bool:
+    # IPv4 and IPv6 addresses cannot be compared.
+    return network.version == other.version and network.overlaps(other)
 
 
-def _is_part(one: Network, other: Network) -> bool:
-    return overlap(one, other) and one.prefixlen >= other.prefixlen
+def is_subnet(network: Network, other: Network) -> bool:
+    return overlap(network, other) and network.prefixlen >= other.prefixlen
 
 
 @lru_cache(maxsize=256)
 def parse_networks(texts: tuple[str, ...]) -> tuple[Network, ...]:
-    """CIDRs as networks; host bits are dropped.
-
-    Raises:
-        ValueError: one of them is no CIDR.
-    """
+    """Parse CIDRs, ignoring host bits. Raises `ValueError` for an invalid one."""
     return tuple(ip_network(text, strict=False) for text in texts)
 
 

@@ -1,4 +1,4 @@
-"""CIDRs of an internal network, as typed by a person."""
+"""Validation of the CIDRs that a user assigns to an internal network."""
 
 from collections.abc import Sequence
 from ipaddress import ip_network
@@ -6,46 +6,46 @@ from itertools import combinations
 from typing import Final
 
 from runlane.core.errors import Invalid
-from runlane.tools.addresses import Network, is_never_contacted, overlap, parse_address, unwrap
+from runlane.tools.addresses import Network, is_always_denied, overlap, parse_address, unwrap
 
 MAX_CIDRS: Final = 32
-"""Of a network."""
 
-_SHORTEST: Final = {4: 8, 6: 7}
-"""Prefix lengths: what is shorter is no network of anybody's, but half of the internet."""
+_MIN_PREFIX_LENGTH: Final = {4: 8, 6: 7}
+"""By IP version. A shorter prefix covers a large part of the internet rather than a private network."""
 
 
 def parse_cidrs(texts: Sequence[str]) -> list[str]:
-    """CIDRs in their one spelling, sorted. Those of two networks may overlap: they are different places.
+    """Return one network's CIDRs, normalized and sorted. Different networks may use the same addresses.
 
     Raises:
-        Invalid: `network.cidr`, one is no network with its prefix length, is too large, or is never
-            contacted; `network.overlap`, two of them have addresses in common; `network.cidrs`, there are
-            none or too many.
+        Invalid: `network.cidr` for a malformed, oversized or forbidden CIDR, `network.overlap` if two
+            overlap, or `network.cidrs` if there are none or too many.
     """
     if not 1 <= len(texts) <= MAX_CIDRS:
-        raise _invalid("cidrs", f"a network has 1 to {MAX_CIDRS} CIDRs")
-    found = [_parse(text) for text in texts]
-    for one, other in combinations(found, 2):
+        raise _invalid("cidrs", f"Specify 1 to {MAX_CIDRS} CIDRs, not {len(texts)}.")
+    networks = [_parse(text) for text in texts]
+    for one, other in combinations(networks, 2):
         if overlap(one, other):
-            raise _invalid("overlap", f"{one} and {other} have addresses in common")
-    return [str(each) for each in sorted(found, key=lambda each: (each.version, int(each.network_address)))]
+            raise _invalid("overlap", f"CIDRs {one} and {other} overlap. Remove one of them.")
+    return [str(net) for net in sorted(networks, key=lambda net: (net.version, int(net.network_address)))]
 
 
 def _parse(text: str) -> Network:
     address, _, prefix = text.partition("/")
     if parse_address(address) is None or not (prefix.isascii() and prefix.isdigit()):
-        raise _invalid("cidr", f"{text[:100]} is no network with a prefix length, such as 10.0.0.0/24")
+        raise _invalid("cidr", f"{text[:100]!r} is not a CIDR. Use the form 10.0.0.0/24.")
     try:
         network = ip_network(text)
     except ValueError as error:
-        raise _invalid("cidr", f"{text[:100]} is not the address of a network of that length") from error
+        raise _invalid("cidr", f"{text[:100]!r} has host bits set or an invalid prefix length.") from error
     if unwrap(network.network_address) != network.network_address:
-        raise _invalid("cidr", f"{network} stands for an IPv4 network: say that one")
-    if network.prefixlen < _SHORTEST[network.version]:
-        raise _invalid("cidr", f"{network} is too large: at least /{_SHORTEST[network.version]}")
-    if is_never_contacted(network):
-        raise _invalid("cidr", f"{network} is never contacted, whatever allows it")
+        raise _invalid("cidr", f"{network} embeds an IPv4 network. Specify the IPv4 CIDR instead.")
+    if network.prefixlen < _MIN_PREFIX_LENGTH[network.version]:
+        raise _invalid(
+            "cidr", f"{network} is too large. Use /{_MIN_PREFIX_LENGTH[network.version]} or longer."
+        )
+    if is_always_denied(network):
+        raise _invalid("cidr", f"{network} is a reserved range that can never be scanned.")
     return network
 
 

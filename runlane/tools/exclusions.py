@@ -1,7 +1,7 @@
-"""What is never scanned: how an exclusion is written, and whether it covers a name, an address or a port.
+"""Parsing and matching of scan exclusions.
 
-The database asks the same in SQL before a job is given out (`runlane.registry.policies.exclusions`); the probes ask it
-here, of everything that they resolve and connect to. A test holds the two to one answer.
+Probes use this module for every name they resolve and address they contact. Before dispatch,
+`runlane.registry.policies.exclusions` applies the same rules in SQL; a test checks that the two agree.
 """
 
 from collections.abc import Sequence
@@ -12,8 +12,8 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from runlane.core.errors import Invalid
-from runlane.tools.addresses import Address, Network, parse_address, unwrap
-from runlane.tools.hosts import MalformedHost, is_under, normalise_name
+from runlane.tools.addresses import Address, Network, is_subnet, parse_address, unwrap
+from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 from runlane.tools.portlists import MAX_PORT
 
 _WRAPPERS: Final = (
@@ -24,9 +24,9 @@ _WRAPPERS: Final = (
 
 
 class ExclusionKind(StrEnum):
-    """What an exclusion's value is."""
+    """The type of an exclusion's value."""
 
-    DOMAIN = "domain"  # a name and all below it
+    DOMAIN = "domain"  # a name and its subdomains
     HOST = "host"  # one name
     NETWORK = "network"
     PORT = "port"
@@ -34,23 +34,23 @@ class ExclusionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Exclusion:
-    """An exclusion in its one spelling: two texts that mean the same give equal exclusions."""
+    """A normalized exclusion. Equivalent inputs compare equal."""
 
     kind: ExclusionKind
     value: str
 
     @property
     def text(self) -> str:
-        """How it stands in the option `deny`: `.example.com`, `www.example.com`, `192.0.2.0/24`, `:22`."""
+        """The form used in the `deny` option: `.example.com`, `www.example.com`, `192.0.2.0/24` or `:22`."""
         prefix = {ExclusionKind.DOMAIN: ".", ExclusionKind.PORT: ":"}.get(self.kind, "")
         return prefix + self.value
 
 
 def parse_exclusion(kind: ExclusionKind, text: str) -> Exclusion:
-    """Reads an exclusion as typed by a person. A host that is an address is a network of one.
+    """Parse a user's exclusion. A host given as an IP address becomes a single-address network.
 
     Raises:
-        Invalid: `exclusion.domain`, `exclusion.host`, `exclusion.network`, `exclusion.port`.
+        Invalid: `exclusion.domain`, `exclusion.host`, `exclusion.network` or `exclusion.port`.
     """
     match kind:
         case ExclusionKind.DOMAIN:
@@ -64,12 +64,12 @@ def parse_exclusion(kind: ExclusionKind, text: str) -> Exclusion:
         case ExclusionKind.PORT:
             if text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= MAX_PORT:
                 return Exclusion(kind, str(int(text)))
-            raise _invalid(kind, f"a port is a number from 1 to {MAX_PORT}")
+            raise _invalid(kind, f"{text[:100]!r} is not a port. Use a number from 1 to {MAX_PORT}.")
 
 
 @dataclass(frozen=True, slots=True)
-class Denied:
-    """The exclusions that count for a job, ready to be asked."""
+class DenyList:
+    """The parsed exclusions that apply to a job."""
 
     domains: frozenset[str] = frozenset()
     hosts: frozenset[str] = frozenset()
@@ -77,62 +77,54 @@ class Denied:
     ports: frozenset[int] = frozenset()
 
     def has_name(self, name: str) -> bool:
-        """Whether a normalised name is excluded."""
+        """Return whether a normalized name is excluded."""
         return name in self.hosts or any(is_under(name, zone) for zone in self.domains)
 
     def has_address(self, address: Address) -> bool:
-        """Whether an address is excluded, as it is written or as what it stands for."""
+        """Return whether an address, or the IPv4 address embedded in it, is excluded."""
         return any(address in network or unwrap(address) in network for network in self.networks)
 
-    def has_place(self, place: str) -> bool:
-        """Whether a name, an address or a whole network in its one spelling is excluded."""
-        address = parse_address(place)
+    def covers(self, target: str) -> bool:
+        """Return whether a normalized name, an address or a whole network is excluded."""
+        address = parse_address(target)
         if address is not None:
             return self.has_address(address)
-        if "/" in place:
-            return any(_is_part(ip_network(place), network) for network in self.networks)
-        return self.has_name(place)
+        if "/" in target:
+            return any(is_subnet(ip_network(target), network) for network in self.networks)
+        return self.has_name(target)
 
 
 @lru_cache(maxsize=256)
-def parse_denied(texts: tuple[str, ...]) -> Denied:
-    """Reads the option `deny`.
-
-    Raises:
-        ValueError: one of them is no exclusion.
-    """
+def parse_denied(texts: tuple[str, ...]) -> DenyList:
+    """Parse the `deny` option. Raises `ValueError` for an invalid entry."""
     domains, hosts, networks, ports = set(), set(), [], set()
     for text in texts:
-        if "/" in text:  # first: IPv6 may begin like a port
+        if "/" in text:  # Checked first, because an IPv6 network can also start with a colon.
             networks.append(_unwrap_network(ip_network(text, strict=False)))
         elif text.startswith(":"):
             ports.add(int(parse_exclusion(ExclusionKind.PORT, text[1:]).value))
         elif text.startswith("."):
-            domains.add(normalise_name(text[1:], underscores=True))
+            domains.add(normalize_name(text[1:], underscores=True))
         else:
-            hosts.add(normalise_name(text, underscores=True))
-    return Denied(frozenset(domains), frozenset(hosts), tuple(networks), frozenset(ports))
+            hosts.add(normalize_name(text, underscores=True))
+    return DenyList(frozenset(domains), frozenset(hosts), tuple(networks), frozenset(ports))
 
 
 def read_denied(value: object) -> Sequence[str]:
-    """The option `deny` as it came, which is a list of exclusions or null.
-
-    Raises:
-        ValueError: it is something else.
-    """
+    """Return the raw `deny` option. Raises `ValueError` unless it is null or a list of exclusions."""
     if value is None:
         return ()
     if not isinstance(value, list) or not all(isinstance(text, str) for text in value):
-        raise ValueError("list of exclusions expected")
+        raise ValueError("Use a list of exclusions")
     parse_denied(tuple(value))
     return value
 
 
 def _parse_name(kind: ExclusionKind, text: str) -> str:
     if parse_address(text) is not None:
-        raise _invalid(kind, "an address is excluded as a network")
+        raise _invalid(kind, f"{text} is an IP address. Exclude it as a network instead.")
     try:
-        return normalise_name(text, underscores=True)
+        return normalize_name(text, underscores=True)
     except MalformedHost as error:
         raise _invalid(kind, str(error)) from error
 
@@ -141,14 +133,15 @@ def _parse_network(text: str) -> Exclusion:
     try:
         network = ip_network(text)
     except ValueError as error:
-        raise _invalid(ExclusionKind.NETWORK, "a network without host bits, such as 192.0.2.0/24") from error
+        detail = f"{text[:100]!r} is not a network. Use a CIDR without host bits, such as 192.0.2.0/24."
+        raise _invalid(ExclusionKind.NETWORK, detail) from error
     if isinstance(network, IPv6Network) and network.network_address.scope_id is not None:
-        raise _invalid(ExclusionKind.NETWORK, "a network has no zone")
+        raise _invalid(ExclusionKind.NETWORK, f"Remove the zone ID from network {text[:100]!r}.")
     return Exclusion(ExclusionKind.NETWORK, str(_unwrap_network(network)))
 
 
 def _unwrap_network(network: Network) -> Network:
-    """The IPv4 network that a network of IPv4-mapped, NAT64 or 6to4 addresses stands for."""
+    """Return the IPv4 network embedded in an IPv4-mapped, NAT64 or 6to4 network, or the network itself."""
     if isinstance(network, IPv4Network):
         return network
     for wrapper, offset in _WRAPPERS:
@@ -156,12 +149,6 @@ def _unwrap_network(network: Network) -> Network:
             bits = (int(network.network_address) >> (96 - offset)) & 0xFFFF_FFFF
             return IPv4Network((IPv4Address(bits), min(32, network.prefixlen - offset)))
     return network
-
-
-def _is_part(one: Network, other: Network) -> bool:
-    if isinstance(one, IPv4Network):
-        return isinstance(other, IPv4Network) and one.subnet_of(other)
-    return isinstance(other, IPv6Network) and one.subnet_of(other)
 
 
 def _invalid(kind: ExclusionKind, detail: str) -> Invalid:

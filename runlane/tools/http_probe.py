@@ -1,8 +1,3 @@
-"""Answers of web services, one record for each service.
-
-Sample: `{"url": "https://a.example.com/", "status": 200, "title": "Home", "tls": {"version": "TLSv1.3"}, …}`
-"""
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,15 +5,10 @@ from typing import Final
 
 from runlane.tools.records import Fields, MalformedRecord, digest
 
-_MAX_HEADERS: Final = 100
-_MAX_HEADER_NAME: Final = 200
-_MAX_HEADER_VALUE: Final = 4_000
-_MAX_LENGTH: Final = 2**63 - 1
-
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """One answer on the way: the URL that was asked and the 3xx status it gave."""
+    """One redirect hop: the requested URL and its 3xx status."""
 
     url: str
     status: int
@@ -26,7 +16,7 @@ class Redirect:
 
 @dataclass(frozen=True, slots=True)
 class Technology:
-    """Software that the answer gives away."""
+    """Software identified from a response."""
 
     name: str
     version: str | None
@@ -34,7 +24,7 @@ class Technology:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """TLS session and leaf certificate as presented; nothing of it is trusted, any field may be missing."""
+    """The TLS session and the unverified leaf certificate. Any field may be missing."""
 
     version: str | None
     cipher: str | None
@@ -47,12 +37,12 @@ class Certificate:
     sha256: bytes | None
     self_signed: bool
     expired: bool
-    """As seen by the probe at that time."""
+    """At the time of the scan."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpRecord:
-    """The answer of one web service to `GET /`. Natural key: `key`, the hash of `url`."""
+    """A web service's response to `GET /`. The natural key is `key`, the hash of `url`."""
 
     key: bytes
     url: str
@@ -61,13 +51,13 @@ class HttpRecord:
     port: int
     path: str
     status: int
-    """Of the service itself: a 3xx stays a 3xx, what it led to is `final_url`."""
+    """The status before following redirects, which end at `final_url`."""
     title: str | None
     server: str | None
     content_type: str | None
     content_length: int | None
     headers: Mapping[str, str]
-    """Names in lower case; values of a repeated name joined by the probe."""
+    """Names are lower-case; the probe joins repeated headers."""
     redirects: tuple[Redirect, ...]
     final_url: str | None
     technologies: tuple[Technology, ...]
@@ -77,13 +67,9 @@ class HttpRecord:
     response_ms: int | None
 
 
-def parse(raw: object) -> HttpRecord:
-    """Reads one record; scheme, host, port and path are those of the URL, whatever the record claims.
-
-    Raises:
-        MalformedRecord: see there.
-    """
-    fields = Fields.of(raw)
+def parse_http_record(raw: object) -> HttpRecord:
+    """Parse an HTTP record. Scheme, host, port and path are always derived from its URL."""
+    fields = Fields.from_raw(raw)
     url = fields.url("url")
     return HttpRecord(
         key=digest(str(url)),
@@ -96,7 +82,7 @@ def parse(raw: object) -> HttpRecord:
         title=fields.excerpt("title", 500),
         server=fields.excerpt("server", 200),
         content_type=fields.excerpt("content_type", 200),
-        content_length=fields.integer_or_none("content_length", 0, _MAX_LENGTH),
+        content_length=fields.integer_or_none("content_length", 0, 2**63 - 1),
         headers=_parse_headers(fields.child("headers")),
         redirects=tuple(_parse_redirect(item) for item in fields.objects("redirects", 10)),
         final_url=fields.excerpt("final_url", 4_096),
@@ -114,7 +100,7 @@ def _parse_headers(fields: Fields | None) -> Mapping[str, str]:
     headers: dict[str, str] = {}
     for name, value in list(fields.values.items())[:_MAX_HEADERS]:
         if not isinstance(value, str):
-            raise MalformedRecord("headers: object of texts expected")
+            raise MalformedRecord("Field 'headers' must be an object of strings.")
         headers[name.lower()[:_MAX_HEADER_NAME]] = value[:_MAX_HEADER_VALUE]
     return headers
 

@@ -1,50 +1,38 @@
-"""Open ports.
-
-Sample: `{"port": 22, "protocol": "tcp", "address": "192.0.2.7", "banner": "SSH-2.0-x", "tls": false}`
-"""
-
 from dataclasses import dataclass
 from typing import Final
 
+from runlane.tools.portlists import PROTOCOLS
 from runlane.tools.records import Fields, MalformedRecord
-
-_MAX_BANNER: Final = 1_024
-_PROTOCOLS: Final = frozenset({"tcp", "udp"})
 
 
 @dataclass(frozen=True, slots=True)
 class PortRecord:
-    """One open port of a job's asset. Natural key: `port` and `protocol` within the asset."""
+    """An open port. The natural key is `port` and `protocol` within the asset."""
 
     port: int
     protocol: str
     address: str
-    """Where the connection went, in canonical text."""
+    """The normalized IP address that was scanned."""
     banner: str | None
-    """What the service said first, unasked; at most 1,024 characters."""
+    """The text that the service sent on connect."""
     tls: bool | None
-    """Whether it completed a TLS handshake; None if not tried."""
+    """Whether a TLS handshake succeeded, or None if none was attempted."""
 
 
-def parse(raw: object) -> PortRecord:
-    """Reads one record.
-
-    Raises:
-        MalformedRecord: see there.
-    """
-    fields = Fields.of(raw)
+def parse_port_record(raw: object) -> PortRecord:
+    fields = Fields.from_raw(raw)
     address = fields.host("address")
     if not _is_address(address):
-        raise MalformedRecord("address: IP address expected")
+        raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
     return PortRecord(
         port=fields.integer("port", 1, 65_535),
-        protocol=fields.one_of("protocol", _PROTOCOLS),
+        protocol=fields.one_of("protocol", PROTOCOLS),
         address=address,
-        banner=fields.excerpt("banner", _MAX_BANNER),
+        banner=fields.excerpt("banner", 1_024),
         tls=fields.flag("tls"),
     )
 
 
 def _is_address(host: str) -> bool:
-    # a normalised name never ends in a number, so only an address does or holds a colon
+    # A normalized name never contains a colon or ends in a number.
     return ":" in host or host.rpartition(".")[2].isdigit()

@@ -1,4 +1,4 @@
-"""Keys of third parties that a tool asks: references in options, texts on the host that asks. Pure."""
+"""API keys for third-party data providers. Definitions hold secret references; workers receive the values."""
 
 import json
 import re
@@ -9,11 +9,11 @@ from runlane.core.secret_refs import is_reference
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10
-"""Of one provider; the tool takes one of them."""
+"""Per provider. The tool picks one."""
 
 _PROVIDER: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,1000}")
-"""One word: what reads the file puts variables of the environment in place of words that look like them."""
+"""Excludes whitespace, because subfinder expands words that resemble environment variables."""
 
 
 def validate_provider_keys(value: object) -> None:
@@ -23,25 +23,25 @@ def validate_provider_keys(value: object) -> None:
     for provider, keys in value.items():
         if not isinstance(provider, str) or not _PROVIDER.fullmatch(provider):
             raise ValueError("Use only lower-case letters, digits and _.- in provider names")
-        if not 1 <= len(_listed(keys)) <= MAX_KEYS or not all(map(_is_key, _listed(keys))):
+        if not 1 <= len(_as_list(keys)) <= MAX_KEYS or not all(map(_is_key, _as_list(keys))):
             raise ValueError(f"Give provider {provider!r} 1 to {MAX_KEYS} keys without whitespace")
 
 
-def has_written_out(value: object) -> bool:
-    """Whether a key stands in the option itself, where everybody reads it."""
-    lists = [_listed(keys) for keys in value.values()] if isinstance(value, Mapping) else []
+def has_literal_key(value: object) -> bool:
+    """Return whether the option contains a literal key instead of a secret reference."""
+    lists = [_as_list(keys) for keys in value.values()] if isinstance(value, Mapping) else []
     return any(isinstance(key, str) for keys in lists for key in keys)
 
 
 def provider_file(value: object) -> bytes:
-    """The file of keys that subfinder reads, one line of JSON, which is YAML; empty if there are none."""
+    """Return subfinder's provider configuration as JSON, which is valid YAML. Empty if there are no keys."""
     if not isinstance(value, Mapping):
         return b""
-    keys = {str(provider): _listed(each) for provider, each in value.items()}
+    keys = {str(provider): _as_list(entry) for provider, entry in value.items()}
     return json.dumps(keys, separators=(",", ":")).encode()
 
 
-def _listed(keys: object) -> list[object]:
+def _as_list(keys: object) -> list[object]:
     return list(keys) if isinstance(keys, list) else [keys]
 
 

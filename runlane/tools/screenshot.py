@@ -1,5 +1,3 @@
-"""Screenshots of web services. Sample: `{"url": "https://a.example.com/", "png": "iVBORw0…"}` (base64)."""
-
 import base64
 import binascii
 import hashlib
@@ -10,19 +8,10 @@ from typing import Final
 
 from runlane.tools.records import Fields, MalformedRecord
 
-MAX_PNG_BYTES: Final = 4 * 1024 * 1024
-"""A larger screenshot is refused; one of 1280 by 800 pixels rarely has a quarter of that."""
-
-MAX_SIDE: Final = 16_384
-"""Pixels of width or height: what shows screenshots must not be asked for gigabytes by their header."""
-
-_SIGNATURE: Final = b"\x89PNG\r\n\x1a\n"
-_HEADER: Final = struct.Struct(">I4sII")
-
 
 @dataclass(frozen=True, slots=True)
 class ScreenshotRecord:
-    """The screenshot of one web service. One for each job; the screenshot itself is kept as an object."""
+    """A screenshot of a web service. Each job has at most one, and the image goes to object storage."""
 
     url: str
     host: str
@@ -33,34 +22,30 @@ class ScreenshotRecord:
     height: int
 
 
-def parse(raw: object) -> ScreenshotRecord:
-    """Reads one record. The screenshot is looked at as far as its header.
-
-    Raises:
-        MalformedRecord: see there.
-    """
+def parse_screenshot_record(raw: object) -> ScreenshotRecord:
+    """Parse a record with a base64 `png` field. Only the image's header is validated."""
     if not isinstance(raw, Mapping):
-        raise MalformedRecord("a record is an object")
+        raise MalformedRecord("A record must be a JSON object.")
     png = _read_png(raw.get("png"))
-    width, height = _size_of(png)
-    url = Fields.of({name: value for name, value in raw.items() if name != "png"}).url("url")
+    width, height = _read_png_size(png)
+    url = Fields.from_raw({name: value for name, value in raw.items() if name != "png"}).url("url")
     return ScreenshotRecord(str(url), url.host, url.port, png, hashlib.sha256(png).digest(), width, height)
 
 
 def _read_png(value: object) -> bytes:
     if not isinstance(value, str) or not value or len(value) > MAX_PNG_BYTES * 4 // 3 + 4:
-        raise MalformedRecord(f"png: base64 of at most {MAX_PNG_BYTES} bytes expected")
+        raise MalformedRecord(f"Field 'png' must be base64 of at most {MAX_PNG_BYTES} bytes.")
     try:
         return base64.b64decode(value, validate=True)
-    except (binascii.Error, ValueError) as error:
-        raise MalformedRecord("png: base64 expected") from error
+    except ValueError as error:
+        raise MalformedRecord("Field 'png' is not valid base64.") from error
 
 
-def _size_of(png: bytes) -> tuple[int, int]:
-    head = png[len(_SIGNATURE) : len(_SIGNATURE) + _HEADER.size]
-    if not png.startswith(_SIGNATURE) or len(head) < _HEADER.size:
-        raise MalformedRecord("png: not a PNG")
-    length, kind, width, height = _HEADER.unpack(head)
-    if (length, kind) != (13, b"IHDR") or not (0 < width <= MAX_SIDE and 0 < height <= MAX_SIDE):
-        raise MalformedRecord("png: its header cannot be read")
+def _read_png_size(png: bytes) -> tuple[int, int]:
+    head = png[len(_PNG_SIGNATURE) : len(_PNG_SIGNATURE) + _PNG_HEADER.size]
+    if not png.startswith(_PNG_SIGNATURE) or len(head) < _PNG_HEADER.size:
+        raise MalformedRecord("Field 'png' is not a PNG image.")
+    length, kind, width, height = _PNG_HEADER.unpack(head)
+    if (length, kind) != (13, b"IHDR") or not (0 < width <= MAX_PNG_SIDE and 0 < height <= MAX_PNG_SIDE):
+        raise MalformedRecord("Field 'png' has an invalid header or dimensions.")
     return width, height

@@ -1,41 +1,36 @@
-"""Lines and records of one job, picked from the staged result of a whole batch. Pure."""
+"""Splitting of a batch's staged result into lines and record chunks without parsing its JSON."""
 
 import re
 from collections.abc import Iterator
 from typing import Final
 
-PORTION: Final = 1_000
-"""Records that are read at a time."""
+RECORDS_PER_CHUNK: Final = 1_000
 
 _TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]', re.DOTALL)
 _OPENING: Final = b"[{"
 _CLOSING: Final = b"]}"
-_BLANKS: Final = b" \t\r"
+_WHITESPACE: Final = b" \t\r"
 
 
 class TooManyBytes(ValueError):
-    """The lines of one job are more than anybody wants."""
+    """The lines of one job exceed the size limit."""
 
 
-def own_lines(body: bytes, begins: bytes, most_bytes: int) -> bytes:
-    """The lines of a body that begin so, each with its newline; they are copied, the others are not.
-
-    Raises:
-        TooManyBytes: they have more than `most_bytes`.
-    """
-    kept: list[bytes] = []
+def filter_lines(body: bytes, prefix: bytes, max_bytes: int) -> bytes:
+    """Copy the lines that start with `prefix`. Raises `TooManyBytes` if they exceed `max_bytes`."""
+    matching: list[bytes] = []
     size = 0
-    for start, end in lines(body):
-        if body.startswith(begins, start):
+    for start, end in line_spans(body):
+        if body.startswith(prefix, start):
             size += end - start
-            if size > most_bytes:
-                raise TooManyBytes(f"more than {most_bytes} bytes of one job")
-            kept.append(body[start:end])
-    return b"".join(kept)
+            if size > max_bytes:
+                raise TooManyBytes(f"The job's result exceeds {max_bytes} bytes.")
+            matching.append(body[start:end])
+    return b"".join(matching)
 
 
-def lines(body: bytes) -> Iterator[tuple[int, int]]:
-    """Where each line begins, and where it ends with its newline; nothing is copied."""
+def line_spans(body: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and end offset of each line, including its newline."""
     start = 0
     while start < len(body):
         end = body.find(b"\n", start) + 1 or len(body)
@@ -43,14 +38,13 @@ def lines(body: bytes) -> Iterator[tuple[int, int]]:
         start = end
 
 
-def portions(body: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Cuts a list of records, without its brackets, into lists of so many: where each begins and ends.
+def chunk_spans(body: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and end offset of each chunk of records in a JSON array, given without its brackets.
 
-    Only finds where one may cut: what lies in between need not be JSON, and whoever reads it will see. Takes
-    flat memory, whatever the list has.
+    Uses constant memory. It only finds boundaries, so the caller must still validate each chunk.
 
     Raises:
-        ValueError: two records have no comma between them.
+        ValueError: A comma is missing between two chunks.
     """
     depth = count = 0
     begin = start
@@ -61,16 +55,16 @@ def portions(body: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
         elif character in _CLOSING:
             depth -= 1
             count += depth == 0
-            if count == PORTION:
+            if count == RECORDS_PER_CHUNK:
                 yield begin, token.end()
-                begin, count = _behind_comma(body, token.end(), end), 0
+                begin, count = _skip_comma(body, token.end(), end), 0
     if begin < end:
         yield begin, end
 
 
-def _behind_comma(body: bytes, position: int, end: int) -> int:
-    while position < end and body[position] in _BLANKS:
+def _skip_comma(body: bytes, position: int, end: int) -> int:
+    while position < end and body[position] in _WHITESPACE:
         position += 1
     if position < end and body[position] != ord(","):
-        raise ValueError("records without a comma between them")
+        raise ValueError(f"Expected a comma between records at offset {position}.")
     return min(position + 1, end)

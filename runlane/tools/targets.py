@@ -1,7 +1,7 @@
-"""The grammar of what a person may ask to have scanned.
+"""Validation of scan targets.
 
-Strict on purpose: a target ends up in tool arguments, DNS questions and URLs, so whatever is not plainly a
-domain, an address or a small network is refused with a reason.
+Targets end up in tool arguments, DNS queries and URLs, so only plain domains, IP addresses and small networks
+are accepted.
 """
 
 import re
@@ -13,17 +13,17 @@ from typing import Final
 
 from runlane.core.errors import Invalid
 from runlane.tools.addresses import Network, is_allowed, is_network_allowed, parse_address
-from runlane.tools.hosts import MAX_NAME, MalformedHost, normalise_host, normalise_name
+from runlane.tools.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, normalize_name
 
 MAX_NETWORK_ADDRESSES: Final = 1024
-"""Addresses of the largest CIDR accepted as one target."""
+"""The size of the largest CIDR accepted as one target."""
 
 _FORBIDDEN: Final = re.compile(r"[\x00-\x20\x7f-\xa0\u2028\u2029\ud800-\udfff]|\s")
 _URL_SYNTAX: Final = re.compile(r"://|[@\[\]?#%\\]")
 
 
 class TargetKind(StrEnum):
-    """What a target's value is."""
+    """The type of a target's value."""
 
     DOMAIN = "domain"
     IP = "ip"
@@ -32,91 +32,90 @@ class TargetKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A target in its one spelling: two texts that mean the same give equal targets."""
+    """A normalized target. Equivalent inputs compare equal."""
 
     kind: TargetKind
     value: str
 
 
 def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: bool = False) -> Target:
-    """Reads a target as typed by a person.
+    """Parse and normalize a user's target.
 
-    `allowed_networks` are the CIDRs beyond global addresses that the workspace may scan; of a target that is
-    bound to an internal network, the CIDRs of that one, and then no other address may be a target. A name may
-    be one anywhere: where it leads is seen when it is resolved there.
+    `allowed_networks` are the non-global CIDRs that the workspace may scan. If the target is bound to an
+    internal network, they are that network's CIDRs and no other address is accepted. Domains are checked
+    later, when a worker resolves them.
 
     Raises:
-        Invalid: not a domain, address or network (`target.empty`, `target.too_long`, `target.option`,
-            `target.characters`, `target.url`, `target.domain`, `target.network`, `target.network_too_large`)
-            or outside the networks that may be scanned (`target.address_refused`).
+        Invalid: `target.address_refused` if the address may not be scanned, or another `target.*` code if the
+            text is malformed.
     """
     _refuse_unsafe_text(text)
     if "/" in text:
         network = _parse_network(text)
         if not is_network_allowed(network, allowed_networks, is_bound=is_bound):
             raise _refused(str(network), is_bound=is_bound)
-        return _target_of(network)
+        return _network_target(network)
     if parse_address(text) is not None:
-        address = normalise_host(text)
+        address = normalize_host(text)
         if not is_allowed(address, allowed_networks, is_bound=is_bound):
             raise _refused(address, is_bound=is_bound)
         return Target(TargetKind.IP, address)
     if ":" in text:
-        raise _invalid("url", "a target has no scheme and no port")
+        raise _invalid("url", f"Remove the scheme or port from target {text!r}.")
     return Target(TargetKind.DOMAIN, _parse_domain(text))
 
 
 def _refuse_unsafe_text(text: str) -> None:
     if not text:
-        raise _invalid("empty", "a target is a domain, an address or a network")
-    if len(text) > MAX_NAME:
-        raise _invalid("too_long", f"a target has at most {MAX_NAME} characters")
+        raise _invalid("empty", "The target is empty. Specify a domain, an IP address or a CIDR.")
+    if len(text) > MAX_NAME_LENGTH:
+        raise _invalid("too_long", f"The target has {len(text)} characters; the limit is {MAX_NAME_LENGTH}.")
     if text.startswith("-"):
-        raise _invalid("option", "a target does not begin with a hyphen: a tool would read it as an option")
+        raise _invalid("option", "A target must not start with a hyphen, which tools read as an option.")
     if _FORBIDDEN.search(text):
-        raise _invalid("characters", "a target holds no spaces and no control characters")
+        raise _invalid("characters", "A target must not contain whitespace or control characters.")
     if _URL_SYNTAX.search(text):
-        raise _invalid("url", "a target is not a URL: give the host alone")
+        raise _invalid("url", "A target must not be a URL. Specify only the host, such as example.com.")
 
 
 def _parse_domain(text: str) -> str:
     try:
-        name = normalise_name(text)
+        name = normalize_name(text)
     except MalformedHost as error:
-        raise _invalid("domain", str(error)) from error
+        raise _invalid("domain", f"Target {text!r} is invalid. {error}") from error
     if "." not in name:
-        raise _invalid("domain", "a domain has at least two labels")
+        raise _invalid("domain", f"Domain {name!r} needs at least two labels, as in example.com.")
     return name
 
 
 def _parse_network(text: str) -> Network:
     address, _, prefix = text.partition("/")
     if parse_address(address) is None:
-        raise _invalid("url", "a target has no path: give the host alone, or a network such as 192.0.2.0/28")
+        raise _invalid("url", "A target must not have a path. Specify a host or a CIDR such as 192.0.2.0/28.")
     if not prefix.isascii() or not prefix.isdigit():
-        raise _invalid("network", "a network is written with a prefix length, such as 192.0.2.0/28")
+        raise _invalid("network", f"Network {text!r} needs a numeric prefix length, as in 192.0.2.0/28.")
     try:
         network = ip_network(text, strict=False)
     except ValueError as error:
-        raise _invalid("network", "not a network") from error
+        raise _invalid("network", f"Network {text!r} has an invalid prefix length.") from error
     if str(network.network_address) != str(parse_address(address)):
-        raise _invalid("network", f"the address has host bits set; the network is {network}")
+        raise _invalid("network", f"Network {text!r} has host bits set. Use {network}.")
     if network.num_addresses > MAX_NETWORK_ADDRESSES:
-        raise _invalid("network_too_large", f"a network has at most {MAX_NETWORK_ADDRESSES} addresses")
+        detail = f"Network {network} has more than {MAX_NETWORK_ADDRESSES} addresses. Split it up."
+        raise _invalid("network_too_large", detail)
     return network
 
 
-def _target_of(network: Network) -> Target:
+def _network_target(network: Network) -> Target:
     if network.num_addresses == 1:
-        return Target(TargetKind.IP, normalise_host(str(network.network_address)))
+        return Target(TargetKind.IP, normalize_host(str(network.network_address)))
     return Target(TargetKind.CIDR, str(network))
 
 
 def _refused(value: str, *, is_bound: bool) -> Invalid:
-    where = "in that network"
-    if not is_bound:
-        where = "a public address and not in a network that this workspace may scan"
-    return _invalid("address_refused", f"{value} is not {where}")
+    if is_bound:
+        return _invalid("address_refused", f"{value} is outside the internal network's CIDRs.")
+    return _invalid("address_refused", f"{value} is neither public nor in the workspace's allowed networks.")
 
 
 def _invalid(reason: str, detail: str) -> Invalid:

@@ -1,6 +1,6 @@
-"""HTTP addresses in one spelling, so that the same page has one row.
+"""URL normalization, so that equivalent URLs share one inventory row.
 
-Source: RFC 3986 §6.2.2 (syntax-based normalisation) and §5.2.4 (dot segments).
+Source: RFC 3986 §6.2.2 (syntax-based normalization) and §5.2.4 (dot segments).
 """
 
 import re
@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, urlsplit
 
-from runlane.tools.hosts import MalformedHost, normalise_host
+from runlane.tools.hosts import MalformedHost, normalize_host
 
-MAX_URL: Final = 4096
-"""Characters of a URL, before and after normalisation."""
+MAX_URL_LENGTH: Final = 4096
+"""Applies both before and after normalization."""
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
@@ -23,12 +23,12 @@ _SAFE: Final = "/%:@!$&'()*+,;=~-._"
 
 
 class MalformedUrl(ValueError):
-    """The text is no absolute http or https URL, or carries credentials, or is too long."""
+    """The text is not an absolute HTTP(S) URL, contains credentials or is too long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """A normalised URL and its parts; `str()` gives its one spelling, without fragment."""
+    """A normalized URL without a fragment. `str()` returns its canonical form."""
 
     scheme: str
     host: str
@@ -38,13 +38,13 @@ class Url:
 
     @property
     def authority(self) -> str:
-        """Host and, unless it is the scheme's default, port; IPv6 in brackets."""
+        """The host, with IPv6 in brackets, and the port unless it is the default."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return host if self.port == DEFAULT_PORTS[self.scheme] else f"{host}:{self.port}"
 
     @property
     def origin(self) -> str:
-        """Scheme and authority with an empty path: `http://app.example.com:8080/`."""
+        """The root URL, such as `http://app.example.com:8080/`."""
         return f"{self.scheme}://{self.authority}/"
 
     def __str__(self) -> str:
@@ -53,52 +53,48 @@ class Url:
 
 
 def parse_url(text: str) -> Url:
-    """Reads and normalises an absolute http(s) URL; the fragment is dropped.
-
-    Raises:
-        MalformedUrl: see there.
-    """
-    if len(text) > MAX_URL or _CONTROL.search(text):
-        raise MalformedUrl(f"a URL has at most {MAX_URL} characters and no spaces")
+    """Parse and normalize an absolute HTTP(S) URL, or raise `MalformedUrl`."""
+    if len(text) > MAX_URL_LENGTH or _CONTROL.search(text):
+        raise MalformedUrl(f"A URL must have at most {MAX_URL_LENGTH} characters and no whitespace.")
     try:
         parts = urlsplit(text)
         port = parts.port
-        host = normalise_host(parts.hostname or "")
+        host = normalize_host(parts.hostname or "")
     except (MalformedHost, ValueError) as error:
-        raise MalformedUrl("host or port cannot be read") from error
+        raise MalformedUrl("The URL has an invalid host or port.") from error
     if parts.scheme not in DEFAULT_PORTS or parts.username is not None or port == 0:
-        raise MalformedUrl("only http and https without credentials")
-    path = _remove_dot_segments(_normalise_percent(parts.path))
+        raise MalformedUrl("A URL must use http or https, a non-zero port and no credentials.")
+    path = _remove_dot_segments(_normalize_percent(parts.path))
     url = Url(
         scheme=parts.scheme,
         host=host,
         port=port or DEFAULT_PORTS[parts.scheme],
         path=path,
-        query=_normalise_percent(parts.query, extra_safe="?"),
+        query=_normalize_percent(parts.query, extra_safe="?"),
     )
-    if len(str(url)) > MAX_URL:
-        raise MalformedUrl(f"a URL has at most {MAX_URL} characters after encoding")
+    if len(str(url)) > MAX_URL_LENGTH:
+        raise MalformedUrl(f"The URL exceeds {MAX_URL_LENGTH} characters after percent-encoding.")
     return url
 
 
-def _normalise_percent(text: str, extra_safe: str = "") -> str:
-    decoded = _TRIPLET.sub(_normalise_triplet, _STRAY_PERCENT.sub("%25", text))
+def _normalize_percent(text: str, extra_safe: str = "") -> str:
+    decoded = _TRIPLET.sub(_normalize_triplet, _STRAY_PERCENT.sub("%25", text))
     return quote(decoded, safe=_SAFE + extra_safe, errors="replace")
 
 
-def _normalise_triplet(match: re.Match[str]) -> str:
+def _normalize_triplet(match: re.Match[str]) -> str:
     character = chr(int(match[1], 16))
     return character if character in _UNRESERVED else match[0].upper()
 
 
 def _remove_dot_segments(path: str) -> str:
-    kept: list[str] = []
+    output: list[str] = []
     segments = path.split("/")[1:]
     for segment in segments:
         if segment == "..":
-            del kept[-1:]
+            del output[-1:]
         elif segment != ".":
-            kept.append(segment)
+            output.append(segment)
     if segments and segments[-1] in {".", ".."}:
-        kept.append("")
-    return "/" + "/".join(kept)
+        output.append("")
+    return "/" + "/".join(output)

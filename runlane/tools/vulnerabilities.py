@@ -1,8 +1,3 @@
-"""Findings.
-
-Sample: `{"check": "exposed-git", "severity": "high", "url": "http://a.example.com/.git/HEAD", …}`
-"""
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum
@@ -10,12 +5,9 @@ from typing import Final
 
 from runlane.tools.records import Fields, MalformedRecord, digest
 
-_CHECK: Final = re.compile(r"[a-z0-9][a-z0-9._:-]{0,199}")
-_CWE: Final = re.compile(r"CWE-[0-9]{1,6}")
-
 
 class Severity(StrEnum):
-    """How bad a finding is, least first."""
+    """The severity of a finding, in ascending order."""
 
     INFO = "info"
     LOW = "low"
@@ -24,15 +16,12 @@ class Severity(StrEnum):
     CRITICAL = "critical"
 
 
-_SEVERITIES: Final = frozenset(severity.value for severity in Severity)
+SEVERITIES: Final = frozenset(severity.value for severity in Severity)
 
 
 @dataclass(frozen=True, slots=True)
 class FindingRecord:
-    """One finding at one place. Natural key: `key`, the hash of check, host, port, path and query.
-
-    The place is part of the identity: the same fault on another port or page is another finding.
-    """
+    """A finding at one URL. The natural key is `key`, the hash of check, host, port, path and query."""
 
     key: bytes
     check: str
@@ -43,28 +32,24 @@ class FindingRecord:
     port: int
     description: str | None
     evidence: str | None
-    """At most 500 characters; the tool has masked secrets."""
+    """The tool is expected to mask secrets."""
     remediation: str | None
     references: tuple[str, ...]
     cwe: tuple[str, ...]
 
 
-def parse(raw: object) -> FindingRecord:
-    """Reads one record; host and port are those of the URL, whatever the record claims.
-
-    Raises:
-        MalformedRecord: see there.
-    """
-    fields = Fields.of(raw)
+def parse_finding_record(raw: object) -> FindingRecord:
+    """Parse a finding. Host and port are always derived from its URL."""
+    fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
     if not _CHECK.fullmatch(check):
-        raise MalformedRecord("check: lower-case identifier expected")
+        raise MalformedRecord("Field 'check' must be a lower-case identifier.")
     url = fields.url("url")
     return FindingRecord(
         key=digest(check, url.host, url.port, url.path, url.query),
         check=check,
         name=fields.text("name", 500),
-        severity=Severity(fields.one_of("severity", _SEVERITIES)),
+        severity=Severity(fields.one_of("severity", SEVERITIES)),
         url=str(url),
         host=url.host,
         port=url.port,
@@ -79,5 +64,5 @@ def parse(raw: object) -> FindingRecord:
 def _parse_cwe(fields: Fields) -> tuple[str, ...]:
     weaknesses = fields.texts("cwe", 20, 20)
     if not all(_CWE.fullmatch(weakness) for weakness in weaknesses):
-        raise MalformedRecord("cwe: identifiers such as CWE-79 expected")
+        raise MalformedRecord("Field 'cwe' must contain identifiers such as CWE-79.")
     return weaknesses

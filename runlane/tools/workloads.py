@@ -1,32 +1,32 @@
-"""How much a job sends, as far as its options say, and what rate it needs to end within its limit. Pure."""
+"""Estimates of a job's traffic and of the rate that it needs to finish before its timeout."""
 
 from collections.abc import Mapping
 from typing import Final
 
-from runlane.tools import TOOLS, Shape
+from runlane.tools import TOOLS, ProcessMode
 from runlane.tools.portlists import MalformedPorts, parse_ports
 
 NAABU_TRIES: Final = 2
 NMAP_RETRIES: Final = 2
-"""For a port that does not answer, unless a step says otherwise."""
+"""Default retries for a port that does not respond."""
 
 NMAP_HOST_S: Final = 240
 
-_SHARE_OF_LIMIT: Final = 0.8
-"""Part of a job's limit that sending may take; the rest is for names, banners and a slow start."""
+_SEND_FRACTION: Final = 0.8
+"""The fraction of the timeout available for sending. The rest covers startup, DNS and banners."""
 
 
-def probes_of(tool_id: str, config: Mapping[str, object]) -> int | None:
-    """Packets that a job sends at most; None if its options do not tell, or make no sense."""
+def estimate_packets(tool_id: str, config: Mapping[str, object]) -> int | None:
+    """Return the maximum number of packets that a job sends, or None if its options do not determine it."""
     retries = config.get("retries")
-    given = retries if isinstance(retries, int) else None
+    configured = retries if isinstance(retries, int) else None
     match tool_id:
         case "portprobe":
             tries = 1
         case "naabu":
-            tries = given or NAABU_TRIES
+            tries = configured or NAABU_TRIES
         case "nmap":
-            tries = 1 + (NMAP_RETRIES if given is None else given)
+            tries = 1 + (NMAP_RETRIES if configured is None else configured)
         case _:
             return None
     try:
@@ -35,20 +35,22 @@ def probes_of(tool_id: str, config: Mapping[str, object]) -> int | None:
         return None
 
 
-def need_per_s(tool_id: str, config: Mapping[str, object]) -> int:
-    """What a job must be allowed to send a second, or it runs into its limit; 1 if nothing is known."""
-    probes = probes_of(tool_id, config)
-    return 1 if probes is None else max(1, -(-probes // int(_SHARE_OF_LIMIT * limit_s(tool_id, config))))
+def required_rate(tool_id: str, config: Mapping[str, object]) -> int:
+    """Return the packets per second that a job needs to finish in time, or 1 if that is unknown."""
+    packets = estimate_packets(tool_id, config)
+    return (
+        1 if packets is None else max(1, -(-packets // int(_SEND_FRACTION * job_timeout_s(tool_id, config))))
+    )
 
 
-def limit_s(tool_id: str, config: Mapping[str, object]) -> float:
-    """How long a job may take: nmap also has a limit of its own, for a host."""
+def job_timeout_s(tool_id: str, config: Mapping[str, object]) -> float:
+    """Return a job's timeout, taking nmap's own host timeout into account."""
     host_s = config.get("host_s")
     if tool_id != "nmap":
         return TOOLS[tool_id].timeout_s
     return min(TOOLS[tool_id].timeout_s, host_s if isinstance(host_s, int) else NMAP_HOST_S)
 
 
-def goes_alone(tool_id: str) -> bool:
-    """Whether jobs with shares follow each other in a batch, so that many of them would exceed its limit."""
-    return tool_id in TOOLS and TOOLS[tool_id].shape is Shape.MANY
+def runs_sequentially(tool_id: str) -> bool:
+    """Return whether the tool's rate-limited jobs run sequentially, so that a large batch would time out."""
+    return tool_id in TOOLS and TOOLS[tool_id].process_mode is ProcessMode.PER_BATCH

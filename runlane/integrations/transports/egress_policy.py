@@ -6,8 +6,8 @@ from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
 
 from runlane.core.errors import Invalid
-from runlane.tools.addresses import is_allowed, is_never_contacted, parse_address, parse_networks
-from runlane.tools.hosts import MalformedHost, normalise_host
+from runlane.tools.addresses import is_allowed, is_always_denied, parse_address, parse_networks
+from runlane.tools.hosts import MalformedHost, normalize_host
 
 MAX_URL_LENGTH: Final = 2_048
 """Characters of the address of an endpoint."""
@@ -50,7 +50,7 @@ class EgressPolicy:
         except ValueError as error:
             detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS: one of them is no network"
             raise Invalid(detail, code="settings.outbound_allowed_networks") from error
-        if any(is_never_contacted(network) for network in parsed):
+        if any(is_always_denied(network) for network in parsed):
             detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS: metadata and multicast addresses are never contacted"
             raise Invalid(detail, code="settings.outbound_allowed_networks")
         servers = (_parse_server(url) for url in platform_urls.split())
@@ -84,7 +84,7 @@ def host_of(parts: SplitResult) -> str:
         Unfit: it is neither a name nor an address in its usual notation.
     """
     try:
-        return normalise_host(parts.hostname or "")
+        return normalize_host(parts.hostname or "")
     except MalformedHost as error:
         raise ForbiddenEndpoint(f"not a host: {error}") from error
 

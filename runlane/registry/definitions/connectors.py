@@ -199,7 +199,7 @@ async def _write(conn: Connection, wanted: NewConnector, audit: AuditContext) ->
         tool.category,
         tool.fans_out,
         tool.toolset,
-        tool.shape,
+        tool.process_mode,
         tool.version,
         tool.timeout_s,
         tool.parallelism,

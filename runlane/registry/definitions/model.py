@@ -32,7 +32,7 @@ from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
 from runlane.events.redaction.scrub import is_credential_name
 from runlane.tools import TOOLS
-from runlane.tools.adapters import config_faults
+from runlane.tools.adapters import config_errors
 from runlane.tools.adapters.options import schema_errors
 from runlane.tools.connectors import Connector
 from runlane.tools.vulnerabilities import Severity
@@ -279,7 +279,7 @@ def _merged_config(step: StepDefinition, config: Mapping[str, Mapping[str, objec
 
 def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[str, object]) -> dict[str, str]:
     if connector is None:
-        return config_faults(tool_id, config)
+        return config_errors(tool_id, config)
     return schema_errors(connector.manifest.option_schema(), config)
 
 

@@ -18,7 +18,7 @@ from runlane.core.errors import Defect
 from runlane.events import Envelope
 from runlane.tools import Record
 from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import MalformedHost, normalise_host, normalise_name
+from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.tools.portlists import MalformedPorts, Ranges, parse_ranges
 from runlane.tools.urls import MalformedUrl, parse_url
 
@@ -205,7 +205,7 @@ def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
         ranges = parse_ranges(coverage.get("ports"))
     except MalformedPorts:
         return None
-    return PortCoverage(normalise_host(address), protocol, ranges)
+    return PortCoverage(normalize_host(address), protocol, ranges)
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:
@@ -214,7 +214,7 @@ def zone_coverage(coverage: Mapping[str, object]) -> str | None:
     if not isinstance(zone, str) or not isinstance(methods, list) or _LISTING not in methods:
         return None
     try:
-        return normalise_name(zone, underscores=True)
+        return normalize_name(zone, underscores=True)
     except MalformedHost:
         return None
 

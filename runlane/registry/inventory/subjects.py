@@ -15,7 +15,7 @@ from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.inventory.observations import Ledger, MergeJob
 from runlane.tools import Category
-from runlane.tools.hosts import normalise_host
+from runlane.tools.hosts import normalize_host
 
 _PIN_TARGETS: Final = """
 SELECT t.workspace_id, t.id, t.kind, t.value
@@ -123,7 +123,7 @@ async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, A
 
 
 def _asset(row: Record) -> Asset:
-    addresses = frozenset(normalise_host(str(address)) for address in row["addresses"])
+    addresses = frozenset(normalize_host(str(address)) for address in row["addresses"])
     return Asset(row["value"], addresses, addresses | {row["value"]})
 
 
@@ -131,7 +131,7 @@ async def given_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UU
     """The addresses that jobs were given to look at, by job; the name may lead elsewhere by now."""
     keys = [(job.workspace_id, job.job_id) for job in jobs]
     rows = await conn.fetch(_GIVEN, [key[0] for key in keys], [key[1] for key in keys])
-    return {row["id"]: normalise_host(row["address"]) for row in rows}
+    return {row["id"]: normalize_host(row["address"]) for row in rows}
 
 
 def owned(

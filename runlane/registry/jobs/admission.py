@@ -31,8 +31,8 @@ from runlane.registry.inventory.seed import ensure_primary_assets
 from runlane.registry.lifecycle.guards import step_may
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
-from runlane.tools import FansOut
-from runlane.tools.addresses import is_inside_only
+from runlane.tools import FanOut
+from runlane.tools.addresses import is_internal_only
 from runlane.tools.targets import TargetKind
 
 CHUNK: Final = 1_000
@@ -135,7 +135,7 @@ _FIRST: Final = UUID(int=0)
 
 _SUBJECTS: Final = {
     # Target by target behind the cursor: a planner that joins first reads the whole selection for each chunk.
-    FansOut.TARGETS: """
+    FanOut.TARGETS: """
 SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', t.value, 'kind', t.kind,
                           'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
@@ -146,20 +146,20 @@ CROSS JOIN LATERAL (
 WHERE r.run_id = $1 AND r.target_id > $3
 ORDER BY r.target_id
 LIMIT $4""",
-    FansOut.ASSETS: f"""
+    FanOut.ASSETS: f"""
 SELECT a.id AS subject_id, a.target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec
 {_ASSETS}
 WHERE r.run_id = $1 AND a.created_at <= $2 AND a.id > $3
 ORDER BY a.id
 LIMIT $4""",
-    FansOut.SERVICES: f"""
+    FanOut.SERVICES: f"""
 SELECT {_SERVICE} || jsonb_build_object('tls', s.is_tls) AS spec
 {_OPEN_SERVICES}
 WHERE r.run_id = $1 AND s.protocol = 'tcp' AND s.id > $3
 ORDER BY s.id
 LIMIT $4""",
-    FansOut.WEB_SERVICES: f"""
+    FanOut.WEB_SERVICES: f"""
 SELECT {_SERVICE} || jsonb_build_object('url', s.url) AS spec
 {_OPEN_SERVICES}
 WHERE r.run_id = $1 AND s.web_seen_at IS NOT NULL AND s.id > $3
@@ -202,7 +202,7 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admitted:
     step = await conn.fetchrow(_STEP, run_id, step_id)
     if step is None or step["status"] != StepStatus.RUNNING or step["admitted_at"] is not None:
         return Admitted(0, is_done=True)
-    is_over_targets = step["fans_out"] == FansOut.TARGETS
+    is_over_targets = step["fans_out"] == FanOut.TARGETS
     if step["is_unprepared"] and not is_over_targets:
         await prepare_some(conn, run_id)
         return Admitted(0, is_done=False)
@@ -228,7 +228,7 @@ def _is_own_only(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bo
     address nobody knows yet may turn out to lead inside; then a shared worker refuses it.
     """
     place = spec["address"] or (None if spec["kind"] == TargetKind.DOMAIN else spec["host"])
-    return bool(allowed and place) and is_inside_only(str(place), allowed)
+    return bool(allowed and place) and is_internal_only(str(place), allowed)
 
 
 async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> list[Record]:

@@ -39,7 +39,7 @@ from runlane.registry.policies.concurrency import Asker, Room, leave_line, room_
 from runlane.registry.policies.fair_share import SHARE_LOOK_S, Sharer, use_of
 from runlane.registry.policies.pauses import is_paused
 from runlane.registry.policies.rate_limits import HEADS, wait_for_rates
-from runlane.tools.workloads import goes_alone
+from runlane.tools.workloads import runs_sequentially
 
 COUNTED: Final = 10_000
 """Due jobs are counted up to here at each call. With more of them batches are as large as they may be,
@@ -246,7 +246,7 @@ class StepTaker:
         size = self._most if is_plenty else batch_size(due, slots, self._most, self._call.least_batch)
         if limit.most is not None:
             size = max(1, min(size, limit.most // BATCHES_PER_SLOT))
-        if rated is not None and goes_alone(self._step["tool_id"]):
+        if rated is not None and runs_sequentially(self._step["tool_id"]):
             size = 1
         wanted = room * size if limit.jobs is None else min(room * size, limit.jobs)
         rows = await self._conn.fetch(_TAKE, *self._open, wanted) if due else []

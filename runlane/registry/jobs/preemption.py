@@ -27,7 +27,7 @@ from runlane.registry.lifecycle.states import JOBS, JobVerb, Outcome
 from runlane.registry.policies import concurrency
 from runlane.registry.policies.blackout_windows import Policy
 from runlane.registry.policies.blackouts import OpenWindow, covers, keep_windows
-from runlane.tools import Shape
+from runlane.tools import ProcessMode
 
 CAUSE: Final = "blackout"
 """Value of the `cause` attribute of events of jobs that a window gave back."""
@@ -44,7 +44,7 @@ WHERE b.policy = '{Policy.CANCEL}'
 
 # What runs is found by open runs and their open batches: what it costs follows what is in flight.
 _RUNNING: Final = f"""
-SELECT j.id, j.run_id, CASE WHEN t.shape = '{Shape.MANY}' THEN d.id END AS together FROM job_histories h
+SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS together FROM job_histories h
 JOIN dispatches d ON d.run_id = h.id AND d.closed_at IS NULL
 JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL

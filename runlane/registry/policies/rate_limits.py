@@ -35,7 +35,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.policies import exclusions
 from runlane.registry.targets.networks import pin_network_by_id
-from runlane.tools.workloads import limit_s, need_per_s, probes_of
+from runlane.tools.workloads import estimate_packets, job_timeout_s, required_rate
 
 _LOWEST: Final = """
 SELECT r.per_second FROM rates r
@@ -56,7 +56,7 @@ async def require_time(conn: Connection, workspace_id: UUID, run_id: UUID, defin
     Raises:
         Invalid: `rate.too_low`, with a field for each step.
     """
-    needs = {step.step_id: need_per_s(step.tool_id, step.config) for step in definition.steps}
+    needs = {step.step_id: required_rate(step.tool_id, step.config) for step in definition.steps}
     if max(needs.values(), default=1) <= 1:
         return
     lowest = await conn.fetchval(_LOWEST, workspace_id, run_id)
@@ -67,16 +67,16 @@ async def require_time(conn: Connection, workspace_id: UUID, run_id: UUID, defin
 
 def _faults(definition: Definition, lowest: int) -> Iterator[tuple[str, str]]:
     for step in definition.steps:
-        need = need_per_s(step.tool_id, step.config)
+        need = required_rate(step.tool_id, step.config)
         if step.tool_id in RATE_LIMITED_TOOLS and need > lowest:
             yield f"jobs.{step.step_id}", _told(step, lowest, need)
 
 
 def _told(step: StepDefinition, lowest: int, need: int) -> str:
-    probes = probes_of(step.tool_id, step.config) or 0
+    probes = estimate_packets(step.tool_id, step.config) or 0
     return (
         f"{probes} packets at {lowest} a second take {probes // lowest} s, and a job may take "
-        f"{limit_s(step.tool_id, step.config):g} s: fewer ports, or a rate of {need}"
+        f"{job_timeout_s(step.tool_id, step.config):g} s: fewer ports, or a rate of {need}"
     )
 
 
@@ -431,7 +431,7 @@ async def room_of(
     """
     room = Room(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
-        room.need = need_per_s(tool_id, await conn.fetchval(_CONFIG, *step))
+        room.need = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
         room.turn = await turn_of(conn, workspace_id, step)
     targets: list[UUID] = []
     for row in await conn.fetch(_RATES, workspace_id):

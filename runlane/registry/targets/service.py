@@ -41,7 +41,7 @@ from runlane.registry.targets.selection import (
     find_missing_targets,
     source_from_selection,
 )
-from runlane.tools.target_files import MAX_TAGS, Fault, FileFormat, check_tags, read_targets
+from runlane.tools.target_files import MAX_TAGS, FileFormat, LineError, check_tags, read_targets
 from runlane.tools.targets import parse_target
 
 
@@ -139,7 +139,7 @@ class ImportResult:
     added: int
     known: int
     tagged: int
-    faults: Sequence[Fault]
+    faults: Sequence[LineError]
 
 
 async def import_targets(
@@ -154,8 +154,8 @@ async def import_targets(
     reach = await get_address_space(conn, workspace_id, given.network)
     read = partial(read_targets, is_bound=reach.is_bound)
     file = await to_thread(read, given.text, given.format, reach.cidrs)  # others have their turn meanwhile
-    if file.faults:
-        return ImportResult(0, 0, 0, file.faults)
+    if file.errors:
+        return ImportResult(0, 0, 0, file.errors)
     rows = await conn.fetch(
         _UPSERT,
         workspace_id,

@@ -1,4 +1,4 @@
-"""Tools that are made of foreign programs, one module each."""
+"""Adapters for external scanner programs, one module per tool."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -8,7 +8,7 @@ from runlane.tools import TOOLS
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nuclei, subfinder
 from runlane.tools.adapters.adapter import Adapter, Program
 from runlane.tools.adapters.options import PROVIDER_KEYS, schema_errors
-from runlane.tools.providers import has_written_out
+from runlane.tools.providers import has_literal_key
 
 ADAPTERS: Final[Mapping[str, Adapter]] = MappingProxyType(
     {
@@ -21,26 +21,23 @@ ADAPTERS: Final[Mapping[str, Adapter]] = MappingProxyType(
         "screenshot": chromium.ADAPTER,
     }
 )
-"""The adapter of every tool that is not of shape `stream` (total: asserted by a test)."""
+"""Every tool that is not a built-in probe has an adapter."""
 
 
-def programs_of(toolset: str) -> tuple[Program, ...]:
-    """What a host needs to carry a tool set; nothing for our own probes."""
+def required_programs(toolset: str) -> tuple[Program, ...]:
+    """Return the programs that a worker needs for a toolset. The built-in probes need none."""
     names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in ADAPTERS]
     return tuple(program for name in names for program in ADAPTERS[name].programs)
 
 
-def config_faults(tool_id: str, config: Mapping[str, object]) -> dict[str, str]:
-    """What is wrong with a step's options, by option; our own probes judge theirs themselves."""
+def config_errors(tool_id: str, config: Mapping[str, object]) -> dict[str, str]:
+    """Return an error message per invalid step option. Built-in probes validate their options at run time."""
     adapter = ADAPTERS.get(tool_id)
     if adapter is None:
         return {}
-    written = {
-        name: "references to secrets expected, not keys"
+    literal_keys = {
+        name: "Use references to secrets instead of literal keys."
         for name, kind in adapter.schema.items()
-        if kind is PROVIDER_KEYS and has_written_out(config.get(name))
+        if kind is PROVIDER_KEYS and has_literal_key(config.get(name))
     }
-    return {**schema_errors(adapter.schema, config), **written}
-
-
-__all__ = ["ADAPTERS", "config_faults", "programs_of"]
+    return {**schema_errors(adapter.schema, config), **literal_keys}

@@ -1,51 +1,51 @@
-"""What an adapter is: how a foreign program is given jobs, and how what it says becomes records. Pure.
+"""The adapter interface, which turns jobs into command lines and program output into records.
 
-An adapter starts nothing and opens nothing. It answers argument lists; a value that came from outside stands
-behind `--` or on the standard input, or was read by a grammar that admits no hyphen at its front.
+Adapters do no I/O. To prevent option injection, untrusted values go after `--` or on standard input, or are
+validated so that they cannot start with a hyphen.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeAlias
 
-from runlane.tools.adapters.options import Options, Schema
+from runlane.tools.adapters.options import Schema, ToolOptions
 
-Raw: TypeAlias = Mapping[str, object]
-"""A record in the form of its category, not yet read by the category's own reader."""
+RawRecord: TypeAlias = Mapping[str, object]
+"""A record in its category's format that has not been validated yet."""
 
 GIB: Final = 1024**3
 
 
 @dataclass(frozen=True, slots=True)
 class ToolJob:
-    """One job as a program is told of it: every field was read by its grammar."""
+    """A job's validated target, which is safe to pass to a program."""
 
     job_id: str
     host: str
-    """Name or address in its one spelling."""
+    """The normalized host name or IP address."""
     address: str | None = None
-    """Where the host is: judged by the egress policy, and the only place that may be contacted."""
+    """The address approved by the egress policy. No other address may be contacted."""
     port: int | None = None
     url: str | None = None
     tls: bool | None = None
 
     @property
-    def literal(self) -> str:
-        """The host as it stands in a URL: IPv6 in brackets."""
+    def url_host(self) -> str:
+        """The host as written in a URL, with IPv6 addresses in brackets."""
         return f"[{self.host}]" if ":" in self.host else self.host
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """What to start."""
+    """A child process to start."""
 
     argv: tuple[str, ...]
     stdin: bytes = b""
-    """Written whole, then closed."""
+    """Written in full before standard input is closed."""
     output: str | None = None
-    """File in the private folder that holds the result after a clean end; None: all is on standard output."""
+    """The result file in the private folder, or None if the result is on standard output."""
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
-    """Files in the private folder by name, written before the start: what must not be among arguments."""
+    """Files to create in the private folder first, for secrets that must not appear in arguments."""
     env: Mapping[str, str] = field(default_factory=dict)
     """Overrides for the environment of a local process."""
     done_markers: tuple[bytes, ...] = ()
@@ -53,114 +53,108 @@ class Command:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """How a child ended by itself."""
+class ProcessResult:
+    """The result of a child process that exited without being killed."""
 
     code: int
     stderr: str
     output: bytes | None = None
-    """Content of the command's `output`, if it is there."""
+    """The content of the `Command.output` file, if it exists."""
 
 
 @dataclass(frozen=True, slots=True)
-class Conclusion:
-    """What is said of one job once its child has ended by itself."""
+class ToolOutcome:
+    """An adapter's summary of one job after its process has exited."""
 
     complete: bool = False
-    """Whether all of `coverage` was looked at; a complete result closes what it no longer sees."""
+    """Whether all of `coverage` was scanned. Only complete results can close inventory entries."""
     reachable: bool = False
-    coverage: Raw = field(default_factory=dict)
-    records: tuple[Raw, ...] = ()
-    """What is only known at the end."""
+    coverage: RawRecord = field(default_factory=dict)
+    records: tuple[RawRecord, ...] = ()
+    """Records that are available only after the process exits."""
     failure: str | None = None
-    """Why this is no result; trying again may help."""
+    """The reason for a retryable failure."""
     note: str | None = None
-    """What a reader of the result should know."""
+    """A warning to show with the result."""
 
 
-class Reader(Protocol):
-    """Reads what one child says about one job."""
+class OutputReader(Protocol):
+    """A parser for the output of one process that runs one job."""
 
-    def feed(self, line: bytes) -> Sequence[Raw]:
-        """Records of one line of output.
+    def feed(self, line: bytes) -> Sequence[RawRecord]:
+        """Return the records in one line of output, or raise `MalformedRecord` for that line only."""
 
-        Raises:
-            MalformedRecord: the line, or a part of it, cannot be read; the others are unaffected.
-        """
-        ...
-
-    def conclude(self, ended: Ended) -> Conclusion:
-        """The last word, after all lines."""
-        ...
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
+        """Summarize the job after the last line."""
 
 
 @dataclass(frozen=True, slots=True)
-class Workplace:
-    """What a stage may use."""
+class ToolContext:
+    """The resources available to one stage of a tool."""
 
     folder: str
-    """Private to this child, empty at its start and removed after its end."""
-    found: tuple[Raw, ...] = ()
-    """Records of the stage before."""
+    """A private folder that starts empty and is removed when the process exits."""
+    previous_records: tuple[RawRecord, ...] = ()
+    """The records of the previous stage."""
 
 
-Stage: TypeAlias = Callable[[ToolJob, Options, Workplace], tuple[Command, Reader]]
+Stage: TypeAlias = Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A program that must be on PATH, and how it is asked for its version."""
+    """A program that must be on PATH, and how to detect its version."""
 
     name: str
     version_argv: tuple[str, ...]
-    version_sign: str
-    """Regular expression with one group. Another program of the same name does not say this."""
-    others: tuple[str, ...] = ()
-    """Other names that systems install it by."""
+    version_pattern: str
+    """A regular expression that captures the version and rejects unrelated programs of the same name."""
+    aliases: tuple[str, ...] = ()
+    """Alternative executable names."""
 
 
 @dataclass(frozen=True, slots=True)
-class Each:
-    """One child for each job. With several stages the records of the last one count."""
+class PerJob:
+    """Execution with one process per job and stage. The last stage's records are the result."""
 
     stages: tuple[Stage, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """One record, and the key of the members that it is about."""
+class KeyedRecord:
+    """A record and the key of the jobs that it belongs to."""
 
     key: str
-    record: Raw
+    record: RawRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Many:
-    """One child for all jobs of a batch."""
+class PerBatch:
+    """Execution with one process for all jobs of a batch."""
 
-    command: Callable[[Sequence[ToolJob], Options, Workplace], Command]
-    key_of: Callable[[ToolJob], str]
-    """What records name this job by; jobs of the same key share records."""
-    read: Callable[[bytes], Found | None]
-    """Reads one line; None if it is about nothing. Raises MalformedRecord."""
-    conclude: Callable[[ToolJob, Options, Sequence[Raw]], Conclusion]
-    """The last word on a job with its records, after exit code 0."""
+    command: Callable[[Sequence[ToolJob], ToolOptions, ToolContext], Command]
+    job_key: Callable[[ToolJob], str]
+    """Returns the key that identifies a job in the output. Jobs with the same key share records."""
+    read: Callable[[bytes], KeyedRecord | None]
+    """Parses one line. Returns None if it has no record, or raises `MalformedRecord`."""
+    conclude: Callable[[ToolJob, ToolOptions, Sequence[RawRecord]], ToolOutcome]
+    """Summarizes a job from its records after exit code 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Adapter:
-    """Everything that is special about a tool made of foreign programs."""
+    """The description of how to run a tool that consists of external programs."""
 
     programs: tuple[Program, ...]
-    """All that it needs; the first one's version is the tool's."""
+    """The required programs. The first one's version is reported as the tool's version."""
     schema: Schema
-    """Options that a step's `config` may have, beyond those that every tool takes."""
-    way: Each | Many
+    """The step options accepted in addition to the common ones."""
+    execution: PerJob | PerBatch
     silence_s: float
-    """Time without a byte of output after which a child counts as hanging."""
+    """Time without output after which the process is considered hung."""
     needs_address: bool = True
-    """Whether the host is resolved and judged before; false for tools that contact third parties only."""
+    """Whether to resolve and check the host first. False for tools that only contact third parties."""
     needs_home: bool = False
-    """Whether it reads its own configuration from the worker's home folder."""
+    """Whether the program reads its configuration from the worker's home folder."""
     address_space_bytes: int | None = 2 * GIB
-    """None for a program that reserves far more than it uses."""
+    """The virtual memory limit, or None for a program that reserves far more than it uses."""

@@ -1,7 +1,7 @@
-"""chromium: a screenshot of a web service as a browser shows it.
+"""Adapter for Chromium, which takes screenshots of web services.
 
-The browser is told that one name leads to one address and that no other name or address leads anywhere, so a
-page can make it contact nothing but its own host: no redirect, image or script leads it elsewhere.
+Resolver rules map the job's host to its approved address and make every other host unresolvable, so
+redirects, images and scripts cannot make the browser contact other hosts.
 """
 
 import base64
@@ -13,20 +13,20 @@ from typing import Final
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
-    Conclusion,
-    Each,
-    Ended,
+    OutputReader,
+    PerJob,
+    ProcessResult,
     Program,
-    Raw,
-    Reader,
+    RawRecord,
+    ToolContext,
     ToolJob,
-    Workplace,
+    ToolOutcome,
 )
-from runlane.tools.adapters.jobs import BadTarget, web_url
-from runlane.tools.adapters.options import Options, integer
+from runlane.tools.adapters.jobs import BadTarget, require_address, require_url
+from runlane.tools.adapters.options import ToolOptions, integer
 from runlane.tools.screenshot import MAX_PNG_BYTES
 
-_SCREENSHOT: Final = "page.png"
+_OUTPUT_FILE: Final = "page.png"
 _TRANSIENT_ERRORS: Final = re.compile(
     r"net::ERR_(CONNECTION_|NETWORK_|SOCKET_|ADDRESS_|INTERNET_|TIMED_OUT|EMPTY_RESPONSE"
     r"|INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|FAILED)"
@@ -38,16 +38,15 @@ _BACKGROUND_FEATURES: Final = (
 )
 """Features that open connections of their own despite `--disable-background-networking`."""
 
-_FAILED: Final = "] Page load failed: "
+_LOAD_FAILED: Final = "] Page load failed: "
 
 
-def take_screenshot(job: ToolJob, options: Options, place: Workplace) -> tuple[Command, Reader]:
-    """One page with a fresh profile; the screenshot lies in the private folder."""
-    url = web_url(job)
-    if job.address is None:
-        raise BadTarget("an address is needed")
-    address = f"[{job.address}]" if ":" in job.address else job.address
-    width, height = options.whole("width", 1_280), options.whole("height", 800)
+def take_screenshot(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
+    """Build the command that loads one page in a fresh profile and saves it to the private folder."""
+    url = require_url(job)
+    address = require_address(job)
+    address = f"[{address}]" if ":" in address else address
+    width, height = options.integer("width", 1_280), options.integer("height", 800)
     argv = (
         *("chromium", "--headless", "--disable-gpu", "--disable-dev-shm-usage"),
         *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium cannot use its sandbox as root.
@@ -58,40 +57,51 @@ def take_screenshot(job: ToolJob, options: Options, place: Workplace) -> tuple[C
         *("--disable-domain-reliability", "--no-pings", f"--disable-features={_BACKGROUND_FEATURES}"),
         "--js-flags=--max-old-space-size=512",
         f"--host-resolver-rules=MAP {job.host} {address},MAP * ~NOTFOUND",
-        f"--user-data-dir={place.folder}/profile",
+        f"--user-data-dir={context.folder}/profile",
         f"--disk-cache-size={16 * 1024 * 1024}",
-        f"--screenshot={place.folder}/{_SCREENSHOT}",
+        f"--screenshot={context.folder}/{_OUTPUT_FILE}",
         f"--window-size={width},{height}",
-        f"--timeout={options.whole('page_s', 20) * 1_000}",
+        f"--timeout={options.integer('page_s', 20) * 1_000}",
         *("--", url),
     )
     # Full Chromium does not exit once a page has started a download.
-    done_markers = (_FAILED.encode(), f"bytes written to file {place.folder}/{_SCREENSHOT}".encode())
+    done_markers = (_LOAD_FAILED.encode(), f"bytes written to file {context.folder}/{_OUTPUT_FILE}".encode())
     # It also creates a Unix socket in TMPDIR and aborts if that path exceeds about 100 bytes. The working
     # directory is the private folder, so a relative path is always short enough.
-    return Command(argv, output=_SCREENSHOT, env={"TMPDIR": "."}, done_markers=done_markers), _Screenshot(url)
+    return Command(
+        argv, output=_OUTPUT_FILE, env={"TMPDIR": "."}, done_markers=done_markers
+    ), _ScreenshotReader(url)
 
 
-class _Screenshot:
+class _ScreenshotReader:
     def __init__(self, url: str) -> None:
         self._url = url
 
-    def feed(self, _line: bytes) -> Sequence[Raw]:
+    def feed(self, _line: bytes) -> Sequence[RawRecord]:
         return ()
 
-    def conclude(self, ended: Ended) -> Conclusion:
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
         coverage = {"url": self._url}
-        failure = ended.stderr.rpartition(_FAILED)[2].split("\n")[0] if _FAILED in ended.stderr else None
+        failure = (
+            result.stderr.rpartition(_LOAD_FAILED)[2].split("\n")[0]
+            if _LOAD_FAILED in result.stderr
+            else None
+        )
         if failure is not None and not _TRANSIENT_ERRORS.match(failure):
-            return Conclusion(complete=True, coverage=coverage, note=f"no screenshot: {failure[:100]}")
-        if ended.code or not ended.output:
-            return Conclusion(failure=failure or f"exit code {ended.code}, no screenshot")
-        if len(ended.output) > MAX_PNG_BYTES:
-            return Conclusion(
-                complete=True, reachable=True, coverage=coverage, note="the screenshot is too large"
+            return ToolOutcome(complete=True, coverage=coverage, note=f"No screenshot: {failure[:100]}")
+        if result.code or not result.output:
+            return ToolOutcome(
+                failure=failure or f"Chromium exited with code {result.code} and no screenshot."
             )
-        record = {"url": self._url, "png": base64.b64encode(ended.output).decode()}
-        return Conclusion(complete=True, reachable=True, coverage=coverage, records=(record,))
+        if len(result.output) > MAX_PNG_BYTES:
+            return ToolOutcome(
+                complete=True,
+                reachable=True,
+                coverage=coverage,
+                note=f"The screenshot is too large (over {MAX_PNG_BYTES} bytes).",
+            )
+        record = {"url": self._url, "png": base64.b64encode(result.output).decode()}
+        return ToolOutcome(complete=True, reachable=True, coverage=coverage, records=(record,))
 
 
 ADAPTER: Final = Adapter(
@@ -100,11 +110,11 @@ ADAPTER: Final = Adapter(
             "chromium",
             ("chromium", "--version"),
             r"(?:Chromium|Google Chrome|HeadlessChrome)[^\d]*([\d.]+)",
-            others=("chromium-headless-shell", "chromium-browser", "google-chrome"),
+            aliases=("chromium-headless-shell", "chromium-browser", "google-chrome"),
         ),
     ),
     schema={"width": integer(200, 4_000), "height": integer(200, 4_000), "page_s": integer(1, 60)},
-    way=Each((take_screenshot,)),
+    execution=PerJob((take_screenshot,)),
     silence_s=60,
     address_space_bytes=None,
 )

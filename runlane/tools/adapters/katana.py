@@ -1,4 +1,4 @@
-"""katana: URLs of many web services.
+"""Adapter for katana, which crawls many web services in one process.
 
 Sample: `{"request": {"endpoint": "http://a.example.com/x", "tag": "a"}, "response": {"status_code": 200}}`.
 """
@@ -6,13 +6,22 @@ Sample: `{"request": {"endpoint": "http://a.example.com/x", "tag": "a"}, "respon
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from runlane.tools.adapters.adapter import Adapter, Command, Conclusion, Found, Many, Raw, ToolJob, Workplace
-from runlane.tools.adapters.jobs import web_url
-from runlane.tools.adapters.jsonl import read_object, text_or_none, whole_or_none
-from runlane.tools.adapters.options import HEADERS, Options, integer
-from runlane.tools.adapters.origins import origin_of, origin_of_job
+from runlane.tools.adapters.adapter import (
+    Adapter,
+    Command,
+    KeyedRecord,
+    PerBatch,
+    RawRecord,
+    ToolContext,
+    ToolJob,
+    ToolOutcome,
+)
+from runlane.tools.adapters.jobs import require_url
+from runlane.tools.adapters.jsonl import integer_or_none, nested, read_object, text_or_none
+from runlane.tools.adapters.options import HEADERS, ToolOptions, integer
+from runlane.tools.adapters.origins import job_origin, parse_origin
 from runlane.tools.adapters.projectdiscovery import (
-    FORBIDDEN,
+    DENIED_NETWORKS,
     GO_ADDRESS_SPACE,
     header_files,
     program,
@@ -27,69 +36,54 @@ _SOURCES: Final[Mapping[str, str]] = {
     "robotstxt": "robots",
     "sitemapxml": "sitemap",
 }
-"""What it calls the place where it saw a URL; everything else is a link."""
+"""Record sources by katana's tag. Any other tag is a link."""
 
 
-def command(jobs: Sequence[ToolJob], options: Options, place: Workplace) -> Command:
-    """One URL a line on standard input. It leaves no host that it was given."""
-    configured, files = header_files(options, "headers", place)
+def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
+    """Build the command, with one URL per line on standard input. The crawl stays on the given hosts."""
+    config_args, files = header_files(options, "headers", context)
     argv = (
         *("katana", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-raw", "-omit-body"),
         *("-field-scope", "fqdn", "-disable-redirects", "-known-files", "all"),
-        *("-depth", str(options.whole("depth", 3))),
-        *("-crawl-duration", f"{options.whole('crawl_s', 120)}s"),
+        *("-depth", str(options.integer("depth", 3))),
+        *("-crawl-duration", f"{options.integer('crawl_s', 120)}s"),
         *("-concurrency", "5", "-parallelism", "5"),
         *("-rate-limit", str(options.rate("rate", 50))),
-        *("-timeout", str(options.whole("request_s", 10))),
-        *configured,
-        *("-exclude", FORBIDDEN),
+        *("-timeout", str(options.integer("request_s", 10))),
+        *config_args,
+        *("-exclude", DENIED_NETWORKS),
         *resolver_arguments(options),
     )
-    return Command(argv, "".join(f"{web_url(job)}\n" for job in jobs).encode(), files=files)
+    return Command(argv, "".join(f"{require_url(job)}\n" for job in jobs).encode(), files=files)
 
 
-def read(line: bytes) -> Found:
-    """Reads one URL."""
+def parse_line(line: bytes) -> KeyedRecord:
     fields = read_object(line)
-    request, response = _part(fields, "request"), _part(fields, "response")
-    if request is None:
-        raise MalformedRecord("request: object expected")
+    request, response = nested(fields, "request"), nested(fields, "response")
     url = request.url("endpoint")
-    headers = _part(response, "headers") if response is not None else None
-    status = whole_or_none(response, "status_code") if response is not None else None
+    status = integer_or_none(response, "status_code")
     record: dict[str, object] = {
         "url": str(url),
         "status": status if status is not None and 100 <= status <= 999 else None,
-        "content_type": _content_type(headers),
-        # it does not say how far away a URL is; what was seen on no page is where it began
+        "content_type": _content_type(nested(response, "headers")),
+        # katana does not report depth. Only the start URL has no source page.
         "depth": 1 if text_or_none(request, "source") else 0,
         "source": _source(request),
     }
-    return Found(origin_of(str(url)), record)
+    return KeyedRecord(parse_origin(str(url)), record)
 
 
-def conclude(job: ToolJob, _options: Options, records: Sequence[Raw]) -> Conclusion:
-    """It does not say whether it saw all, so what it does not report may still be there."""
+def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
+    """Summarize a job as incomplete, because katana does not report whether it visited every page."""
     is_reachable = any(record.get("status") is not None for record in records)
-    return Conclusion(complete=False, reachable=is_reachable, coverage={"scope": origin_of_job(job)})
+    return ToolOutcome(complete=False, reachable=is_reachable, coverage={"scope": job_origin(job)})
 
 
-def _part(fields: Fields, name: str) -> Fields | None:
-    value = fields.values.get(name)
-    return Fields(value) if isinstance(value, dict) else None
-
-
-def _content_type(headers: Fields | None) -> str | None:
-    if headers is None:
-        return None
-    return next(
-        (
-            value
-            for name, value in headers.values.items()
-            if name.lower().replace("_", "-") == "content-type" and isinstance(value, str) and value
-        ),
-        None,
-    )
+def _content_type(headers: Fields) -> str | None:
+    for name, value in headers.values.items():
+        if name.lower().replace("_", "-") == "content-type" and isinstance(value, str) and value:
+            return value
+    return None
 
 
 def _source(request: Fields) -> str:
@@ -107,7 +101,7 @@ ADAPTER: Final = Adapter(
         "rate": integer(1, 1_000),
         "request_s": integer(1, 60),
     },
-    way=Many(command, origin_of_job, read, conclude),
+    execution=PerBatch(build_command, job_origin, parse_line, conclude),
     silence_s=150,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

@@ -1,6 +1,6 @@
-"""naabu: open ports of many addresses. Sample: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
+"""Adapter for naabu, which scans ports. It receives only addresses, so it never resolves names.
 
-It is given addresses, never names, so it resolves nothing.
+Sample: `{"ip": "192.0.2.7", "port": 443, "protocol": "tcp"}`.
 """
 
 from collections.abc import Sequence
@@ -9,73 +9,64 @@ from typing import Final
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
-    Conclusion,
-    Found,
-    Many,
-    Raw,
+    KeyedRecord,
+    PerBatch,
+    RawRecord,
+    ToolContext,
     ToolJob,
-    Workplace,
+    ToolOutcome,
 )
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.jobs import BadTarget, require_address
 from runlane.tools.adapters.jsonl import read_object
-from runlane.tools.adapters.options import PORTS, Options, integer
+from runlane.tools.adapters.options import PORTS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program
-from runlane.tools.portlists import format_ports
+from runlane.tools.portlists import PROTOCOLS, format_ports
 from runlane.tools.workloads import NAABU_TRIES
 
 
-def _address_of(job: ToolJob) -> str:
-    if job.address is None:
-        raise BadTarget("an address is needed")
-    return job.address
-
-
-def command(jobs: Sequence[ToolJob], options: Options, _place: Workplace) -> Command:
-    """One address a line on standard input."""
-    addresses = sorted({_address_of(job) for job in jobs})
+def build_command(jobs: Sequence[ToolJob], options: ToolOptions, _context: ToolContext) -> Command:
+    """Build the command, with one address per line on standard input."""
+    addresses = sorted({require_address(job) for job in jobs})
     argv = (
         *("naabu", "-json", "-silent", "-no-color", "-disable-update-check"),
         *("-scan-type", "c", "-Pn"),
-        *(() if options.rate_per_s else ("-verify",)),  # what it does then is not counted by its rate
+        *(() if options.rate_per_s else ("-verify",)),  # Verification bypasses naabu's rate limit.
         *("-port", format_ports(options.ports("ports"))),
         *("-rate", str(options.rate("rate", 1_000))),
-        *("-retries", str(options.whole("retries", NAABU_TRIES))),
+        *("-retries", str(options.integer("retries", NAABU_TRIES))),
         *("-stats", "-stats-interval", "5"),
     )
     return Command(argv, "".join(f"{address}\n" for address in addresses).encode())
 
 
-def read(line: bytes) -> Found:
-    """Reads one open port."""
+def parse_line(line: bytes) -> KeyedRecord:
     fields = read_object(line)
     address = fields.host("ip")
     record: dict[str, object] = {
         "port": fields.integer("port", 1, 65_535),
-        "protocol": fields.one_of("protocol", frozenset({"tcp", "udp"}))
-        if "protocol" in fields.values
-        else "tcp",
+        "protocol": fields.one_of("protocol", PROTOCOLS) if "protocol" in fields.values else "tcp",
         "address": address,
         "banner": None,
-        # false is also what it says when it has not tried
+        # naabu also reports false when it did not try TLS.
         "tls": True if fields.values.get("tls") is True else None,
     }
-    return Found(address, record)
+    return KeyedRecord(address, record)
 
 
-def conclude(job: ToolJob, options: Options, records: Sequence[Raw]) -> Conclusion:
-    """A host with no open port at all has not shown that it can be reached."""
+def conclude(job: ToolJob, options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
+    """Summarize a job. A host counts as reachable only if a port is open."""
     coverage = {
         "ports": format_ports(options.ports("ports")),
         "protocol": "tcp",
-        "address": _address_of(job),
+        "address": require_address(job),
     }
-    return Conclusion(complete=True, reachable=bool(records), coverage=coverage)
+    return ToolOutcome(complete=True, reachable=bool(records), coverage=coverage)
 
 
 ADAPTER: Final = Adapter(
     programs=(program("naabu"),),
     schema={"ports": PORTS, "rate": integer(1, 100_000), "retries": integer(1, 10)},
-    way=Many(command, _address_of, read, conclude),
+    execution=PerBatch(build_command, require_address, parse_line, conclude),
     silence_s=120,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

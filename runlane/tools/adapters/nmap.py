@@ -1,8 +1,7 @@
-"""nmap: open ports of one address, from its XML.
+"""Adapter for nmap, which scans the ports of one address and writes XML.
 
-The document is read as it comes, so that a scan that was cut off keeps what it had found. It is written by a
-program that repeats what hosts said: declarations of entities are refused, sizes are bounded, and an element
-that cannot be read costs itself only.
+The XML is parsed incrementally, so an interrupted scan keeps its records. It includes text from scanned
+hosts, so entity declarations are rejected, sizes are limited and malformed elements are skipped individually.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,56 +12,47 @@ from xml.parsers import expat
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
-    Conclusion,
-    Each,
-    Ended,
+    OutputReader,
+    PerJob,
+    ProcessResult,
     Program,
-    Raw,
-    Reader,
+    RawRecord,
+    ToolContext,
     ToolJob,
-    Workplace,
+    ToolOutcome,
 )
-from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import FLAG, PORTS, Options, integer
+from runlane.tools.adapters.jobs import BadTarget, require_address
+from runlane.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
 from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import normalise_host
-from runlane.tools.portlists import format_ports
+from runlane.tools.hosts import normalize_host
+from runlane.tools.portlists import PROTOCOLS, format_ports
 from runlane.tools.records import MalformedRecord
 from runlane.tools.workloads import NMAP_HOST_S, NMAP_RETRIES
 
 MAX_DEPTH: Final = 32
-"""Levels of elements; nmap's own documents have nine."""
-
-_PROTOCOLS: Final = frozenset({"tcp", "udp"})
+"""Maximum element nesting. nmap's own output has nine levels."""
 
 
-def scan(job: ToolJob, options: Options, _place: Workplace) -> tuple[Command, Reader]:
-    """A connect scan of the judged address: it needs no privilege and is the same for every user."""
-    if job.address is None:
-        raise BadTarget("an address is needed")
+def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:
+    """Build a TCP connect scan, which needs no privileges and behaves the same for every user."""
+    address = require_address(job)
+    # Scripts and version detection ignore --max-rate, so a rate limit disables them.
+    banners = options.flag("banners", default=True) and not options.rate_per_s
+    services = options.flag("services", default=False) and not options.rate_per_s
     ports = format_ports(options.ports("ports"))
     argv = (
         *("nmap", "-n", "-Pn", "-sT", "--unprivileged", "--no-stylesheet", "-oX", "-"),
-        *("--stats-every", "5s", f"-T{options.whole('timing', 4)}"),
-        *("--max-retries", str(options.whole("retries", NMAP_RETRIES))),
-        *("--host-timeout", f"{options.whole('host_s', NMAP_HOST_S)}s"),
-        *(("--script", "banner", "--script-args", "banner.timeout=2s") if _wants_banners(options) else ()),
-        *(("-sV", "--version-light") if _wants_services(options) else ()),
+        *("--stats-every", "5s", f"-T{options.integer('timing', 4)}"),
+        *("--max-retries", str(options.integer("retries", NMAP_RETRIES))),
+        *("--host-timeout", f"{options.integer('host_s', NMAP_HOST_S)}s"),
+        *(("--script", "banner", "--script-args", "banner.timeout=2s") if banners else ()),
+        *(("-sV", "--version-light") if services else ()),
         *(("--max-rate", str(options.rate_per_s)) if options.rate_per_s else ()),
-        *(("-6",) if ":" in job.address else ()),
+        *(("-6",) if ":" in address else ()),
         *("-p", ports),
-        *("--", job.address),
+        *("--", address),
     )
-    return Command(argv), XmlReader(job.address, ports)
-
-
-def _wants_banners(options: Options) -> bool:
-    return options.flag("banners", default=True) and not options.rate_per_s
-
-
-def _wants_services(options: Options) -> bool:
-    # scripts and the detection of versions do not keep to --max-rate: under a rate only ports are looked at
-    return options.flag("services", default=False) and not options.rate_per_s
+    return Command(argv), NmapXmlReader(address, ports)
 
 
 @dataclass(slots=True)
@@ -74,8 +64,8 @@ class _Port:
     is_tls: bool | None = None
 
 
-class XmlReader:
-    """Reads the document of one scan."""
+class NmapXmlReader:
+    """An incremental parser for the XML output of one scan."""
 
     def __init__(self, address: str, ports: str) -> None:
         self._address = address
@@ -87,54 +77,54 @@ class XmlReader:
         self._depth = 0
         self._host: str | None = None
         self._port: _Port | None = None
-        self._found: list[Raw] = []
+        self._records: list[RawRecord] = []
         self._is_reachable = False
-        self._faults: list[str] = []
+        self._errors: list[str] = []
         self._is_broken = False
         self._is_finished = False
         self._has_timed_out = False
 
-    def feed(self, line: bytes) -> Sequence[Raw]:
-        """Records of the ports whose elements end on this line.
+    def feed(self, line: bytes) -> Sequence[RawRecord]:
+        """Return the open ports whose elements end on this line.
 
         Raises:
-            MalformedRecord: a port cannot be read, or the document cannot; what follows it is not read then.
+            MalformedRecord: A port is invalid, or the XML is malformed and the rest will be ignored.
         """
         if not self._is_broken:
             try:
                 self._parser.Parse(line + b"\n")
             except expat.ExpatError as error:
                 self._is_broken = True
-                self._faults.append(f"the XML cannot be read: {expat.ErrorString(error.code)}")
-        found, self._found = self._found, []
-        if self._faults and not found:
-            raise MalformedRecord(self._faults.pop(0))
-        return found
+                self._errors.append(f"The XML is malformed: {expat.ErrorString(error.code)}.")
+        records, self._records = self._records, []
+        if self._errors and not records:
+            raise MalformedRecord(self._errors.pop(0))
+        return records
 
-    def conclude(self, ended: Ended) -> Conclusion:
-        """A document without its end, or of a host that took too long, is a part of what there is."""
-        if ended.code:
-            return Conclusion(failure=f"exit code {ended.code}")
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
+        """Summarize the scan. Truncated XML is a failure; a host timeout is an incomplete result."""
+        if result.code:
+            return ToolOutcome(failure=f"nmap exited with code {result.code}.")
         if not self._is_finished:
-            return Conclusion(failure="the document has no end")
+            return ToolOutcome(failure="The XML output is truncated.")
         coverage = {"ports": self._ports, "protocol": "tcp", "address": self._address}
-        faults = "; ".join(self._faults) or None
-        return Conclusion(
-            complete=not self._has_timed_out and faults is None,
+        errors = " ".join(self._errors) or None
+        return ToolOutcome(
+            complete=not self._has_timed_out and errors is None,
             reachable=self._is_reachable,
             coverage=coverage,
-            note="the host took too long" if self._has_timed_out else faults,
+            note="The host timed out. Raise the option 'host_s'." if self._has_timed_out else errors,
         )
 
     def _refuse_entity(self, *_: object) -> None:
         self._is_broken = True
-        raise MalformedRecord("the XML declares entities")
+        raise MalformedRecord("The XML declares entities, which are not allowed.")
 
     def _start(self, name: str, attributes: Mapping[str, str]) -> None:
         self._depth += 1
         if self._depth > MAX_DEPTH:
             self._is_broken = True
-            raise MalformedRecord("the XML is nested too deeply")
+            raise MalformedRecord(f"The XML is nested more than {MAX_DEPTH} levels deep.")
         match name:
             case "host":
                 self._host = None
@@ -146,7 +136,7 @@ class XmlReader:
             case "finished":
                 self._is_finished = attributes.get("exit", "success") == "success"
             case _ if self._port is not None:
-                _describe(self._port, name, attributes)
+                _update_port(self._port, name, attributes)
 
     def _end(self, name: str) -> None:
         self._depth -= 1
@@ -156,19 +146,19 @@ class XmlReader:
         if not port.is_open:
             return
         try:
-            self._found.append(self._record(port))
+            self._records.append(self._record(port))
             self._is_reachable = True
         except MalformedRecord as error:
-            self._faults.append(error.reason)
+            self._errors.append(error.reason)
 
-    def _record(self, port: _Port) -> Raw:
+    def _record(self, port: _Port) -> RawRecord:
         if self._host is None or parse_address(self._host) is None:
-            raise MalformedRecord("a port without an address")
-        if normalise_host(self._host) != self._address:
-            raise MalformedRecord("a port of another address than was asked for")
+            raise MalformedRecord("A port was reported without a host address.")
+        if normalize_host(self._host) != self._address:
+            raise MalformedRecord(f"A port was reported for {self._host} instead of {self._address}.")
         is_number = port.number.isascii() and port.number.isdigit() and len(port.number) <= 5
-        if not is_number or port.protocol not in _PROTOCOLS:
-            raise MalformedRecord("a port that is no number, or of another protocol")
+        if not is_number or port.protocol not in PROTOCOLS:
+            raise MalformedRecord(f"Port {port.number:.20}/{port.protocol:.20} is not a TCP or UDP port.")
         return {
             "port": int(port.number),
             "protocol": port.protocol,
@@ -178,7 +168,7 @@ class XmlReader:
         }
 
 
-def _describe(port: _Port, element: str, attributes: Mapping[str, str]) -> None:
+def _update_port(port: _Port, element: str, attributes: Mapping[str, str]) -> None:
     match element:
         case "state":
             port.is_open = attributes.get("state") == "open"
@@ -198,6 +188,6 @@ ADAPTER: Final = Adapter(
         "banners": FLAG,
         "services": FLAG,
     },
-    way=Each((scan,)),
+    execution=PerJob((scan,)),
     silence_s=30,
 )

@@ -1,82 +1,95 @@
-"""nuclei: findings of templates on many web services.
+"""Adapter for nuclei, which runs vulnerability templates against many web services in one process.
 
 Sample: `{"template-id": "git-config", "info": {"name": "…", "severity": "medium"}, "matched-at": "http://…"}`.
-Requests and responses are left out of its output: they hold cookies and tokens.
+Raw requests and responses are omitted because they contain cookies and tokens.
 """
 
 import re
 from collections.abc import Sequence
 from typing import Final
 
-from runlane.tools.adapters.adapter import Adapter, Command, Conclusion, Found, Many, Raw, ToolJob, Workplace
-from runlane.tools.adapters.jobs import web_url
-from runlane.tools.adapters.jsonl import read_object, text_or_none, texts_of
-from runlane.tools.adapters.options import HEADERS, Options, integer, word_list
-from runlane.tools.adapters.origins import origin_of, origin_of_job
+from runlane.tools.adapters.adapter import (
+    Adapter,
+    Command,
+    KeyedRecord,
+    PerBatch,
+    RawRecord,
+    ToolContext,
+    ToolJob,
+    ToolOutcome,
+)
+from runlane.tools.adapters.jobs import require_url
+from runlane.tools.adapters.jsonl import nested, read_object, text_list, text_or_none
+from runlane.tools.adapters.options import HEADERS, ToolOptions, integer, word_list
+from runlane.tools.adapters.origins import job_origin, parse_origin
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, header_files, program
 from runlane.tools.records import Fields, MalformedRecord
+from runlane.tools.vulnerabilities import SEVERITIES
 
-_SEVERITIES: Final = frozenset({"info", "low", "medium", "high", "critical"})
 _NOT_IN_ID: Final = re.compile(r"[^a-z0-9._:-]+")
 _CWE: Final = re.compile(r"cwe-[0-9]{1,6}", re.IGNORECASE)
 _EXCLUDED_TAGS: Final = ("dos", "fuzz", "intrusive", "brute-force")
-"""Templates that may harm what they look at. A step can only exclude more."""
+"""Templates that can harm the target. A step can add exclusions but cannot remove these."""
 
 
-def command(jobs: Sequence[ToolJob], options: Options, place: Workplace) -> Command:
-    """One URL a line on standard input. Templates that run code, files or a browser on this host stay out."""
+def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
+    """Build the command. Templates that run code, read files or start a browser locally are excluded."""
     tags = options.words("tags")
-    configured, files = header_files(options, "header", place)
+    config_args, files = header_files(options, "header", context)
     excluded = (*_EXCLUDED_TAGS, *options.words("exclude_tags"))
     argv = (
         *("nuclei", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-raw", "-omit-template"),
         *("-no-interactsh", "-exclude-type", "code,file,headless,javascript"),
-        *("-severity", ",".join(options.words("severity", tuple(sorted(_SEVERITIES))))),
+        *("-severity", ",".join(options.words("severity", tuple(sorted(SEVERITIES))))),
         *(("-tags", ",".join(tags)) if tags else ()),
         *("-exclude-tags", ",".join(dict.fromkeys(excluded))),
         *("-rate-limit", str(options.rate("rate", 50))),
-        *("-concurrency", str(options.whole("concurrency", 15))),
-        *("-timeout", str(options.whole("request_s", 10))),
-        *configured,
+        *("-concurrency", str(options.integer("concurrency", 15))),
+        *("-timeout", str(options.integer("request_s", 10))),
+        *config_args,
         *("-disable-redirects",),
         *(() if options.allow else ("-restrict-local-network-access",)),
         *("-stats", "-stats-json", "-stats-interval", "5"),
     )
-    return Command(argv, "".join(f"{web_url(job)}\n" for job in jobs).encode(), files=files)
+    return Command(argv, "".join(f"{require_url(job)}\n" for job in jobs).encode(), files=files)
 
 
-def read(line: bytes) -> Found | None:
-    """Reads one finding. Where it was is `matched-at`; a match without a URL is placed at the service."""
+def parse_line(line: bytes) -> KeyedRecord | None:
+    """Parse one finding. Its URL is `matched-at`, or the service's URL if that is not an HTTP URL."""
     fields = read_object(line)
     if "template-id" not in fields.values and "duration" in fields.values:
-        return None  # its statistics
+        return None  # a statistics line
     if fields.values.get("matcher-status") is False:
         return None
     info = fields.child("info")
     if info is None:
-        raise MalformedRecord("info: object expected")
-    place = text_or_none(fields, "matched-at") or ""
-    url = place if place.startswith(("http://", "https://")) else text_or_none(fields, "url") or place
+        raise MalformedRecord("Field 'info' must be an object.")
+    matched_at = text_or_none(fields, "matched-at") or ""
+    url = (
+        matched_at
+        if matched_at.startswith(("http://", "https://"))
+        else text_or_none(fields, "url") or matched_at
+    )
     record: dict[str, object] = {
-        "check": _check(fields),
+        "check": _check_id(fields),
         "name": info.text("name", 500),
         "severity": _severity(info),
         "url": url,
         "description": text_or_none(info, "description"),
-        "evidence": "\n".join(texts_of(fields, "extracted-results")) or None,
+        "evidence": "\n".join(text_list(fields, "extracted-results")) or None,
         "remediation": text_or_none(info, "remediation"),
-        "references": texts_of(info, "reference"),
-        "cwe": _weaknesses(info),
+        "references": text_list(info, "reference"),
+        "cwe": _cwe_ids(info),
     }
-    return Found(origin_of(url), record)
+    return KeyedRecord(parse_origin(url), record)
 
 
-def conclude(job: ToolJob, _options: Options, records: Sequence[Raw]) -> Conclusion:
-    """It does not say which templates it has tried, so what it does not report may still be there."""
-    return Conclusion(complete=False, reachable=bool(records), coverage={"url": origin_of_job(job)})
+def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
+    """Summarize a job as incomplete, because nuclei does not report which templates it ran."""
+    return ToolOutcome(complete=False, reachable=bool(records), coverage={"url": job_origin(job)})
 
 
-def _check(fields: Fields) -> str:
+def _check_id(fields: Fields) -> str:
     parts = [fields.text("template-id", 150), text_or_none(fields, "matcher-name")]
     text = ":".join(part for part in parts if part).lower()
     return _NOT_IN_ID.sub("-", text)[:200].lstrip("._:-")
@@ -84,12 +97,11 @@ def _check(fields: Fields) -> str:
 
 def _severity(info: Fields) -> str:
     severity = (text_or_none(info, "severity") or "").lower()
-    return severity if severity in _SEVERITIES else "info"
+    return severity if severity in SEVERITIES else "info"
 
 
-def _weaknesses(info: Fields) -> list[str]:
-    found = info.values.get("classification")
-    texts = texts_of(Fields(found), "cwe-id") if isinstance(found, dict) else []
+def _cwe_ids(info: Fields) -> list[str]:
+    texts = text_list(nested(info, "classification"), "cwe-id")
     return [text.upper() for text in texts if _CWE.fullmatch(text)]
 
 
@@ -99,12 +111,12 @@ ADAPTER: Final = Adapter(
         "headers": HEADERS,
         "tags": word_list(),
         "exclude_tags": word_list(),
-        "severity": word_list(*_SEVERITIES),
+        "severity": word_list(*SEVERITIES),
         "rate": integer(1, 1_000),
         "concurrency": integer(1, 100),
         "request_s": integer(1, 60),
     },
-    way=Many(command, origin_of_job, read, conclude),
+    execution=PerBatch(build_command, job_origin, parse_line, conclude),
     silence_s=180,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

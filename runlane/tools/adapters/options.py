@@ -93,7 +93,7 @@ def schema_errors(
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class ToolOptions:
     """The validated options of a batch."""
 
     allow: tuple[str, ...] = ()
@@ -110,21 +110,18 @@ class Options:
 
     def rate(self, name: str, default: int) -> int:
         """Return the step's rate, capped by the rate limit."""
-        own = self.whole(name, default)
-        return own if self.rate_per_s is None else min(own, self.rate_per_s)
+        configured = self.integer(name, default)
+        return configured if self.rate_per_s is None else min(configured, self.rate_per_s)
 
-    def whole(self, name: str, default: int) -> int:
-        """Return an integer option."""
+    def integer(self, name: str, default: int) -> int:
         value = self.values.get(name)
         return value if isinstance(value, int) else default
 
     def flag(self, name: str, *, default: bool) -> bool:
-        """Return a boolean option."""
         value = self.values.get(name)
         return value if isinstance(value, bool) else default
 
     def words(self, name: str, default: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """Return a word list option."""
         value = self.values.get(name)
         return tuple(str(word) for word in value) if isinstance(value, list) else default
 
@@ -138,23 +135,25 @@ class Options:
         return [port for port in parse_ports(self.values.get(name)) if port not in denied]
 
 
-def read_options(schema: Schema, raw: Mapping[str, object]) -> Options:
+def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
     """Validate the options of a claim, in which secret references have been resolved.
 
     Raises:
         BadOption: An option is unknown or invalid, or names a DNS server that may not be contacted.
     """
     for name, message in schema_errors(schema, raw, show_values=False).items():
-        raise BadOption(f"option {name}: {message}")
+        raise BadOption(f"Invalid option '{name}': {message}")
     allow = raw.get("allow")
     allowed = tuple(str(network) for network in allow) if isinstance(allow, list) else ()
     deny = tuple(read_denied(raw.get("deny")))
     resolver = raw.get("resolver")
     is_bound = raw.get("bound") is True
     if not isinstance(resolver, str):
-        return Options(allowed, None, raw, deny, is_bound=is_bound)
+        return ToolOptions(allowed, None, raw, deny, is_bound=is_bound)
     # The definition's author chooses the resolver, so it is subject to the same rules as any target.
     address = _resolver_address(resolver)
-    if not is_allowed(address, allowed, is_bound=is_bound) or parse_denied(deny).has_place(address):
-        raise BadOption(f"option resolver: {resolver} may not be contacted; use an allowed address")
-    return Options(allowed, resolver, raw, deny, is_bound=is_bound)
+    if not is_allowed(address, allowed, is_bound=is_bound) or parse_denied(deny).covers(address):
+        raise BadOption(
+            f"Invalid option 'resolver': {resolver} may not be contacted. Use an allowed address."
+        )
+    return ToolOptions(allowed, resolver, raw, deny, is_bound=is_bound)

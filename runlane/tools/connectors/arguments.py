@@ -8,17 +8,17 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from runlane.tools import FansOut
+from runlane.tools import FanOut
 from runlane.tools.adapters.adapter import ToolJob
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.connectors.options import FlagOption, Option, option_value
 
 _PLACEHOLDER: Final = re.compile(r"(--?[A-Za-z0-9][A-Za-z0-9_.-]*=?)?\{([a-z0-9]+(?::[a-z0-9_]+)?)\}")
 
 
 def placeholder_error(
-    argument: str, fans_out: FansOut, declared: Mapping[str, Option] | None, *, has_address: bool
+    argument: str, fans_out: FanOut, declared: Mapping[str, Option] | None, *, has_address: bool
 ) -> str | None:
     """Explain why an argument cannot be expanded, or return None. `declared` is None if it is invalid."""
     if "{" not in argument and "}" not in argument:
@@ -34,9 +34,9 @@ def placeholder_error(
         return None if declared is None or option in declared else "Declare this option under 'options'"
     if name == "address" and not has_address:
         return "This placeholder requires 'network: targets'"
-    if name == "port" and fans_out not in {FansOut.SERVICES, FansOut.WEB_SERVICES}:
+    if name == "port" and fans_out not in {FanOut.SERVICES, FanOut.WEB_SERVICES}:
         return "This placeholder requires 'fans_out: services' or 'fans_out: web_services'"
-    if name == "url" and fans_out is not FansOut.WEB_SERVICES:
+    if name == "url" and fans_out is not FanOut.WEB_SERVICES:
         return "This placeholder requires 'fans_out: web_services'"
     if name not in {"host", "address", "port", "url", "ipv6"}:
         return "Use one of {host}, {address}, {port}, {url}, {ports}, {ipv6} or {option:name}"
@@ -46,7 +46,7 @@ def placeholder_error(
 def expand_arguments(
     arguments: Sequence[str],
     job: ToolJob,
-    options: Options,
+    options: ToolOptions,
     *,
     declared: Mapping[str, Option],
     ipv6: Sequence[str],

@@ -13,10 +13,10 @@ from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, fie
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
 from runlane.core.validation import StrictModel, to_invalid
-from runlane.tools import TOOLS, Category, FansOut, Shape, Tool, Toolset
-from runlane.tools.adapters.adapter import Adapter, Command, Each, Reader, ToolJob, Workplace
-from runlane.tools.adapters.nmap import XmlReader
-from runlane.tools.adapters.options import Options, Schema
+from runlane.tools import TOOLS, Category, FanOut, ProcessMode, Tool, Toolset
+from runlane.tools.adapters.adapter import Adapter, Command, OutputReader, PerJob, ToolContext, ToolJob
+from runlane.tools.adapters.nmap import NmapXmlReader
+from runlane.tools.adapters.options import Schema, ToolOptions
 from runlane.tools.connectors.arguments import expand_arguments, placeholder_error
 from runlane.tools.connectors.options import (
     DeclaredOptions,
@@ -88,7 +88,7 @@ class Limits(StrictModel):
 
 
 def _check_placeholder(argument: str, info: ValidationInfo) -> str:
-    fans_out = info.data.get("fans_out", FansOut.WEB_SERVICES)
+    fans_out = info.data.get("fans_out", FanOut.WEB_SERVICES)
     has_address = info.data.get("network") is not Network.NONE
     if error := placeholder_error(argument, fans_out, info.data.get("options"), has_address=has_address):
         raise ValueError(error)
@@ -106,7 +106,7 @@ class Manifest(StrictModel):
     name: Annotated[str, Field(min_length=1, max_length=100), AfterValidator(require_printable)]
     version: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._+-]{0,49}$")
     category: Category = Field(strict=False, description="The kind of records that the tool produces.")
-    fans_out: FansOut = Field(strict=False, description="A step creates one job for each of these.")
+    fans_out: FanOut = Field(strict=False, description="A step creates one job for each of these.")
     image: str = Field(max_length=255, description="The image repository, without a tag or digest.")
     digest: str = Field(pattern=r"^sha256:[0-9a-f]{64}$", description="The image ID or repository digest.")
     network: Network = Field(strict=False)
@@ -175,7 +175,7 @@ class Manifest(StrictModel):
             timeout_s=self.limits.timeout_s,
             parallelism=self.limits.parallelism,
             toolset=Toolset.CONTAINER,
-            shape=Shape.EACH,
+            process_mode=ProcessMode.PER_JOB,
             max_batch=self.limits.max_batch,
             large_max_batch=self.limits.max_batch,
             version=self.version,
@@ -190,7 +190,7 @@ class Manifest(StrictModel):
         return Adapter(
             programs=(),
             schema=self.option_schema(),
-            way=Each((self._stage,)),
+            execution=PerJob((self._stage,)),
             silence_s=self.limits.silence_s,
             needs_address=self.network is Network.TARGETS,
             address_space_bytes=None,
@@ -200,14 +200,16 @@ class Manifest(StrictModel):
         """Return the stored form, with defaults filled in, which `read_manifest` accepts."""
         return self.model_dump(mode="json")
 
-    def _stage(self, job: ToolJob, options: Options, _place: Workplace) -> tuple[Command, Reader]:
+    def _stage(
+        self, job: ToolJob, options: ToolOptions, _context: ToolContext
+    ) -> tuple[Command, OutputReader]:
         arguments = expand_arguments(self.argv, job, options, declared=self.options, ipv6=self.ipv6)
         values = {name: option_value(name, option, options) for name, option in self.options.items()}
         stdin = job_line(job, values, options) if self.input is Input.STDIN else b""
         command = Command((*self.entrypoint, *arguments), stdin)
         if self.output is Output.RECORDS:
             return command, RecordReader(job.job_id)
-        return command, XmlReader(job.address or job.host, str(values["ports"]))
+        return command, NmapXmlReader(job.address or job.host, str(values["ports"]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, fie
 
 from runlane.core.validation import StrictModel, raise_nested
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import COMMON, FLAG, PORTS, Options, OptionType, choice, integer
+from runlane.tools.adapters.options import COMMON, FLAG, PORTS, OptionType, ToolOptions, choice, integer
 from runlane.tools.portlists import format_ports
 
 _MAX_INTEGER: Final = 2**31 - 1
@@ -120,7 +120,7 @@ def option_type(option: Option) -> OptionType:
     return FLAG if option.type == "flag" else PORTS
 
 
-def option_value(name: str, option: Option, options: Options) -> object:
+def option_value(name: str, option: Option, options: ToolOptions) -> object:
     """Return the step's value for an option, or its default. Port lists omit excluded ports.
 
     Raises:

@@ -1,7 +1,7 @@
-"""What a connector with `output: records` says: lines of JSON, in the protocol of our own probes.
+"""The JSON Lines protocol for connectors with `output: records`, which is that of the built-in probes.
 
-`{"record": {…}}` is a record, `{"done": {"outcome": …}}` the last word, `{"tick": 1}` a life sign. There is
-one job in a container: a line may name it, and must not name another one.
+`{"record": {…}}` is a record, `{"done": {"outcome": …}}` the outcome and `{"tick": 1}` a heartbeat. A
+container runs one job, so the `job` field is optional and must not name another job.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,68 +10,66 @@ from typing import Final
 import orjson
 
 from runlane.core.json_values import sanitize_json
-from runlane.tools.adapters.adapter import Conclusion, Ended, Raw, ToolJob
+from runlane.tools.adapters.adapter import ProcessResult, RawRecord, ToolJob, ToolOutcome
 from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 
-MAX_ERROR: Final = 2_000
-"""Characters of an error text."""
+MAX_ERROR_LENGTH: Final = 2_000
 
 MAX_COVERAGE_BYTES: Final = 16_384
-"""A coverage larger than this is dropped, and the result counts as incomplete."""
+"""Larger coverage is dropped, and the result is marked incomplete."""
 
 
-def job_line(job: ToolJob, options: Mapping[str, object], platform: Options) -> bytes:
-    """The job as a container reads it from its standard input, whole, before it is closed."""
+def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions) -> bytes:
+    """Encode the job as the single line that a container reads from standard input."""
     target = {"host": job.host, "address": job.address, "port": job.port, "url": job.url, "tls": job.tls}
     rules = {"allow": list(platform.allow), "bound": platform.is_bound, "deny": list(platform.deny)}
     return orjson.dumps({"job": job.job_id, "target": target, "options": {**options, **rules}}) + b"\n"
 
 
 class RecordReader:
-    """Reads the lines of one container."""
+    """The `Reader` for one container's output."""
 
     def __init__(self, job_id: str) -> None:
         self._job_id = job_id
         self._done: Mapping[str, object] | None = None
 
-    def feed(self, line: bytes) -> Sequence[Raw]:
-        """See `Reader`."""
+    def feed(self, line: bytes) -> Sequence[RawRecord]:
         try:
-            said: object = orjson.loads(line)
+            message: object = orjson.loads(line)
         except orjson.JSONDecodeError as error:
-            raise MalformedRecord("a line of JSON was expected") from error
-        if isinstance(said, dict) and said.get("job", self._job_id) != self._job_id:
-            raise MalformedRecord("a line about another job")
-        match said:
+            raise MalformedRecord("An output line is not valid JSON.") from error
+        if isinstance(message, dict) and message.get("job", self._job_id) != self._job_id:
+            raise MalformedRecord("An output line refers to another job.")
+        match message:
             case {"record": dict(record)}:
-                return (_cleaned(record),)
+                return (_sanitize(record),)
             case {"done": dict(done)}:
                 self._done = done
             case {"tick": int()}:
                 pass
             case _:
-                raise MalformedRecord("a line without record, done or tick")
+                raise MalformedRecord("An output line must contain 'record', 'done' or 'tick'.")
         return ()
 
-    def conclude(self, ended: Ended) -> Conclusion:
-        """See `Reader`. A container without a last word has not said that it did its work.
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
+        """Summarize the job. Exiting without a `done` line is a failure.
 
         Raises:
-            BadTarget: the connector says that the job can never be done.
+            BadTarget: The connector reported a fatal outcome.
         """
         done = self._done or {}
-        said = done.get("error")
-        error = said[:MAX_ERROR] if isinstance(said, str) and said else None
+        message = done.get("error")
+        error = message[:MAX_ERROR_LENGTH] if isinstance(message, str) and message else None
         if done.get("outcome") == "fatal":
-            raise BadTarget(error or "the connector calls the job impossible")
-        if ended.code:
-            return Conclusion(failure=error or f"exit code {ended.code}")
+            raise BadTarget(error or "The connector reported a fatal error without a message.")
+        if result.code:
+            return ToolOutcome(failure=error or f"The container exited with code {result.code}.")
         if done.get("outcome") != "completed":
-            return Conclusion(failure=error or "the container ended without a last word")
-        coverage = _sound(done.get("coverage", {}))
-        return Conclusion(
+            return ToolOutcome(failure=error or "The container exited without reporting completion.")
+        coverage = _read_coverage(done.get("coverage", {}))
+        return ToolOutcome(
             complete=done.get("complete") is True and coverage is not None,
             reachable=done.get("reachable") is True,
             coverage=coverage or {},
@@ -79,15 +77,15 @@ class RecordReader:
         )
 
 
-def _sound(coverage: object) -> Mapping[str, object] | None:
-    """The coverage; None if it is no object or too large to be passed on."""
+def _read_coverage(coverage: object) -> Mapping[str, object] | None:
+    """Return the sanitized coverage, or None if it is not an object or is too large."""
     if not isinstance(coverage, dict):
         return None
-    cleaned = _cleaned(coverage)
+    cleaned = _sanitize(coverage)
     return cleaned if len(orjson.dumps(cleaned)) <= MAX_COVERAGE_BYTES else None
 
 
-def _cleaned(said: dict[str, object]) -> Mapping[str, object]:
-    """An object of a container, within the depth that is written and taken everywhere."""
-    cleaned = sanitize_json(said)
+def _sanitize(message: dict[str, object]) -> Mapping[str, object]:
+    """Sanitize an object, limiting its depth so that it can be serialized and stored."""
+    cleaned = sanitize_json(message)
     return cleaned if isinstance(cleaned, dict) else {}

@@ -17,7 +17,7 @@ from runlane.scanner.containers.engine import Engine
 from runlane.scanner.containers.host import ContainerHost, Places
 from runlane.scanner.containers.job import ContainerRunner
 from runlane.scanner.each import EachBatch
-from runlane.tools.adapters.adapter import Each
+from runlane.tools.adapters.adapter import PerJob
 from runlane.tools.connectors import Manifest, read_manifest
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
@@ -76,8 +76,8 @@ class Host:
         claimed = tuple(ClaimedJob(job, 1, target or {"host": f"{job}.lab.test"}) for job in jobs or ("j0",))
         spec = BatchSpec(manifest.tool(), claimed, options, f"test/{self.home}", ScanLimits())
         adapter = manifest.adapter()
-        assert isinstance(adapter.way, Each)
-        return EachBatch(runner, spec, adapter, adapter.way, self.finished.set)
+        assert isinstance(adapter.execution, PerJob)
+        return EachBatch(runner, spec, adapter, adapter.execution, self.finished.set)
 
     def containers_now(self) -> list[str]:
         """Ids of the containers of this host, running or not."""

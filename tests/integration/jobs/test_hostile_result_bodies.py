@@ -126,7 +126,7 @@ async def test_long_line_is_merged_portion_by_portion_like_a_short_one(
     settler: Settler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staged_results, "LARGE_LINE_BYTES", 200)
-    monkeypatch.setattr(staged, "PORTION", 2)
+    monkeypatch.setattr(staged, "RECORDS_PER_CHUNK", 2)
     names = [b'{"name":"n%d.b.test","records":{"TXT":["\\"}],[{"]}}' % number for number in range(7)]
     records = b",".join([*names, b"{}", names[0]])
     await settler.hostile.stage(settler.hostile.line("own").replace(b"[", b"[" + records + b","))
@@ -149,7 +149,7 @@ async def test_long_line_that_is_none_fails_its_own_job_and_stops_nothing(
     settler: Settler, monkeypatch: pytest.MonkeyPatch, was: bytes, becomes: bytes
 ) -> None:
     monkeypatch.setattr(staged_results, "LARGE_LINE_BYTES", 200)
-    monkeypatch.setattr(staged, "PORTION", 1)
+    monkeypatch.setattr(staged, "RECORDS_PER_CHUNK", 1)
     await settler.honest.stage(settler.honest.line("true"))
     body = settler.hostile.line("own").replace(b"[", b"[" + b'{"name":"own.b.test","records":{}},' * 9)
     await settler.hostile.stage(body.replace(was, becomes))

@@ -26,9 +26,9 @@ from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.scanner.tool_detection import Toolbox, find_tools
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
-from runlane.tools.adapters.adapter import Each, ToolJob, Workplace
+from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
 from runlane.tools.adapters.chromium import take_screenshot
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.ports_scanner import PortRecord
 from runlane.tools.screenshot import ScreenshotRecord
 from tests.support.scanner.probe_servers import Reply, page, serve_http
@@ -38,7 +38,7 @@ NETWORK = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}"
 BASE = f"{NETWORK}.0/24"
 WAIT_S = 120.0
 (CHROMIUM,) = ADAPTERS["screenshot"].programs
-INSTALLED_BROWSERS = [name for name in (CHROMIUM.name, *CHROMIUM.others) if shutil.which(name)]
+INSTALLED_BROWSERS = [name for name in (CHROMIUM.name, *CHROMIUM.aliases) if shutil.which(name)]
 
 
 @pytest_asyncio.fixture(scope="module")
@@ -82,13 +82,13 @@ def batch_of(
     host: ProgramHost, tool: str, targets: Mapping[str, Mapping[str, object]], **options: object
 ) -> EachBatch:
     adapter = ADAPTERS[tool]
-    assert isinstance(adapter.way, Each)
+    assert isinstance(adapter.execution, PerJob)
     jobs = tuple(ClaimedJob(job_id, 1, target) for job_id, target in targets.items())
     spec = BatchSpec(
         TOOLS[tool], jobs, {"allow": [BASE, "::1/128"], **options}, f"lab/{uuid4()}", ScanLimits()
     )
     runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
-    return EachBatch(runner, spec, adapter, adapter.way, lambda: None)
+    return EachBatch(runner, spec, adapter, adapter.execution, lambda: None)
 
 
 async def run(batch: EachBatch) -> dict[str, Member]:
@@ -267,7 +267,7 @@ async def test_browser_makes_no_background_connections(browser: ProgramHost, tmp
     log_path = tmp_path / "network.json"
     async with serve_http(lambda _: page("Welcome")) as server:
         job = ToolJob("a", "front.test", server.host, url=f"http://front.test:{server.port}/")
-        command, _ = take_screenshot(job, Options(), Workplace(str(tmp_path)))
+        command, _ = take_screenshot(job, ToolOptions(), ToolContext(str(tmp_path)))
         argv = (browser.paths[CHROMIUM.name], f"--log-net-log={log_path}", *command.argv[1:])
         env = {"HOME": str(tmp_path), "PATH": os.defpath}
         await asyncio.to_thread(subprocess.run, argv, env=env, check=True, timeout=WAIT_S)

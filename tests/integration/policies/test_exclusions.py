@@ -168,7 +168,7 @@ FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS ne
     for place in places:
         for each in exclusions:
             found = await pool.fetchval(sql, workspace_id, place, each.kind, each.value)
-            assert found == parse_denied((each.text,)).has_place(place), (place, each)
+            assert found == parse_denied((each.text,)).covers(place), (place, each)
 
 
 async def test_exclusions_over_http_and_on_the_command_line(

@@ -19,32 +19,32 @@ from runlane.tools import TOOLS
 from runlane.tools.adapters.adapter import (
     Adapter,
     Command,
-    Conclusion,
-    Each,
-    Ended,
-    Found,
-    Many,
-    Raw,
-    Reader,
+    KeyedRecord,
+    OutputReader,
+    PerBatch,
+    PerJob,
+    ProcessResult,
+    RawRecord,
+    ToolContext,
     ToolJob,
-    Workplace,
+    ToolOutcome,
 )
 from runlane.tools.adapters.jsonl import read_object
-from runlane.tools.adapters.options import Options, integer
+from runlane.tools.adapters.options import ToolOptions, integer
 from tests.support.waiting import WAIT_S
 
 
 class Lines:
     """Reads one JSON object a line."""
 
-    def feed(self, line: bytes) -> Sequence[Raw]:
+    def feed(self, line: bytes) -> Sequence[RawRecord]:
         return [dict(read_object(line).values)]
 
-    def conclude(self, ended: Ended) -> Conclusion:
-        if ended.code:
-            return Conclusion(failure=f"exit code {ended.code}")
-        records = ({"file": ended.output.decode()},) if ended.output is not None else ()
-        return Conclusion(complete=True, reachable=True, coverage={"all": True}, records=records)
+    def conclude(self, result: ProcessResult) -> ToolOutcome:
+        if result.code:
+            return ToolOutcome(failure=f"exit code {result.code}")
+        records = ({"file": result.output.decode()},) if result.output is not None else ()
+        return ToolOutcome(complete=True, reachable=True, coverage={"all": True}, records=records)
 
 
 def argv_of(script: str) -> tuple[str, ...]:
@@ -53,29 +53,29 @@ def argv_of(script: str) -> tuple[str, ...]:
 
 
 def each(*scripts: str, output: str | None = None, silence_s: float = 60) -> Adapter:
-    def stage(script: str) -> Callable[[ToolJob, Options, Workplace], tuple[Command, Reader]]:
-        def build(job: ToolJob, _options: Options, place: Workplace) -> tuple[Command, Reader]:
-            text = "".join(f"{record['host']}+\n" for record in place.found) or f"{job.host}\n"
+    def stage(script: str) -> Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]:
+        def build(job: ToolJob, _options: ToolOptions, place: ToolContext) -> tuple[Command, OutputReader]:
+            text = "".join(f"{record['host']}+\n" for record in place.previous_records) or f"{job.host}\n"
             return Command(argv_of(script), text.encode(), output), Lines()
 
         return build
 
-    way = Each(tuple(stage(script) for script in scripts))
+    way = PerJob(tuple(stage(script) for script in scripts))
     return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
 
 
 def many(script: str, *, silence_s: float = 60) -> Adapter:
-    def command(jobs: Sequence[ToolJob], _options: Options, _place: Workplace) -> Command:
+    def command(jobs: Sequence[ToolJob], _options: ToolOptions, _place: ToolContext) -> Command:
         return Command(argv_of(script), "".join(f"{job.host}\n" for job in jobs).encode())
 
-    def read(line: bytes) -> Found:
+    def read(line: bytes) -> KeyedRecord:
         fields = read_object(line)
-        return Found(fields.text("host", 100), dict(fields.values))
+        return KeyedRecord(fields.text("host", 100), dict(fields.values))
 
-    def conclude(_job: ToolJob, _options: Options, records: Sequence[Raw]) -> Conclusion:
-        return Conclusion(complete=True, reachable=bool(records), coverage={"all": True})
+    def conclude(_job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
+        return ToolOutcome(complete=True, reachable=bool(records), coverage={"all": True})
 
-    way = Many(command, lambda job: job.host, read, conclude)
+    way = PerBatch(command, lambda job: job.host, read, conclude)
     return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
 
 
@@ -91,11 +91,11 @@ def batch_of(
     jobs = tuple(ClaimedJob(name, 1, {"host": f"{name}.test", "kind": "host"}) for name in names)
     tool = replace(TOOLS["nmap"], parallelism=parallelism)
     spec = BatchSpec(tool, jobs, options or {}, f"test/{uuid4()}", ScanLimits(**limits))
-    match adapter.way:
-        case Each() as way:
+    match adapter.execution:
+        case PerJob() as way:
             runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
             return EachBatch(runner, spec, adapter, way, on_finished)
-        case Many() as way:
+        case PerBatch() as way:
             return ManyBatch(host, spec, adapter, way, on_finished)
 
 

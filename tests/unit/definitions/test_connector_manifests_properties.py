@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
-from runlane.tools.adapters.adapter import Each, ToolJob, Workplace
+from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import read_options
 from runlane.tools.connectors import Manifest, read_manifest
@@ -63,9 +63,9 @@ def test_no_document_is_an_error_of_ours(value: object) -> None:
 
 
 def argv_of(manifest: Manifest, job: ToolJob) -> tuple[str, ...]:
-    way = manifest.adapter().way
-    assert isinstance(way, Each)
-    command, _ = way.stages[0](job, read_options(manifest.option_schema(), {}), Workplace("/nowhere"))
+    way = manifest.adapter().execution
+    assert isinstance(way, PerJob)
+    command, _ = way.stages[0](job, read_options(manifest.option_schema(), {}), ToolContext("/nowhere"))
     return command.argv
 
 

@@ -7,8 +7,8 @@ import orjson
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.tools import FansOut, MalformedRecord, Shape, Toolset
-from runlane.tools.adapters.adapter import Command, Each, Ended, Reader, ToolJob, Workplace
+from runlane.tools import FanOut, MalformedRecord, ProcessMode, Toolset
+from runlane.tools.adapters.adapter import Command, OutputReader, PerJob, ProcessResult, ToolContext, ToolJob
 from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import read_options, schema_errors
 from runlane.tools.connectors import Limits, Manifest, load_manifest, read_manifest
@@ -39,10 +39,10 @@ def faults_of(**changes: object) -> dict[str, str]:
     return refused.value.fields
 
 
-def start(manifest: Manifest, job: ToolJob, **config: object) -> tuple[Command, Reader]:
-    way = manifest.adapter().way
-    assert isinstance(way, Each)
-    return way.stages[0](job, read_options(manifest.option_schema(), config), Workplace("/nowhere"))
+def start(manifest: Manifest, job: ToolJob, **config: object) -> tuple[Command, OutputReader]:
+    way = manifest.adapter().execution
+    assert isinstance(way, PerJob)
+    return way.stages[0](job, read_options(manifest.option_schema(), config), ToolContext("/nowhere"))
 
 
 def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
@@ -50,8 +50,12 @@ def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
 
     tool = manifest.tool()
 
-    assert (tool.name, tool.toolset, tool.shape) == ("nmap-image", Toolset.CONTAINER, Shape.EACH)
-    assert (tool.fans_out, tool.timeout_s, tool.parallelism) == (FansOut.ASSETS, 60, 3)
+    assert (tool.name, tool.toolset, tool.process_mode) == (
+        "nmap-image",
+        Toolset.CONTAINER,
+        ProcessMode.PER_JOB,
+    )
+    assert (tool.fans_out, tool.timeout_s, tool.parallelism) == (FanOut.ASSETS, 60, 3)
     assert (tool.max_batch, tool.large_max_batch, tool.version) == (6, 6, "7.93")
     assert read_manifest(orjson.loads(orjson.dumps(manifest.as_json()))) == manifest
 
@@ -232,7 +236,7 @@ def test_records_protocol_ends_with_the_last_word() -> None:
         reader.feed(b'{"job": "a", "done": {"outcome": "completed", "complete": true, "reachable": true}}')
         == ()
     )
-    conclusion = reader.conclude(Ended(0, ""))
+    conclusion = reader.conclude(ProcessResult(0, ""))
     assert (conclusion.failure, conclusion.complete, conclusion.reachable) == (None, True, True)
 
 
@@ -251,7 +255,7 @@ def test_what_a_container_nests_deep_is_cut_where_it_is_read() -> None:
 
     (record,) = reader.feed(b'{"record":%b}' % deep)
     reader.feed(last)
-    conclusion = reader.conclude(Ended(0, ""))
+    conclusion = reader.conclude(ProcessResult(0, ""))
 
     assert orjson.dumps(record).count(b"a") == orjson.dumps(conclusion.coverage).count(b"a") < 100
     assert (conclusion.complete, conclusion.note) == (True, None)
@@ -260,7 +264,7 @@ def test_what_a_container_nests_deep_is_cut_where_it_is_read() -> None:
 def test_container_without_a_last_word_has_no_result() -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
 
-    assert reader.conclude(Ended(0, "")).failure == "the container ended without a last word"
+    assert reader.conclude(ProcessResult(0, "")).failure == "the container ended without a last word"
 
 
 def test_fatal_of_a_connector_is_not_tried_again() -> None:
@@ -268,7 +272,7 @@ def test_fatal_of_a_connector_is_not_tried_again() -> None:
     reader.feed(b'{"done": {"outcome": "fatal", "error": "no such thing"}}')
 
     with pytest.raises(BadTarget, match="no such thing"):
-        reader.conclude(Ended(1, ""))
+        reader.conclude(ProcessResult(1, ""))
 
 
 SHIPPED = sorted(ROOT.glob("connectors/*/*/manifest.yaml"))

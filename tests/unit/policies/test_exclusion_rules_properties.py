@@ -84,7 +84,7 @@ def test_network_target_is_covered_only_as_a_whole(address: IPv4Address, one: in
     target, excluded = network_of(address, one), network_of(address, other)
     denied = parse_denied((str(excluded),))
 
-    assert denied.has_place(str(target)) == target.subnet_of(excluded)
+    assert denied.covers(str(target)) == target.subnet_of(excluded)
 
 
 @given(st.lists(st.tuples(ADDRESSES, PREFIXES), max_size=5), ADDRESSES)

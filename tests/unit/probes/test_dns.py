@@ -12,7 +12,7 @@ from runlane.probes import dnsprobe, transfer
 from runlane.probes.job import BadInput, DoneOutcome, Refused
 from runlane.probes.resolver import NoVerdict
 from runlane.probes.words import DEFAULT_WORDS
-from runlane.tools.hosts import normalise_name
+from runlane.tools.hosts import normalize_name
 from tests.support.scanner.probe_servers import DnsServer, run_job, serve_dns
 
 SOA = "ns1.lab.test. host.lab.test. 1 3600 600 86400 60"
@@ -208,7 +208,7 @@ async def test_a_word_list_that_cannot_be_read_is_bad_input(words: Any) -> None:
 
 def test_default_words_are_distinct_labels() -> None:
     assert len(set(DEFAULT_WORDS)) == len(DEFAULT_WORDS) >= 150
-    assert [normalise_name(word) for word in DEFAULT_WORDS] == list(DEFAULT_WORDS)
+    assert [normalize_name(word) for word in DEFAULT_WORDS] == list(DEFAULT_WORDS)
 
 
 @pytest.mark.parametrize(

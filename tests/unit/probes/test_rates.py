@@ -8,12 +8,12 @@ import pytest
 from runlane.probes import webcrawl
 from runlane.probes.job import BadInput, parse_job
 from runlane.tools.adapters import naabu, nmap, nuclei
-from runlane.tools.adapters.adapter import ToolJob, Workplace
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.adapter import ToolContext, ToolJob
+from runlane.tools.adapters.options import ToolOptions
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, Request, page, serve_http
 
 JOB = ToolJob("job", "127.0.0.1", "127.0.0.1", 80, "http://127.0.0.1:80/")
-HERE = Workplace("folder")
+HERE = ToolContext("folder")
 PAGES = 40
 
 
@@ -51,17 +51,20 @@ def test_share_that_is_no_number_is_refused(rate: object) -> None:
 
 
 def test_foreign_programs_are_told_the_share_and_do_nothing_beside_it() -> None:
-    free, rated = Options(values={"rate": 40}), Options(values={"rate": 40, "services": True}, rate_per_s=7)
+    free, rated = (
+        ToolOptions(values={"rate": 40}),
+        ToolOptions(values={"rate": 40, "services": True}, rate_per_s=7),
+    )
 
     ports = nmap.scan(JOB, rated, HERE)[0].argv
     assert "--max-rate" in ports
     assert ports[ports.index("--max-rate") + 1] == "7"
     assert not {"-sV", "--script"} & set(ports)
     assert "--max-rate" not in nmap.scan(JOB, free, HERE)[0].argv
-    many = naabu.command([JOB], rated, HERE).argv
+    many = naabu.build_command([JOB], rated, HERE).argv
     assert many[many.index("-rate") + 1] == "7"
     assert "-verify" not in many
-    assert "-verify" in naabu.command([JOB], free, HERE).argv
+    assert "-verify" in naabu.build_command([JOB], free, HERE).argv
     for options, rate in ((free, "40"), (rated, "7")):
-        argv = nuclei.command([JOB], options, HERE).argv
+        argv = nuclei.build_command([JOB], options, HERE).argv
         assert argv[argv.index("-rate-limit") + 1] == rate

@@ -3,7 +3,7 @@
 import re
 
 from runlane.tools import TOOLS, Toolset
-from runlane.tools.adapters import ADAPTERS, programs_of
+from runlane.tools.adapters import ADAPTERS, required_programs
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/reference/tools.md").read_text()
@@ -21,10 +21,10 @@ def test_reference_lists_every_toolset() -> None:
 
     for toolset in Toolset:
         tools = {tool.name for tool in TOOLS.values() if tool.toolset is toolset}
-        programs = programs_of(toolset)
+        programs = required_programs(toolset)
 
         assert code_spans(documented[toolset][1]) == tools
-        names = {name for program in programs for name in (program.name, *program.others)}
+        names = {name for program in programs for name in (program.name, *program.aliases)}
         assert code_spans(documented[toolset][2]) == names
 
 
@@ -40,4 +40,4 @@ def test_reference_lists_execution_modes() -> None:
     documented = {row[0].strip("`"): code_spans(row[2]) for row in ROWS if len(row) == 3}
 
     for name in ADAPTERS:
-        assert name in documented[TOOLS[name].shape]
+        assert name in documented[TOOLS[name].process_mode]

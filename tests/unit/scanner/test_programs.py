@@ -15,7 +15,7 @@ from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
 from runlane.tools.adapters.adapter import (
     Adapter,
-    Each,
+    PerJob,
 )
 from tests.support.scanner.program_batches import batch_of, each, many, outcomes, processes_of, records, run
 from tests.support.waiting import WAIT_S, until
@@ -309,7 +309,7 @@ async def test_child_dies_with_its_last_member(host: ProgramHost) -> None:
 async def test_lost_launcher_costs_nobody_anything(host: ProgramHost, adapter: Adapter) -> None:
     gate = host.folder.parent / "gate"
     wait = WAITS.replace("GATE", str(gate))
-    batch = batch_of(host, each(wait) if isinstance(adapter.way, Each) else many(wait), "a")
+    batch = batch_of(host, each(wait) if isinstance(adapter.execution, PerJob) else many(wait), "a")
     running = asyncio.create_task(run(batch))
     await until((gate.parent / "gate-seen").exists)
 

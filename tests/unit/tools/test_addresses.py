@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from runlane.tools.addresses import is_allowed, is_inside_only, is_network_allowed
+from runlane.tools.addresses import is_allowed, is_internal_only, is_network_allowed
 
 REFUSED = [
     "10.1.2.3",
@@ -108,8 +108,8 @@ def test_a_network_is_allowed_only_whole() -> None:
     ],
 )
 def test_what_is_neither_global_nor_forbidden_is_inside(text: str, is_inside: bool) -> None:
-    assert is_inside_only(text, ("10.0.0.0/8", "fd12::/16", "8.8.8.0/24", "169.254.0.0/16")) is is_inside
+    assert is_internal_only(text, ("10.0.0.0/8", "fd12::/16", "8.8.8.0/24", "169.254.0.0/16")) is is_inside
 
 
 def test_nothing_is_inside_where_nothing_is_allowed() -> None:
-    assert not is_inside_only("10.1.2.3", ())
+    assert not is_internal_only("10.1.2.3", ())

@@ -78,4 +78,4 @@ def test_lines_of_a_file_for_a_network_are_judged_by_it() -> None:
     read = read_targets("10.1.2.3\n93.184.216.34\n", FileFormat.CSV, SITE, is_bound=True)
 
     assert [target.value for target in read.targets] == ["10.1.2.3"]
-    assert [(fault.line, fault.code) for fault in read.faults] == [(2, "target.address_refused")]
+    assert [(fault.line, fault.code) for fault in read.errors] == [(2, "target.address_refused")]

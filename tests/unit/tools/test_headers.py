@@ -6,8 +6,8 @@ from types import ModuleType
 import pytest
 
 from runlane.tools.adapters import httpx, katana, nuclei
-from runlane.tools.adapters.adapter import ToolJob, Workplace
-from runlane.tools.adapters.options import BadOption, Options, read_options, schema_errors
+from runlane.tools.adapters.adapter import ToolContext, ToolJob
+from runlane.tools.adapters.options import BadOption, ToolOptions, read_options, schema_errors
 
 JOB = ToolJob("job", "127.0.0.1", "127.0.0.1", 80, "http://127.0.0.1:80/")
 HEADERS = {"Authorization": "Bearer q7Zw", "X-Scan": 'a "b"'}
@@ -15,8 +15,8 @@ HEADERS = {"Authorization": "Bearer q7Zw", "X-Scan": 'a "b"'}
 
 @pytest.mark.parametrize(("tool", "flag"), [(httpx, "header"), (nuclei, "header"), (katana, "headers")])
 def test_headers_are_in_a_private_file_and_not_among_the_arguments(tool: ModuleType, flag: str) -> None:
-    command = tool.command([JOB], Options(values={"headers": HEADERS}), Workplace("/private"))
-    plain = tool.command([JOB], Options(), Workplace("/private"))
+    command = tool.command([JOB], ToolOptions(values={"headers": HEADERS}), ToolContext("/private"))
+    plain = tool.command([JOB], ToolOptions(), ToolContext("/private"))
 
     (path,) = command.files
     assert command.argv[command.argv.index("-config") + 1] == f"/private/{path}"

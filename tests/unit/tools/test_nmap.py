@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from runlane.tools import Category
 from runlane.tools.adapters import nmap
-from runlane.tools.adapters.adapter import Ended, Raw
+from runlane.tools.adapters.adapter import ProcessResult, RawRecord
 from runlane.tools.records import MalformedRecord
 from tests.support.scanner.program_jobs import is_readable
 
@@ -35,9 +35,11 @@ method="table" conf="3"/><script id="banner" output="SSH-2.0-OpenSSH_9.6"/></por
 """
 
 
-def read_nmap(text: str, address: str = "127.7.0.11") -> tuple[list[Raw], list[str], nmap.XmlReader]:
-    reader = nmap.XmlReader(address, "12222,18080,18443")
-    found: list[Raw] = []
+def read_nmap(
+    text: str, address: str = "127.7.0.11"
+) -> tuple[list[RawRecord], list[str], nmap.NmapXmlReader]:
+    reader = nmap.NmapXmlReader(address, "12222,18080,18443")
+    found: list[RawRecord] = []
     bad: list[str] = []
     for line in text.encode().split(b"\n"):
         try:
@@ -47,7 +49,7 @@ def read_nmap(text: str, address: str = "127.7.0.11") -> tuple[list[Raw], list[s
     return found, bad, reader
 
 
-def ports_of(found: Iterable[Raw]) -> list[object]:
+def ports_of(found: Iterable[RawRecord]) -> list[object]:
     return [record["port"] for record in found]
 
 
@@ -66,7 +68,7 @@ def test_nmap_document_is_read_port_by_port() -> None:
         {"port": 18443, "protocol": "tcp", "address": "127.7.0.11", "banner": None, "tls": True},
     ]
     assert is_readable(Category.PORTS_SCANNER, *records)
-    conclusion = reader.conclude(Ended(0, ""))
+    conclusion = reader.conclude(ProcessResult(0, ""))
     assert (conclusion.complete, conclusion.failure) == (True, None)
     assert conclusion.coverage == {"ports": "12222,18080,18443", "protocol": "tcp", "address": "127.7.0.11"}
 
@@ -85,7 +87,7 @@ def test_cut_nmap_document_keeps_the_ports_before_the_cut() -> None:
     records, bad, reader = read_nmap(text[: text.index('<port protocol="tcp" portid="18443"')])
 
     assert (ports_of(records), bad) == ([12222], [])
-    assert reader.conclude(Ended(0, "")).failure == "the document has no end"
+    assert reader.conclude(ProcessResult(0, "")).failure == "the document has no end"
 
 
 def test_bad_port_of_an_nmap_document_costs_itself_only() -> None:
@@ -94,7 +96,7 @@ def test_bad_port_of_an_nmap_document_costs_itself_only() -> None:
     records, bad, reader = read_nmap(text)
 
     assert (ports_of(records), len(bad)) == ([18443], 1)
-    assert not reader.conclude(Ended(0, "")).failure
+    assert not reader.conclude(ProcessResult(0, "")).failure
 
 
 def test_nmap_document_of_another_host_brings_nothing() -> None:
@@ -117,7 +119,7 @@ def test_entities_and_deep_nesting_of_an_nmap_document_are_refused() -> None:
 def test_nmap_scan_that_gave_up_on_the_host_is_incomplete() -> None:
     text = NMAP.format(address="127.7.0.11", kind="ipv4").replace("<host ", '<host timedout="true" ')
 
-    conclusion = read_nmap(text)[2].conclude(Ended(0, ""))
+    conclusion = read_nmap(text)[2].conclude(ProcessResult(0, ""))
 
     assert (conclusion.complete, conclusion.note) == (False, "the host took too long")
 

@@ -12,20 +12,22 @@ from runlane.protocol import ClaimedJob
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import Refusal, pin
-from runlane.tools import TOOLS, Shape
-from runlane.tools.adapters import ADAPTERS, config_faults
-from runlane.tools.adapters.adapter import Each, ToolJob
+from runlane.tools import TOOLS, ProcessMode
+from runlane.tools.adapters import ADAPTERS, config_errors
+from runlane.tools.adapters.adapter import PerJob, ToolJob
 from runlane.tools.adapters.jobs import BadTarget, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
 from tests.support.scanner.program_jobs import APP, SIX, first_command
 
 
 def test_every_tool_that_is_no_stream_has_an_adapter_in_its_shape() -> None:
-    shapes = {name: tool.shape for name, tool in TOOLS.items() if tool.shape is not Shape.STREAM}
+    shapes = {
+        name: tool.process_mode for name, tool in TOOLS.items() if tool.process_mode is not ProcessMode.STREAM
+    }
 
     assert set(shapes) == set(ADAPTERS)
-    assert {name for name, shape in shapes.items() if shape is Shape.EACH} == {
-        name for name, adapter in ADAPTERS.items() if isinstance(adapter.way, Each)
+    assert {name for name, shape in shapes.items() if shape is ProcessMode.PER_JOB} == {
+        name for name, adapter in ADAPTERS.items() if isinstance(adapter.execution, PerJob)
     }
 
 
@@ -95,7 +97,7 @@ def test_options_are_an_allow_list(name: str) -> None:
 
     assert schema_errors(schema, {"allow": ["127.0.0.0/8"], "timeout_s": 5, "resolver": "127.0.0.1:53"}) == {}
     for option in ("script", "-oX", "templates", "proxy", "args", "headers"):
-        assert option in config_faults(name, {option: "x"})
+        assert option in config_errors(name, {option: "x"})
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from runlane.core.secret_refs import find_secret_names, resolve_references
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
-from runlane.tools.adapters import config_faults, subfinder
-from runlane.tools.adapters.adapter import ToolJob, Workplace
-from runlane.tools.adapters.options import BadOption, Options, read_options
+from runlane.tools.adapters import config_errors, subfinder
+from runlane.tools.adapters.adapter import ToolContext, ToolJob
+from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.providers import provider_file
 from tests.support.scanner.program_batches import batch_of, outcomes, run
 
@@ -24,11 +24,11 @@ VALUES = {"shodan": "q7ZwKey", "censys": "id:q7Zw", "spare": "$HOME"}
 
 def test_keys_are_references_until_a_host_writes_them_into_a_private_file() -> None:
     options = read_options(subfinder.ADAPTER.schema, {"providers": resolve_references(REFERRING, VALUES)})
-    command, _ = subfinder.find_names(ToolJob("j", "lab.test"), options, Workplace("/private"))
-    plain, _ = subfinder.find_names(ToolJob("j", "lab.test"), Options(), Workplace("/private"))
+    command, _ = subfinder.find_names(ToolJob("j", "lab.test"), options, ToolContext("/private"))
+    plain, _ = subfinder.find_names(ToolJob("j", "lab.test"), ToolOptions(), ToolContext("/private"))
 
     (name,) = command.files
-    assert config_faults("subfinder", {"providers": REFERRING}) == {}
+    assert config_errors("subfinder", {"providers": REFERRING}) == {}
     assert find_secret_names(REFERRING) == {"shodan", "censys", "spare"}
     assert command.argv[-2:] == ("-provider-config", f"/private/{name}")
     assert json.loads(command.files[name]) == {"shodan": ["q7ZwKey"], "censys": ["id:q7Zw", "$HOME"]}
@@ -45,7 +45,7 @@ def test_file_of_keys_is_one_word_in_which_no_variable_is_put_in_place() -> None
 
 @pytest.mark.parametrize("keys", ["q7ZwKey", ["q7ZwKey"], [{"secret_ref": "a"}, "q7ZwKey"]])
 def test_key_that_is_written_out_is_refused_and_not_repeated(keys: object) -> None:
-    (fault,) = config_faults("subfinder", {"providers": {"shodan": keys}}).values()
+    (fault,) = config_errors("subfinder", {"providers": {"shodan": keys}}).values()
 
     assert "references to secrets" in fault
     assert "q7Zw" not in fault

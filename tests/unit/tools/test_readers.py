@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from runlane.tools import Category, parse_records, screenshot
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfinder
-from runlane.tools.adapters.adapter import Ended, Found, ToolJob, Workplace
-from runlane.tools.adapters.options import Options
+from runlane.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
+from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 from tests.support.scanner.program_jobs import APP, PLACE, first_command, is_readable
 
 PNG = b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + b"\x08\x06\x00\x00\x00"
 
 
-def found(value: Found | None) -> Found:
+def found(value: KeyedRecord | None) -> KeyedRecord:
     assert value is not None
     return value
 
@@ -27,12 +27,12 @@ def found(value: Found | None) -> Found:
 def test_naabu_line_is_read() -> None:
     line = b'{"host":"app.lab.test","ip":"127.7.0.11","timestamp":"t","port":443,"protocol":"tcp","tls":true}'
 
-    read = naabu.read(line)
+    read = naabu.parse_line(line)
 
-    assert read == Found(
+    assert read == KeyedRecord(
         "127.7.0.11", {"port": 443, "protocol": "tcp", "address": "127.7.0.11", "banner": None, "tls": True}
     )
-    assert naabu.read(b'{"ip":"0:0::1","port":22}').key == "::1"
+    assert naabu.parse_line(b'{"ip":"0:0::1","port":22}').key == "::1"
     assert is_readable(Category.PORTS_SCANNER, read.record)
 
 
@@ -66,7 +66,7 @@ def test_httpx_line_is_read() -> None:
         }
     ).encode()
 
-    read = found(httpx.read(line))
+    read = found(httpx.parse_line(line))
 
     assert read.key == "https://[::1]:8443"
     assert read.record["response_ms"] == 12
@@ -77,7 +77,7 @@ def test_httpx_line_is_read() -> None:
     assert read.record["headers"] == {"content-type": "text/html", "x-frame-options": "DENY"}
     parsed = parse_records(Category.HTTP_PROBE, [dict(read.record)])
     assert (parsed.quarantined, len(parsed.records)) == (0, 1)
-    assert httpx.read(b'{"failed":true,"input":"x"}') is None
+    assert httpx.parse_line(b'{"failed":true,"input":"x"}') is None
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_httpx_line_is_read() -> None:
 def test_durations_of_httpx_are_read(text: str, ms: int | None) -> None:
     line = json.dumps({"url": "http://a.test", "status_code": 200, "input": "a", "time": text}).encode()
 
-    assert found(httpx.read(line)).record["response_ms"] == ms
+    assert found(httpx.parse_line(line)).record["response_ms"] == ms
 
 
 def test_nuclei_line_is_read() -> None:
@@ -110,20 +110,20 @@ def test_nuclei_line_is_read() -> None:
         }
     ).encode()
 
-    read = found(nuclei.read(line))
+    read = found(nuclei.parse_line(line))
 
     assert read.key == "http://app.lab.test:18080/"
     assert read.record["check"] == "git-config:core-section"
     assert read.record["cwe"] == ["CWE-200"]
     assert is_readable(Category.VULNERABILITIES, read.record)
-    assert nuclei.read(line.replace(b'"matcher-status": true', b'"matcher-status": false')) is None
-    assert nuclei.read(b'{"duration":"0:00:05","requests":"12"}') is None
+    assert nuclei.parse_line(line.replace(b'"matcher-status": true', b'"matcher-status": false')) is None
+    assert nuclei.parse_line(b'{"duration":"0:00:05","requests":"12"}') is None
 
 
 def test_nuclei_match_without_a_url_is_placed_at_its_service() -> None:
     line = b'{"template-id":"ssl","info":{"name":"n","severity":"unknown"},"matched-at":"[::1]:8443","url":"https://[::1]:8443"}'
 
-    read = found(nuclei.read(line))
+    read = found(nuclei.parse_line(line))
 
     assert (read.key, read.record["severity"]) == ("https://[::1]:8443/", "info")
 
@@ -135,9 +135,9 @@ def test_katana_line_is_read() -> None:
         b'"headers":{"content_type":"text/html"}}}'
     )
 
-    read = katana.read(line)
+    read = katana.parse_line(line)
 
-    assert read == Found(
+    assert read == KeyedRecord(
         "http://app.lab.test:18080/",
         {
             "url": "http://app.lab.test:18080/login",
@@ -148,17 +148,17 @@ def test_katana_line_is_read() -> None:
         },
     )
     assert is_readable(Category.URL_DISCOVERY, read.record)
-    assert katana.read(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["source"] == "start"
+    assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["source"] == "start"
 
 
 def test_subfinder_hands_its_names_to_dnsx() -> None:
     job = ToolJob("j", "lab.test")
-    command, names = subfinder.find_names(job, Options(), PLACE)
+    command, names = subfinder.find_names(job, ToolOptions(), PLACE)
     first = names.feed(b'{"host":"App.lab.test","input":"lab.test","source":"crtsh"}')
     with pytest.raises(MalformedRecord):
         names.feed(b'{"host":"app.elsewhere.test"}')
 
-    second, resolved = subfinder.resolve_names(job, Options(), Workplace("/p", tuple(first)))
+    second, resolved = subfinder.resolve_names(job, ToolOptions(), ToolContext("/p", tuple(first)))
     records = resolved.feed(
         b'{"host":"app.lab.test","ttl":60,"resolver":["127.0.0.1:53"],"a":["127.7.0.11"],"aaaa":["::1"],'
         b'"soa":[{"name":"lab.test","ns":"ns1.lab.test","mailbox":"h.lab.test","serial":1,"refresh":2,"retry":3,'
@@ -195,7 +195,7 @@ HOSTILE = [
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
 def test_hostile_lines_are_malformed_and_nothing_else(line: bytes) -> None:
-    for read in (naabu.read, httpx.read, nuclei.read, katana.read):
+    for read in (naabu.parse_line, httpx.parse_line, nuclei.parse_line, katana.parse_line):
         with pytest.raises(MalformedRecord):
             read(line)
 
@@ -218,7 +218,9 @@ def test_no_object_breaks_a_reader(values: dict[str, Any]) -> None:
         {"template-id": "x", "info": {"name": "n"}, "matched-at": "http://a.test/"},
         {"request": {"endpoint": "http://a.test/"}, "response": {}},
     ]
-    for read, sample in zip((naabu.read, httpx.read, nuclei.read, katana.read), samples, strict=True):
+    for read, sample in zip(
+        (naabu.parse_line, httpx.parse_line, nuclei.parse_line, katana.parse_line), samples, strict=True
+    ):
         for text in (values, sample | values, sample | dict.fromkeys(sample, values)):
             try:
                 result = read(json.dumps(text).encode())
@@ -237,16 +239,16 @@ def test_browser_contacts_its_own_host_at_the_judged_address_and_nothing_else() 
 
 
 def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
-    _, reader = chromium.take_screenshot(APP, Options(), PLACE)
+    _, reader = chromium.take_screenshot(APP, ToolOptions(), PLACE)
 
-    taken = reader.conclude(Ended(0, "", PNG))
-    away = reader.conclude(Ended(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
-    refused = reader.conclude(Ended(1, "[x] Page load failed: net::ERR_CONNECTION_REFUSED\n"))
+    taken = reader.conclude(ProcessResult(0, "", PNG))
+    away = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
+    refused = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_CONNECTION_REFUSED\n"))
 
     assert parse_records(Category.SCREENSHOT, taken.records).quarantined == 0
     assert (away.complete, away.records, away.failure) == (True, (), None)
     assert refused.failure == "net::ERR_CONNECTION_REFUSED"
-    assert reader.conclude(Ended(0, "", None)).failure == "exit code 0, no screenshot"
+    assert reader.conclude(ProcessResult(0, "", None)).failure == "exit code 0, no screenshot"
 
 
 @pytest.mark.parametrize(
@@ -263,13 +265,15 @@ def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
 )
 def test_screenshot_that_is_none_is_malformed(png: object) -> None:
     with pytest.raises(MalformedRecord, match=r"^png: "):
-        screenshot.parse({"url": "http://app.lab.test/", "png": png})
+        screenshot.parse_screenshot_record({"url": "http://app.lab.test/", "png": png})
 
 
 def test_large_screenshot_is_not_cut_on_its_way() -> None:
     png = PNG + b"x" * 300_000
 
-    record = screenshot.parse({"url": "http://app.lab.test/", "png": base64.b64encode(png).decode()})
+    record = screenshot.parse_screenshot_record(
+        {"url": "http://app.lab.test/", "png": base64.b64encode(png).decode()}
+    )
 
     assert (record.png, record.width, record.height) == (png, 1280, 800)
 
@@ -278,6 +282,6 @@ def test_large_screenshot_is_not_cut_on_its_way() -> None:
 def test_browser_sandbox_is_disabled_only_for_root(monkeypatch: pytest.MonkeyPatch, user_id: int) -> None:
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    command, _ = chromium.take_screenshot(APP, Options(), PLACE)
+    command, _ = chromium.take_screenshot(APP, ToolOptions(), PLACE)
 
     assert ("--no-sandbox" in command.argv) is (user_id == 0)

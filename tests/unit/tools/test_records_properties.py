@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.core.json_values import MAX_DEPTH, sanitize_json
-from runlane.tools import CATEGORIES, Category, MalformedRecord, parse_records
+from runlane.tools import RECORD_PARSERS, Category, MalformedRecord, parse_records
 from runlane.tools.urls import MalformedUrl, parse_url
 
 SCALARS = (
@@ -68,10 +68,10 @@ def test_clean_gives_strict_json_that_is_storable_and_stable(value: Any) -> None
 @given(value=ANY_JSON)
 def test_a_reader_gives_a_record_or_says_that_it_is_malformed(category: Category, value: Any) -> None:
     try:
-        first = CATEGORIES[category](value)
+        first = RECORD_PARSERS[category](value)
     except MalformedRecord:
         return
-    assert CATEGORIES[category](value) == first
+    assert RECORD_PARSERS[category](value) == first
 
 
 @given(category=st.sampled_from(Category), values=st.lists(ANY_JSON, max_size=10))

@@ -22,12 +22,12 @@ records = st.lists(values | st.dictionaries(st.text('ab"\\{}[],'), values), max_
 @pytest.fixture(scope="module", autouse=True)
 def small_portions() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(staged, "PORTION", 2)
+        patch.setattr(staged, "RECORDS_PER_CHUNK", 2)
         yield
 
 
 def read(text: bytes, start: int, end: int) -> list[list[object]]:
-    return [orjson.loads(b"[" + text[a:b] + b"]") for a, b in staged.portions(text, start, end)]
+    return [orjson.loads(b"[" + text[a:b] + b"]") for a, b in staged.chunk_spans(text, start, end)]
 
 
 @given(records, st.binary(max_size=5))
@@ -43,7 +43,7 @@ def test_portions_are_the_list(given_records: list[object], around: bytes) -> No
 @given(st.binary())
 def test_any_bytes_are_cut_in_order_or_refused(text: bytes) -> None:
     try:
-        cuts = list(staged.portions(text, 0, len(text)))
+        cuts = list(staged.chunk_spans(text, 0, len(text)))
     except ValueError:
         return
 

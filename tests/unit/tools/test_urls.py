@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.tools.urls import MAX_URL, MalformedUrl, parse_url
+from runlane.tools.urls import MAX_URL_LENGTH, MalformedUrl, parse_url
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,8 @@ def test_url_is_normalised(text: str, normal: str) -> None:
         "http://a test/",
         "http://a.test/\n",
         "http://127.1/",
-        "http://a.test/" + "x" * MAX_URL,
-        "http://a.test/" + "é" * (MAX_URL // 2),
+        "http://a.test/" + "x" * MAX_URL_LENGTH,
+        "http://a.test/" + "é" * (MAX_URL_LENGTH // 2),
     ],
 )
 def test_anything_else_is_malformed(text: str) -> None:
