@@ -10,7 +10,7 @@ from activities.staged_results import Found
 from runlane.core import names
 from runlane.registry.jobs.finalization import Attempt, Decision
 from runlane.storage import Storage
-from runlane.tools.screenshot import ScreenshotRecord
+from runlane.tools.records import ScreenshotRecord
 
 
 async def put_screenshots(

@@ -18,7 +18,7 @@ from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
 from runlane.embedded.shutdown import down
 from runlane.embedded.supervisor import stop_requested
-from runlane.lab.manifest import Inventory, Manifest, compare
+from runlane.lab.manifest import Inventory, LabManifest, compare
 from runlane.lab.network import parse_base
 from runlane.lab.server import Lab
 from runlane.logs import configure
@@ -181,7 +181,7 @@ async def _wait_for_outbox(conn: Connection) -> None:
         await asyncio.sleep(POLL_S)
 
 
-def _print_report(result: DemoResult, found: Inventory, manifest: Manifest) -> None:
+def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -> None:
     expected = manifest.inventory()
     note(f"Run {result.run_id} {result.status} after {result.seconds} s.")
     note(f"  {'':<12} {'found':>6} {'expected':>9}")

@@ -3,7 +3,7 @@
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.lab.manifest import (
     Inventory,
-    Manifest,
+    LabManifest,
     asset_key,
     finding_key,
     screenshot_key,
@@ -23,7 +23,7 @@ def has_browser(client: ApiClient) -> bool:
     )
 
 
-def start_scan(client: ApiClient, manifest: Manifest, resolver: str, *, name: str = "demo") -> str:
+def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name: str = "demo") -> str:
     """Start a discovery run on the lab's domain and return the run ID.
 
     The run includes a screenshot step if the manifest expects screenshots.
@@ -42,14 +42,14 @@ def start_scan(client: ApiClient, manifest: Manifest, resolver: str, *, name: st
     return str(client.post("/v1/runs", body, idempotent=True)["run_id"])
 
 
-def target_id(client: ApiClient, manifest: Manifest) -> str:
+def target_id(client: ApiClient, manifest: LabManifest) -> str:
     """Return the ID of the lab's target, creating it if necessary."""
     known = list(client.items("/v1/targets", {"value": manifest.target}))
     target = known[0] if known else client.post("/v1/targets", {"value": manifest.target})
     return str(target["id"])
 
 
-def read_inventory(client: ApiClient, manifest: Manifest) -> Inventory:
+def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
     """Fetch the full inventory of the lab's target."""
     query = {"target": target_id(client, manifest)}
     inventory = Inventory()

@@ -1,7 +1,6 @@
-"""A small real network on loopback addresses, with a manifest of the truth about it.
+"""A small network of real servers on loopback addresses, with a manifest of the expected scan results.
 
-`scenario.py` (with `sites.py`) describes the network once, in the words of `model.py`. The servers
-(`nameserver.py`, `listeners.py`) serve that description and `truth.py` derives the manifest from it, through
-the same pure functions (`zonedata.py`, `content.py`): what is served and what is expected cannot differ.
-`server.py` opens it all; `python -m runlane.lab` is its process.
+`scenario` and `sites` describe the network with the types in `model`. The servers (`nameserver`, `listeners`)
+and the manifest (`expectations`) use the same pure functions (`zonedata`, `content`), so they always agree.
+Start a lab with `server.Lab.open` or `python -m runlane.lab`.
 """

@@ -1,8 +1,7 @@
-"""The lab as a process: one JSON line when ready; ends on SIGTERM, SIGINT or the end of standard input.
+"""Run the lab until SIGTERM, SIGINT or the end of standard input.
 
-`python -m runlane.lab [--base 127.7.0.0/24] [--scenario full|small] [--slow-ms 0]` prints
-`{"resolver": "127.7.0.1:40053", "manifest": {…}}`; its log goes to standard error. The end of standard input
-counts because a parent that was killed cannot send a signal: start it with a pipe that stays open.
+When ready, it prints `{"resolver": "127.7.0.1:40053", "manifest": {…}}`. Logs go to standard error. Start it
+with an open pipe as standard input, so that it also exits if its parent is killed.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from runlane.lab.server import Lab
 
 
 def main() -> int:
-    """Runs the lab until told to end. Returns the exit code: 0, or 1 if the lab could not be opened."""
+    """Run the lab. Return exit code 1 if it cannot start, otherwise 0."""
     arguments = _parse_arguments()
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     try:
@@ -36,32 +35,32 @@ def main() -> int:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m runlane.lab", description="A small network to scan.")
-    parser.add_argument("--base", default=DEFAULT_BASE, help="loopback network of its addresses")
+    parser.add_argument("--base", default=DEFAULT_BASE, help="The loopback CIDR to listen on.")
     parser.add_argument("--scenario", default="full", choices=list(SCENARIOS))
-    parser.add_argument("--slow-ms", type=int, default=0, help="latency of every connection, in milliseconds")
+    parser.add_argument("--slow-ms", type=int, default=0, help="Latency per connection, in milliseconds.")
     return parser.parse_args()
 
 
 async def _run(base: str, scenario: str, slow_ms: int) -> None:
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
+        loop.add_signal_handler(number, stop.set)
     async with Lab.open(base, scenario, slow_ms) as lab:
         ready = {"resolver": lab.resolver, "manifest": lab.manifest.to_json()}
         sys.stdout.buffer.write(orjson.dumps(ready) + b"\n")
         sys.stdout.buffer.flush()
-        _watch_stdin(loop, ended)
-        await ended.wait()
+        _watch_stdin(loop, stop)
+        await stop.wait()
 
 
-def _watch_stdin(loop: asyncio.AbstractEventLoop, ended: asyncio.Event) -> None:
-    """Sets `ended` at the end of standard input. A thread: it may be a file, which a loop cannot watch."""
+def _watch_stdin(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    """Set `stop` when standard input ends. Uses a thread because the event loop cannot poll a file."""
 
     def wait_for_end() -> None:
         while os.read(sys.stdin.fileno(), 4096):
             continue
-        with contextlib.suppress(RuntimeError):  # the loop is over already
-            loop.call_soon_threadsafe(ended.set)
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
+            loop.call_soon_threadsafe(stop.set)
 
     threading.Thread(target=wait_for_end, name="stdin", daemon=True).start()
 

@@ -1,4 +1,4 @@
-"""Certificates for the TLS listeners, made anew at every start: nothing secret is stored."""
+"""Certificates for the lab's TLS listeners, generated at each start so that no keys are stored."""
 
 import ssl
 import tempfile
@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from runlane.lab.model import Certificate
+from runlane.lab.model import CertificateKind
 
 AUTHORITY = "Lab Test Authority"
 _BACKDATED = timedelta(days=400)
@@ -25,27 +25,27 @@ class _Issuer:
     key: ec.EllipticCurvePrivateKey
 
 
-class CertificateMaker:
-    """Issues server certificates of each kind; `now` decides what is expired."""
+class CertificateFactory:
+    """An issuer of test certificates whose validity is relative to `now`."""
 
     def __init__(self, now: datetime) -> None:
         self._now = now
-        self._authority = _Issuer(_named(AUTHORITY), _new_key())
+        self._authority = _Issuer(_x509_name(AUTHORITY), _new_key())
 
-    def server_context(self, kind: Certificate, names: tuple[str, ...]) -> ssl.SSLContext:
-        """A TLS server context with a fresh certificate of `kind` for `names`; the first is its subject."""
+    def server_context(self, kind: CertificateKind, names: tuple[str, ...]) -> ssl.SSLContext:
+        """Create a TLS context with a new certificate for `names`. The first name is the subject."""
         key = _new_key()
-        subject = _named(names[0])
-        issuer = _Issuer(subject, key) if kind is Certificate.SELF_SIGNED else self._authority
-        lapses_in = -_EXPIRED_SINCE if kind is Certificate.EXPIRED else _VALID_FOR
+        subject = _x509_name(names[0])
+        issuer = _Issuer(subject, key) if kind is CertificateKind.SELF_SIGNED else self._authority
+        expires_in = -_EXPIRED_SINCE if kind is CertificateKind.EXPIRED else _VALID_FOR
         certificate = (
             x509.CertificateBuilder(subject_name=subject, issuer_name=issuer.name)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(self._now - _BACKDATED)
-            .not_valid_after(self._now + lapses_in)
+            .not_valid_after(self._now + expires_in)
             .add_extension(
-                x509.SubjectAlternativeName([x509.DNSName(each) for each in names]), critical=False
+                x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False
             )
             .sign(issuer.key, hashes.SHA256())
         )
@@ -56,12 +56,12 @@ def _new_key() -> ec.EllipticCurvePrivateKey:
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def _named(common_name: str) -> x509.Name:
+def _x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
 def _load(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> ssl.SSLContext:
-    """Builds the context. The ssl module reads only files: the key is on disk, ours alone, for a moment."""
+    """Build the context through a private temporary file, because `ssl` loads keys only from files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

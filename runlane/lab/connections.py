@@ -1,4 +1,4 @@
-"""A listening TCP port whose open connections end with it."""
+"""A TCP server that closes its open connections when it stops."""
 
 import asyncio
 import ssl
@@ -9,14 +9,11 @@ import structlog
 log = structlog.get_logger(__name__)
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
-_TLS_PATIENCE_S = 5.0
+_TLS_TIMEOUT_S = 5.0
 
 
-class Connections:
-    """One listening port; every connection runs `serve` in a task of its own and is closed after it.
-
-    A client that goes away, breaks TLS or stays silent ends its own connection only.
-    """
+class TcpServer:
+    """A listener that runs `serve` in one task per connection. Client errors affect only that task."""
 
     def __init__(self, serve: Serve, latency_s: float = 0.0, tls: ssl.SSLContext | None = None) -> None:
         self._serve = serve
@@ -26,25 +23,21 @@ class Connections:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def open(self, address: str, port: int) -> int:
-        """Starts to listen; port 0 takes a free one. Returns the port.
-
-        Raises:
-            OSError: the address or the port cannot be had.
-        """
-        patience_s = None if self._tls is None else _TLS_PATIENCE_S
+        """Start listening and return the port. Port 0 selects a free one."""
+        timeout_s = None if self._tls is None else _TLS_TIMEOUT_S
         self._server = await asyncio.start_server(
             self._accept,
             address,
             port,
             ssl=self._tls,
-            ssl_handshake_timeout=patience_s,
-            ssl_shutdown_timeout=patience_s,
+            ssl_handshake_timeout=timeout_s,
+            ssl_shutdown_timeout=timeout_s,
         )
         bound: int = self._server.sockets[0].getsockname()[1]
         return bound
 
     async def close(self) -> None:
-        """Stops listening and ends what is open. Harmless when called twice."""
+        """Stop listening and close all connections. Idempotent."""
         if self._server is not None:
             self._server.close()
         for task in self._tasks:
@@ -55,7 +48,7 @@ class Connections:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._server is None or not self._server.is_serving():
-            writer.transport.abort()  # accepted while closing: nothing would end it
+            writer.transport.abort()  # Accepted during shutdown, so nothing else would close it.
             return
         task = asyncio.create_task(self._run(reader, writer))
         self._tasks.add(task)

@@ -1,33 +1,33 @@
-"""What a lab web server answers: a pure function from site and path, shared by the servers and the truth."""
+"""Pure rendering of the lab's HTTP responses, shared by the servers and the manifest."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from html import escape
 from urllib.parse import urljoin, urlsplit
 
-from runlane.lab.model import Page, Plant, Site, Via, Web
+from runlane.lab.model import LinkSource, Page, PlantedFinding, Site, WebConfig
 
 ROBOTS_PATH = "/robots.txt"
 SITEMAP_PATH = "/sitemap.xml"
 ICON_PATH = "/favicon.ico"
-_LOCKED = Page("/", title="401 Unauthorized", text="Who are you?", status=401)
+_UNAUTHORIZED = Page("/", title="401 Unauthorized", text="Authentication required.", status=401)
 _PARENT = ("../",)
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Scheme, host and port of a web service: what "the same site" means to a crawler."""
+    """The scheme, host and port of a web service."""
 
     scheme: str
     host: str
     port: int
 
     def url(self, path: str) -> str:
-        """The URL of `path` here; the port is always written (no listener of a lab has a default one)."""
+        """Return the URL of `path`. The port is always included, since the lab uses no default ports."""
         return f"{self.scheme}://{self.host}:{self.port}{path}"
 
-    def path_of(self, url: str) -> str | None:
-        """Path and query of `url`, or None when it belongs to another origin."""
+    def local_path(self, url: str) -> str | None:
+        """Return the path and query of `url`, or None if it has another origin."""
         parts = urlsplit(url)
         if (parts.scheme, parts.hostname, parts.port) != (self.scheme, self.host, self.port):
             return None
@@ -35,54 +35,55 @@ class Origin:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """One HTTP answer. `page` is the description it was made from."""
+class LabResponse:
+    """An HTTP response and the page that it was rendered from."""
 
     status: int
     headers: Mapping[str, str]
-    """Everything but the framing (Content-Length, Connection)."""
+    """Excludes Content-Length and Connection."""
     body: bytes
     page: Page
 
 
-def answer(web: Web, origin: Origin, target: str, login: tuple[str, str] | None = None) -> Answer:
-    """Answers a GET of `target` (path with query) on `origin`, made with a login or without one.
+def render_response(
+    web: WebConfig, origin: Origin, target: str, login: tuple[str, str] | None = None
+) -> LabResponse:
+    """Render the response to a GET of `target`, which is a path with an optional query.
 
-    An exact match of path and query goes first, then the path alone, then the catch-all, then 404.
+    The lookup order is path with query, path alone, the site's catch-all page, then 404.
     """
     site = web.site_for(origin.host)
     is_locked = site.login is not None and login != site.login
-    page = _LOCKED if is_locked else _find(site, origin, target)
+    page = _UNAUTHORIZED if is_locked else _find_page(site, origin, target)
     headers = {"Server": site.server, "Content-Type": page.content_type, **site.headers}
     if is_locked:
         headers["WWW-Authenticate"] = 'Basic realm="Lab"'
     if page.location is not None:
         headers["Location"] = page.location.format(host=origin.host)
     text = _render_html(site, page) if page.is_html else page.text
-    return Answer(page.status, headers, text.encode() if page.data is None else page.data, page)
+    return LabResponse(page.status, headers, text.encode() if page.data is None else page.data, page)
 
 
-def references(origin: Origin, path: str, page: Page) -> list[tuple[str, Via]]:
-    """The paths on the same origin that `page`, served at `path`, leads to, without fragments.
-
-    In document order; a directory listing also leads to its parent, a redirect to its location.
+def linked_paths(origin: Origin, path: str, page: Page) -> list[tuple[str, LinkSource]]:
+    """Return the same-origin paths that a page links or redirects to, in document order, without
+    fragments.
     """
-    here = origin.url(path)
-    written = [
-        *((each, Via.SCRIPT) for each in page.scripts),
-        *((each, Via.LINK) for each in _PARENT if page.plant is Plant.DIRECTORY_LISTING),
-        *((each, Via.LINK) for each in page.links),
-        *((each, Via.FORM) for each in page.forms),
+    base_url = origin.url(path)
+    links = [
+        *((href, LinkSource.SCRIPT) for href in page.scripts),
+        *((href, LinkSource.LINK) for href in _PARENT if page.finding is PlantedFinding.DIRECTORY_LISTING),
+        *((href, LinkSource.LINK) for href in page.links),
+        *((href, LinkSource.FORM) for href in page.forms),
     ]
     if page.location is not None:
-        written.append((page.location.format(host=origin.host), Via.LINK))
-    found = [(origin.path_of(urljoin(here, reference)), via) for reference, via in written]
+        links.append((page.location.format(host=origin.host), LinkSource.LINK))
+    found = [(origin.local_path(urljoin(base_url, reference)), via) for reference, via in links]
     return [(path, via) for path, via in found if path is not None]
 
 
-def _find(site: Site, origin: Origin, target: str) -> Page:
+def _find_page(site: Site, origin: Origin, target: str) -> Page:
     path = target.partition("?")[0]
-    declared = {each.path: each for each in (*site.pages, *_icons(site), *_crawler_files(site, origin))}
+    declared = {page.path: page for page in (*site.pages, *_icons(site), *_crawler_files(site, origin))}
     page = declared.get(target) or declared.get(path) or site.catch_all
     return page or Page(path, title="404 Not Found", text="There is nothing here.", status=404)
 
@@ -94,13 +95,13 @@ def _icons(site: Site) -> list[Page]:
 def _crawler_files(site: Site, origin: Origin) -> list[Page]:
     pages = []
     if site.disallow or site.sitemap:
-        lines = ["User-agent: *", *(f"Disallow: {each}" for each in site.disallow)]
+        lines = ["User-agent: *", *(f"Disallow: {path}" for path in site.disallow)]
         if site.sitemap:
             lines.append(f"Sitemap: {origin.url(SITEMAP_PATH)}")
         pages.append(Page(ROBOTS_PATH, text="\n".join(lines) + "\n", content_type="text/plain"))
     if site.sitemap:
-        places = "".join(f"<url><loc>{escape(origin.url(each))}</loc></url>" for each in site.sitemap)
-        text = f'<urlset xmlns="http://www.sitemaps.org/schemas/sitemap/0.9">{places}</urlset>'
+        entries = "".join(f"<url><loc>{escape(origin.url(path))}</loc></url>" for path in site.sitemap)
+        text = f'<urlset xmlns="http://www.sitemaps.org/schemas/sitemap/0.9">{entries}</urlset>'
         pages.append(Page(SITEMAP_PATH, text=text, content_type="application/xml"))
     return pages
 
@@ -109,19 +110,19 @@ def _render_html(site: Site, page: Page) -> str:
     head = [f"<title>{escape(page.title)}</title>"]
     if site.generator is not None:
         head.append(f'<meta name="generator" content="{escape(site.generator)}">')
-    head += [f'<script src="{escape(each)}"></script>' for each in page.scripts]
-    body = _render_listing(page) if page.plant is Plant.DIRECTORY_LISTING else _render_prose(page)
+    head += [f'<script src="{escape(href)}"></script>' for href in page.scripts]
+    body = _render_listing(page) if page.finding is PlantedFinding.DIRECTORY_LISTING else _render_prose(page)
     return f"<!doctype html><html><head>{''.join(head)}</head><body>\n{body}\n</body></html>\n"
 
 
 def _render_listing(page: Page) -> str:
     rows = "\n".join(
-        f'<a href="{escape(each)}">{escape(each)}</a>  01-Jan-2026 10:00  4711' for each in page.links
+        f'<a href="{escape(href)}">{escape(href)}</a>  01-Jan-2026 10:00  4711' for href in page.links
     )
     return f'<h1>{escape(page.title)}</h1><hr><pre><a href="../">../</a>\n{rows}\n</pre><hr>'
 
 
 def _render_prose(page: Page) -> str:
-    links = "".join(f'<li><a href="{escape(each)}">{escape(each)}</a></li>' for each in page.links)
-    forms = "".join(f'<form action="{escape(each)}"><input name="q"></form>' for each in page.forms)
+    links = "".join(f'<li><a href="{escape(href)}">{escape(href)}</a></li>' for href in page.links)
+    forms = "".join(f'<form action="{escape(href)}"><input name="q"></form>' for href in page.forms)
     return f"<h1>{escape(page.title)}</h1><p>{escape(page.text)}</p><ul>{links}</ul>{forms}"

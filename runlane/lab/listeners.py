@@ -1,4 +1,4 @@
-"""The lab's services on real sockets: a small HTTP/1.1 server, and line protocols that only say hello."""
+"""The lab's TCP services: a minimal HTTP/1.1 server and banner-only line protocols."""
 
 import asyncio
 import base64
@@ -7,9 +7,9 @@ from collections import Counter
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from runlane.lab.connections import Connections
-from runlane.lab.content import Answer, Origin, answer
-from runlane.lab.model import Listener, Talk, Web
+from runlane.lab.connections import TcpServer
+from runlane.lab.content import LabResponse, Origin, render_response
+from runlane.lab.model import Banner, Listener, WebConfig
 
 _IDLE_S = 10.0
 _HEAD_LIMIT_BYTES = 16_384
@@ -17,7 +17,7 @@ _BODY_LIMIT_BYTES = 65_536
 
 
 class _BadRequestError(Exception):
-    """The client did not speak HTTP/1.x well enough to be answered with content."""
+    """The request is not valid HTTP/1.x."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,38 +28,38 @@ class _Request:
     login: tuple[str, str] | None
 
 
-def serve_listener(
+def create_server(
     listener: Listener, hits: Counter[str], latency_s: float, tls: ssl.SSLContext | None
-) -> Connections:
-    """Makes the server of one listener, not yet listening. HTTP requests are counted in `hits` by host."""
-    match listener.speaks:
-        case Talk() as talk:
-            return Connections(_TalkServer(talk).serve, latency_s, tls)
-        case Web() as web:
+) -> TcpServer:
+    """Create a listener's server without starting it. HTTP requests are counted by host in `hits`."""
+    match listener.service:
+        case Banner() as banner:
+            return TcpServer(_BannerServer(banner).serve, latency_s, tls)
+        case WebConfig() as web:
             scheme = "https" if tls is not None else "http"
-            return Connections(_WebServer(web, scheme, listener.port, hits).serve, latency_s, tls)
+            return TcpServer(_WebServer(web, scheme, listener.port, hits).serve, latency_s, tls)
 
 
-class _TalkServer:
-    def __init__(self, talk: Talk) -> None:
-        self._talk = talk
+class _BannerServer:
+    def __init__(self, banner: Banner) -> None:
+        self._banner = banner
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Greets, waits for any words of the client, says farewell. The answer never depends on what came."""
-        if self._talk.greeting is not None:
-            writer.write(f"{self._talk.greeting}\r\n".encode())
+        """Send the greeting, wait for any input, then send the fixed reply."""
+        if self._banner.greeting is not None:
+            writer.write(f"{self._banner.greeting}\r\n".encode())
             await writer.drain()
         async with asyncio.timeout(_IDLE_S):
-            heard = await reader.read(_HEAD_LIMIT_BYTES)
-        if heard and self._talk.farewell is not None:
-            writer.write(f"{self._talk.farewell}\r\n".encode())
+            received = await reader.read(_HEAD_LIMIT_BYTES)
+        if received and self._banner.reply is not None:
+            writer.write(f"{self._banner.reply}\r\n".encode())
             await writer.drain()
 
 
 class _WebServer:
-    """One request per connection, so that the latency of a connection is the latency of a request."""
+    """An HTTP server with one request per connection, so that connection latency applies to each request."""
 
-    def __init__(self, web: Web, scheme: str, port: int, hits: Counter[str]) -> None:
+    def __init__(self, web: WebConfig, scheme: str, port: int, hits: Counter[str]) -> None:
         self._web = web
         self._scheme = scheme
         self._port = port
@@ -76,7 +76,7 @@ class _WebServer:
         self._hits[request.host] += 1
         await asyncio.sleep(self._web.site_for(request.host).delay_ms / 1000)
         origin = Origin(self._scheme, request.host, self._port)
-        reply = answer(self._web, origin, request.target, request.login)
+        reply = render_response(self._web, origin, request.target, request.login)
         writer.write(_encode(reply, with_body=request.method != "HEAD"))
         await writer.drain()
 
@@ -84,7 +84,7 @@ class _WebServer:
 async def _read_request(reader: asyncio.StreamReader) -> _Request:
     first = await reader.readexactly(1)
     if not first.isalpha():
-        # A TLS hello or another protocol may hold no line end; waiting for one would stall the scanner.
+        # A TLS ClientHello may contain no line break, and waiting for one would stall the scanner.
         raise _BadRequestError
     head = first + await reader.readuntil(b"\r\n\r\n")
     if len(head) > _HEAD_LIMIT_BYTES:
@@ -94,7 +94,7 @@ async def _read_request(reader: asyncio.StreamReader) -> _Request:
     if len(words) != 3 or not words[1].startswith("/") or not words[2].startswith("HTTP/1."):
         raise _BadRequestError
     fields = {
-        name.strip().lower(): value.strip() for name, _, value in (each.partition(":") for each in lines)
+        name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)
     }
     if "host" not in fields:
         raise _BadRequestError
@@ -115,14 +115,14 @@ def _read_login(text: str) -> tuple[str, str] | None:
 
 
 def _body_size(fields: dict[str, str]) -> int:
-    """Length of the request body. It is read and dropped: closing before it would reset the connection."""
+    """Return the body's length. The body must be read, or closing would reset the connection."""
     text = fields.get("content-length", "0")
     if not text.isdecimal() or int(text) > _BODY_LIMIT_BYTES:
         raise _BadRequestError
     return int(text)
 
 
-def _encode(reply: Answer, *, with_body: bool) -> bytes:
+def _encode(reply: LabResponse, *, with_body: bool) -> bytes:
     reason = HTTPStatus(reply.status).phrase
     fields = {**reply.headers, "Content-Length": str(len(reply.body)), "Connection": "close"}
     head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())

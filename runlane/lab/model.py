@@ -1,13 +1,13 @@
-"""The words in which a lab network is described: zones, machines, listeners, sites and pages.
+"""The types that describe a lab network: zones, machines, listeners, sites and pages.
 
-Pure data. Addresses are given by their last part alone, so that one description serves on any base network.
+Addresses are host numbers within the base network, so a scenario can run on any base.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from runlane.lab.network import SIX_HOST
+from runlane.lab.network import IPV6_HOST
 
 APEX = "@"
 WILDCARD = "*"
@@ -20,22 +20,19 @@ SECURITY_HEADERS: Mapping[str, str] = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-"""The complete set: a site that sends all of these must never be reported for missing headers."""
+"""A site that sends all of these must not be reported for missing headers."""
 
 
-class Certificate(StrEnum):
-    """Which certificate a TLS listener shows."""
+class CertificateKind(StrEnum):
+    """The kind of certificate that a TLS listener presents."""
 
-    TRUSTED = "trusted"
-    """Valid today, issued by the lab's own authority: nothing to report."""
+    TRUSTED = "trusted"  # valid and issued by the lab's CA
     SELF_SIGNED = "self-signed"
-    """Valid today, issuer equal to subject."""
-    EXPIRED = "expired"
-    """Issued by the lab's own authority, over for a month."""
+    EXPIRED = "expired"  # issued by the lab's CA
 
 
-class Via(StrEnum):
-    """How a crawler comes to know a URL. The values are those of the crawl record's `source`."""
+class LinkSource(StrEnum):
+    """How a crawler discovers a URL. The values match a URL record's `source`."""
 
     LINK = "link"
     FORM = "form"
@@ -44,8 +41,8 @@ class Via(StrEnum):
     SITEMAP = "sitemap"
 
 
-class Plant(StrEnum):
-    """A finding that a page is planted to cause. The values are check ids."""
+class PlantedFinding(StrEnum):
+    """A vulnerability planted in a page. The values are check IDs."""
 
     EXPOSED_GIT = "exposed-git"
     EXPOSED_ENV = "exposed-env"
@@ -54,72 +51,68 @@ class Plant(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """One path of a site. `links`, `forms` and `scripts` are URL references as they stand in the HTML."""
+    """One path of a site. `links`, `forms` and `scripts` are URL references as written in the HTML."""
 
     path: str
     title: str = ""
     text: str = ""
-    """Prose of an HTML page, or the whole body when `content_type` is another one."""
+    """The paragraph of an HTML page, or the whole body for other content types."""
     links: tuple[str, ...] = ()
-    """For a directory listing its entries."""
+    """The entries, if the page is a directory listing."""
     forms: tuple[str, ...] = ()
     scripts: tuple[str, ...] = ()
     content_type: str = "text/html; charset=utf-8"
     status: int = 200
     location: str | None = None
-    """Where a redirect goes; `{host}` stands for the name that was asked."""
+    """The redirect target. `{host}` is replaced by the requested host."""
     data: bytes | None = None
-    """The whole body, when it is no text."""
-    plant: Plant | None = None
+    """A binary body."""
+    finding: PlantedFinding | None = None
 
     @property
     def is_html(self) -> bool:
-        """Whether browsers render it, so that links are followed and header policies matter."""
         return self.content_type.startswith("text/html")
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """What one virtual host serves. Paths that are not declared get 404, unless there is a `catch_all`."""
+    """The content of one virtual host."""
 
     server: str
     pages: tuple[Page, ...]
     headers: Mapping[str, str] = field(default_factory=dict)
     disallow: tuple[str, ...] = ()
-    """Paths that robots.txt names; no robots.txt without any of them or a sitemap."""
+    """The paths in robots.txt, which exists only if this or `sitemap` is set."""
     sitemap: tuple[str, ...] = ()
-    """Paths that sitemap.xml lists."""
     catch_all: Page | None = None
-    """Answers every other path, `path` aside: a soft 404 (status 200) or a redirect of the whole site."""
+    """Served instead of 404 for undeclared paths, to model a soft 404 or a site-wide redirect."""
     icon: bytes | None = None
-    """What `/favicon.ico` answers; None: there is none."""
     login: tuple[str, str] | None = None
-    """Name and password without which every path answers 401."""
+    """The username and password without which every path returns 401."""
     generator: str | None = None
-    """What the HTML names as its maker."""
+    """The content of the `generator` meta tag."""
     delay_ms: int = 0
-    """Time before each answer, beyond the latency of the lab."""
+    """The delay before each response, in addition to the lab's latency."""
 
 
 @dataclass(frozen=True, slots=True)
-class Web:
+class WebConfig:
     """A web server. `sites` is keyed by full host name; other names and bare addresses get `default`."""
 
     default: Site
     sites: Mapping[str, Site] = field(default_factory=dict)
 
     def site_for(self, host: str) -> Site:
-        """The site that answers for `host` (a name or an address, without port)."""
         return self.sites.get(host.lower(), self.default)
 
 
 @dataclass(frozen=True, slots=True)
-class Talk:
-    """A line protocol reduced to its first words. Both texts are without line end."""
+class Banner:
+    """A line protocol reduced to two fixed lines, given without line endings."""
 
     greeting: str | None
-    """Sent on connect; None for a service that waits for the client to speak."""
-    farewell: str | None
+    """Sent on connect. None for a service that waits for the client."""
+    reply: str | None
     """Sent after the client's first line, before the connection closes."""
 
 
@@ -128,50 +121,51 @@ class Listener:
     """A TCP port of a machine."""
 
     port: int
-    speaks: Web | Talk
-    certificate: Certificate | None = None
-    """None for plain text."""
+    service: WebConfig | Banner
+    certificate: CertificateKind | None = None
+    """None disables TLS."""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One address and everything that listens there."""
+    """One address and its listeners."""
 
     host: int
-    """Last part of the address."""
+    """The host number within the base network."""
     listeners: tuple[Listener, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Name:
+class DnsName:
     """An owner name in a zone: either an address (`host`) or another name of the zone (`alias`)."""
 
     label: str
-    """Relative to the zone; `APEX` is the zone itself, `WILDCARD` answers for names that are not there."""
+    """Relative to the zone, or `APEX` or `WILDCARD`."""
     host: int | None = None
     alias: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """A DNS zone. SOA and NS are made from `nameserver`; a zone below another one is delegated by it."""
+    """A DNS zone. SOA and NS records and delegations to child zones are generated.
+
+    `origin` and `nameserver` are fully qualified names without the trailing dot.
+    """
 
     origin: str
-    """Without final dot."""
     nameserver: str
-    """Full name of the server, without final dot."""
-    names: tuple[Name, ...]
+    names: tuple[DnsName, ...]
     mail: str | None = None
     """Label of the MX target."""
     texts: tuple[str, ...] = ()
     """TXT records of the apex."""
     transfer: bool = False
-    """Whether AXFR is answered; a refused one leaves a scanner with its word list."""
+    """Whether AXFR is allowed. If not, scanners must use a word list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A whole lab. The first zone is the scan target."""
+    """A complete lab network. The first zone is the scan target."""
 
     name: str
     zones: tuple[Zone, ...]
@@ -179,32 +173,31 @@ class Scenario:
 
     @property
     def target(self) -> str:
-        """The domain that a scan of this lab starts from."""
         return self.zones[0].origin
 
     @property
     def ports(self) -> tuple[int, ...]:
-        """Every port that is open on some machine, ascending: what a port scan must try everywhere."""
-        return tuple(sorted({each.port for machine in self.machines for each in machine.listeners}))
+        """The sorted ports that are open on at least one machine."""
+        return tuple(sorted({listener.port for machine in self.machines for listener in machine.listeners}))
 
-    def placed(self, six_port: int | None) -> "Scenario":
-        """The scenario with the port of its IPv6 machine (None: without that machine and its names)."""
-        if six_port is not None:
-            machines = tuple(_at_port(each, six_port) for each in self.machines)
+    def with_ipv6_port(self, port: int | None) -> "Scenario":
+        """Return a copy whose IPv6 machine listens on `port`, or without that machine if it is None."""
+        if port is not None:
+            machines = tuple(_at_port(machine, port) for machine in self.machines)
             return replace(self, machines=machines)
-        machines = tuple(each for each in self.machines if each.host != SIX_HOST)
+        machines = tuple(machine for machine in self.machines if machine.host != IPV6_HOST)
         zones = tuple(
-            replace(zone, names=tuple(each for each in zone.names if each.host != SIX_HOST))
+            replace(zone, names=tuple(name for name in zone.names if name.host != IPV6_HOST))
             for zone in self.zones
         )
         return replace(self, machines=machines, zones=zones)
 
     def machine(self, host: int) -> Machine:
-        """The machine at `host`; one without listeners if only the DNS knows it."""
-        return next((each for each in self.machines if each.host == host), Machine(host, ()))
+        """Return a machine by host number. One that exists only in DNS has no listeners."""
+        return next((machine for machine in self.machines if machine.host == host), Machine(host, ()))
 
 
 def _at_port(machine: Machine, port: int) -> Machine:
-    if machine.host != SIX_HOST:
+    if machine.host != IPV6_HOST:
         return machine
-    return replace(machine, listeners=tuple(replace(each, port=port) for each in machine.listeners))
+    return replace(machine, listeners=tuple(replace(listener, port=port) for listener in machine.listeners))

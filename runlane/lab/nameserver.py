@@ -1,4 +1,4 @@
-"""The lab's authoritative DNS server: one port, UDP and TCP, on a loopback address."""
+"""The lab's authoritative DNS server."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,7 @@ import dns.opcode
 import dns.rdatatype
 import structlog
 
-from runlane.lab.connections import Connections
+from runlane.lab.connections import TcpServer
 from runlane.lab.zonedata import ZoneData, answer_query, transfer_zone
 
 log = structlog.get_logger(__name__)
@@ -23,36 +23,31 @@ _IDLE_S = 10.0
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """Answers DNS queries from a fixed set of zones. `open` binds it, `close` frees the port."""
+    """A DNS server for a fixed set of zones, on one port for both UDP and TCP."""
 
     def __init__(self, zones: tuple[ZoneData, ...]) -> None:
         self._zones = zones
         self._udp: asyncio.DatagramTransport | None = None
-        self._connections = Connections(self._serve_tcp)
+        self._tcp = TcpServer(self._serve_tcp)
         self.port = 0
 
     async def open(self, address: str, avoid: tuple[int, ...]) -> None:
-        """Binds a port that is free for both UDP and TCP and not one of `avoid`.
-
-        Raises:
-            OSError: the address does not exist here, or no port was free for both.
-        """
+        """Bind a port that is free for both UDP and TCP and is not in `avoid`, or raise `OSError`."""
         for _ in range(_PORT_TRIES):
-            port = await self._connections.open(address, 0)
+            port = await self._tcp.open(address, 0)
             if port not in avoid and await self._open_udp(address, port):
                 self.port = port
                 return
-            await self._connections.close()
-        raise OSError(errno.EADDRINUSE, "no port is free for UDP and TCP")
+            await self._tcp.close()
+        raise OSError(errno.EADDRINUSE, "No port is free for both UDP and TCP.")
 
     async def close(self) -> None:
-        """Stops listening and ends open connections."""
         if self._udp is not None:
             self._udp.close()
-        await self._connections.close()
+        await self._tcp.close()
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        """Answers one datagram (called by asyncio); what cannot be parsed is dropped."""
+        """Respond to a UDP query. Malformed ones are dropped."""
         query = _parse(data)
         if query is None or self._udp is None:
             return

@@ -1,4 +1,4 @@
-"""The address range a lab stands on, and what to tell the user when the machine refuses it."""
+"""The lab's loopback address range, and error messages for failures to bind it."""
 
 import errno
 import ipaddress
@@ -11,39 +11,37 @@ from runlane.core.errors import Invalid, Unavailable
 
 DEFAULT_BASE = "127.7.0.0/24"
 NAMESERVER_HOST = 1
-SIX_HOST = 6
-"""The machine at the IPv6 loopback address, of which there is one for all labs of a system."""
+IPV6_HOST = 6
+"""The host number of the machine at `::1`, an address that all labs on a system share."""
 
-_SIX_PORTS = range(20_000, 24_000)
+_IPV6_PORTS = range(20_000, 24_000)
 _LOOPBACK = ipaddress.IPv4Network("127.0.0.0/8")
-_LARGEST_PREFIX = 26  # scenarios use hosts up to 62
+_MAX_PREFIX_LENGTH = 26  # scenarios use hosts up to 62
 
 
 @dataclass(frozen=True, slots=True)
 class BaseNetwork:
-    """A loopback network whose addresses stand for the machines of a scenario."""
+    """The loopback network that provides the addresses of a scenario's machines."""
 
     cidr: str
 
     def address(self, host: int) -> str:
-        """The address of the machine numbered `host`."""
-        if host == SIX_HOST:
+        if host == IPV6_HOST:
             return str(ipaddress.IPv6Address(1))
         return str(ipaddress.IPv4Network(self.cidr).network_address + host)
 
     @property
     def networks(self) -> tuple[str, ...]:
-        """Every network that machines of a lab on this base have an address in."""
+        """The CIDRs that contain all of the lab's addresses."""
         return (self.cidr, "::1/128")
 
     @property
-    def six_port(self) -> int:
-        """The port of the IPv6 machine, by the base: labs side by side share its address, not its port."""
-        return _SIX_PORTS[zlib.crc32(self.cidr.encode()) % len(_SIX_PORTS)]
+    def ipv6_port(self) -> int:
+        """The IPv6 machine's port, derived from the CIDR so that concurrent labs can share `::1`."""
+        return _IPV6_PORTS[zlib.crc32(self.cidr.encode()) % len(_IPV6_PORTS)]
 
 
-def has_six() -> bool:
-    """Whether this system has the IPv6 loopback address."""
+def has_ipv6_loopback() -> bool:
     try:
         with socket.socket(socket.AF_INET6) as trial:
             trial.bind(("::1", 0))
@@ -53,32 +51,30 @@ def has_six() -> bool:
 
 
 def parse_base(text: str) -> BaseNetwork:
-    """Reads a base network such as `127.8.0.0/24`.
+    """Parse a base network such as `127.8.0.0/24`.
 
     Raises:
-        Invalid: it is no IPv4 network inside 127.0.0.0/8, or has fewer than 64 addresses. Anything else would
-            put a deliberately weak web site within reach of other machines.
+        Invalid: It has fewer than 64 addresses or is outside 127.0.0.0/8, which would expose the deliberately
+            vulnerable sites to other machines.
     """
     try:
         network = ipaddress.IPv4Network(text)
     except ValueError as error:
-        raise Invalid(f"lab base network {text!r}: {error}", code="lab.base") from error
-    if not network.subnet_of(_LOOPBACK) or network.prefixlen > _LARGEST_PREFIX:
-        detail = f"lab base network {text} must lie inside {_LOOPBACK} and be /{_LARGEST_PREFIX} or larger"
+        raise Invalid(f"The lab network {text!r} is invalid: {error}.", code="lab.base") from error
+    if not network.subnet_of(_LOOPBACK) or network.prefixlen > _MAX_PREFIX_LENGTH:
+        detail = f"The lab network {text} must be inside {_LOOPBACK} and /{_MAX_PREFIX_LENGTH} or larger."
         raise Invalid(detail, code="lab.base")
     return BaseNetwork(str(network))
 
 
-def bind_failure(error: OSError, place: str, needed: list[str]) -> Unavailable:
-    """Says what to do about a refused bind at `place`; `needed` are all addresses of the lab."""
+def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
+    """Build an error with a remedy for a failed bind. `addresses` are all addresses of the lab."""
     match error.errno:
         case errno.EADDRNOTAVAIL:
-            aliases = "; ".join(f"sudo ifconfig lo0 alias {each} up" for each in needed)
-            hint = f"this system ({sys.platform}) has no such loopback address. On macOS add them: {aliases}"
+            aliases = "; ".join(f"sudo ifconfig lo0 alias {address} up" for address in addresses)
+            hint = f"This system ({sys.platform}) lacks that loopback address. On macOS, run: {aliases}"
         case errno.EADDRINUSE:
-            hint = (
-                "another program listens there (or on all addresses). Stop it, or choose --base 127.8.0.0/24"
-            )
+            hint = "Another program is using the port. Stop it, or choose --base 127.8.0.0/24."
         case _:
             hint = error.strerror or str(error)
-    return Unavailable(f"the lab cannot listen on {place}: {hint}", code="lab.bind")
+    return Unavailable(f"The lab cannot listen on {endpoint}. {hint}", code="lab.bind")

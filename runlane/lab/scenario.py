@@ -1,7 +1,6 @@
-"""The networks a lab can stand up: `full` for the demo and whole runs, `small` for quick ones.
+"""The lab's scenarios: `full` for the demo and end-to-end scans, `small` for quick tests.
 
-This is the only description; servers and manifest are both made from it. Ports are fixed and below the range
-that systems hand out for outgoing connections, so that nothing else is found on them by chance.
+Ports are below the ephemeral range, so that scans do not find unrelated sockets on them.
 """
 
 from collections.abc import Mapping
@@ -11,24 +10,24 @@ from runlane.lab import sites
 from runlane.lab.model import (
     APEX,
     WILDCARD,
-    Certificate,
+    Banner,
+    CertificateKind,
+    DnsName,
     Listener,
     Machine,
-    Name,
     Scenario,
-    Talk,
-    Web,
+    WebConfig,
     Zone,
 )
-from runlane.lab.network import SIX_HOST
+from runlane.lab.network import IPV6_HOST
 
-_SSH = Talk("SSH-2.0-OpenSSH_9.6", "Invalid SSH identification string.")
-_FTP = Talk("220 files.lab.test FTP server ready", "530 Please log in first.")
-_SMTP = Talk("220 mail.lab.test ESMTP", "502 Command not implemented.")
-_IMAP = Talk("* OK mail.lab.test IMAP4rev1 ready", "* BAD not understood.")
-_SILENT = Talk(None, None)
+_SSH = Banner("SSH-2.0-OpenSSH_9.6", "Invalid SSH identification string.")
+_FTP = Banner("220 files.lab.test FTP server ready", "530 Please log in first.")
+_SMTP = Banner("220 mail.lab.test ESMTP", "502 Command not implemented.")
+_IMAP = Banner("* OK mail.lab.test IMAP4rev1 ready", "* BAD not understood.")
+_SILENT = Banner(None, None)
 
-# More than fits in 512 bytes: the answer is cut over UDP and must be asked for again over TCP.
+# Exceeds 512 bytes, so the UDP response is truncated and clients must retry over TCP.
 _TEXTS = ("v=spf1 mx -all", *(f"site-verification-{n}={'0123456789abcdef' * 8}" for n in range(4)))
 
 FULL = Scenario(
@@ -41,33 +40,39 @@ FULL = Scenario(
             texts=_TEXTS,
             transfer=True,
             names=(
-                Name("ns1", host=1),
-                Name(APEX, host=10),
-                Name("www", alias=APEX),
-                Name("app", host=11),
-                Name("shop", alias="app"),
-                Name("api", host=12),
-                Name("files", host=13),
-                Name("mail", host=14),
-                Name("old", host=15),
-                Name("blog", host=16),
-                Name("status", host=17),
-                Name("static", host=18),
-                Name("six", host=SIX_HOST),
-                Name("admin", alias="app"),  # a virtual host behind a login that was never changed
-                Name("vault-7c2", host=20),  # in no word list: only the zone transfer tells it
+                DnsName("ns1", host=1),
+                DnsName(APEX, host=10),
+                DnsName("www", alias=APEX),
+                DnsName("app", host=11),
+                DnsName("shop", alias="app"),
+                DnsName("api", host=12),
+                DnsName("files", host=13),
+                DnsName("mail", host=14),
+                DnsName("old", host=15),
+                DnsName("blog", host=16),
+                DnsName("status", host=17),
+                DnsName("static", host=18),
+                DnsName("six", host=IPV6_HOST),
+                DnsName("admin", alias="app"),  # a virtual host with default credentials
+                DnsName("vault-7c2", host=20),  # not in the word list; found only by zone transfer
             ),
         ),
-        # A zone of its own, so a transfer of the parent does not show it; every name in it seems to exist.
-        Zone("dev.lab.test", nameserver="ns1.lab.test", names=(Name(APEX, host=19), Name(WILDCARD, host=19))),
+        # A delegated wildcard zone, whose contents a transfer of the parent does not reveal.
+        Zone(
+            "dev.lab.test",
+            nameserver="ns1.lab.test",
+            names=(DnsName(APEX, host=19), DnsName(WILDCARD, host=19)),
+        ),
     ),
     machines=(
-        Machine(SIX_HOST, (Listener(0, Web(sites.SIX)),)),  # its port depends on the base network
+        Machine(
+            IPV6_HOST, (Listener(0, WebConfig(sites.IPV6)),)
+        ),  # The port is derived from the base network.
         Machine(
             10,
             (
-                Listener(18080, Web(sites.TO_HTTPS)),
-                Listener(18443, Web(sites.HOME), Certificate.TRUSTED),
+                Listener(18080, WebConfig(sites.TO_HTTPS)),
+                Listener(18443, WebConfig(sites.HOME), CertificateKind.TRUSTED),
             ),
         ),
         Machine(
@@ -75,7 +80,7 @@ FULL = Scenario(
             (
                 Listener(
                     18080,
-                    Web(
+                    WebConfig(
                         sites.UNKNOWN_HOST,
                         {
                             "app.lab.test": sites.APP,
@@ -87,12 +92,12 @@ FULL = Scenario(
                 Listener(12222, _SSH),
             ),
         ),
-        Machine(12, (Listener(18081, Web(sites.API)),)),
-        Machine(13, (Listener(18082, Web(sites.FILES)), Listener(12121, _FTP))),
+        Machine(12, (Listener(18081, WebConfig(sites.API)),)),
+        Machine(13, (Listener(18082, WebConfig(sites.FILES)), Listener(12121, _FTP))),
         Machine(
             14,
             (
-                Listener(18443, Web(sites.WEBMAIL), Certificate.SELF_SIGNED),
+                Listener(18443, WebConfig(sites.WEBMAIL), CertificateKind.SELF_SIGNED),
                 Listener(12525, _SMTP),
                 Listener(11430, _IMAP),
             ),
@@ -100,14 +105,14 @@ FULL = Scenario(
         Machine(
             15,
             (
-                Listener(18444, Web(sites.OLD), Certificate.EXPIRED),
-                Listener(18083, Web(sites.CHAIN)),
+                Listener(18444, WebConfig(sites.OLD), CertificateKind.EXPIRED),
+                Listener(18083, WebConfig(sites.CHAIN)),
             ),
         ),
-        Machine(16, (Listener(18080, Web(sites.BLOG)),)),
-        Machine(17, (Listener(18084, Web(sites.STATUS)),)),
-        Machine(18, (Listener(18085, Web(sites.SOFT_404)),)),
-        Machine(19, (Listener(18086, Web(sites.DEV)), Listener(12222, _SSH))),
+        Machine(16, (Listener(18080, WebConfig(sites.BLOG)),)),
+        Machine(17, (Listener(18084, WebConfig(sites.STATUS)),)),
+        Machine(18, (Listener(18085, WebConfig(sites.SOFT_404)),)),
+        Machine(19, (Listener(18086, WebConfig(sites.DEV)), Listener(12222, _SSH))),
         Machine(20, (Listener(19200, _SILENT),)),
     ),
 )
@@ -118,25 +123,20 @@ SMALL = Scenario(
         Zone(
             "lab.test",
             nameserver="ns1.lab.test",
-            names=(Name("ns1", host=1), Name("www", host=10), Name("mail", host=11)),
+            names=(DnsName("ns1", host=1), DnsName("www", host=10), DnsName("mail", host=11)),
         ),
     ),
     machines=(
-        Machine(10, (Listener(18080, Web(sites.SMALL)),)),
+        Machine(10, (Listener(18080, WebConfig(sites.SMALL)),)),
         Machine(11, (Listener(12525, _SMTP),)),
     ),
 )
 """Two hosts with a service each; the zone refuses a transfer, so its names come from the word list."""
 
-SCENARIOS: Mapping[str, Scenario] = {each.name: each for each in (FULL, SMALL)}
+SCENARIOS: Mapping[str, Scenario] = {scenario.name: scenario for scenario in (FULL, SMALL)}
 
 
 def find_scenario(name: str) -> Scenario:
-    """The scenario called `name`.
-
-    Raises:
-        Invalid: there is none of that name.
-    """
     if name not in SCENARIOS:
-        raise Invalid(f"no lab scenario {name!r}; there are: {', '.join(SCENARIOS)}", code="lab.scenario")
+        raise Invalid(f"Unknown lab scenario {name!r}. Use {' or '.join(SCENARIOS)}.", code="lab.scenario")
     return SCENARIOS[name]

@@ -1,4 +1,4 @@
-"""Opens a lab: its name server, every listener of its scenario, and the manifest of what is there."""
+"""Startup and shutdown of a lab's DNS server and listeners."""
 
 import socket
 from collections import Counter
@@ -9,9 +9,10 @@ from datetime import UTC, datetime
 
 import structlog
 
-from runlane.lab.certificates import CertificateMaker
-from runlane.lab.listeners import serve_listener
-from runlane.lab.manifest import Manifest
+from runlane.lab.certificates import CertificateFactory
+from runlane.lab.expectations import derive_manifest
+from runlane.lab.listeners import create_server
+from runlane.lab.manifest import LabManifest
 from runlane.lab.model import Listener, Machine, Scenario
 from runlane.lab.nameserver import NameServer
 from runlane.lab.network import (
@@ -19,11 +20,10 @@ from runlane.lab.network import (
     NAMESERVER_HOST,
     BaseNetwork,
     bind_failure,
-    has_six,
+    has_ipv6_loopback,
     parse_base,
 )
 from runlane.lab.scenario import find_scenario
-from runlane.lab.truth import derive_manifest
 from runlane.lab.zonedata import build_zones
 
 log = structlog.get_logger(__name__)
@@ -31,59 +31,58 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """A running lab, got from `Lab.open`."""
+    """A running lab, created by `Lab.open`."""
 
     resolver: str
-    """Where its name server answers, over UDP and TCP, as `address:port`."""
-    manifest: Manifest
+    """The DNS server's `address:port`, for UDP and TCP."""
+    manifest: LabManifest
     hits: Counter[str]
-    """HTTP requests so far by host, as the client named it, without port."""
+    """HTTP request counts by Host header, without the port."""
 
     @classmethod
     @asynccontextmanager
     async def open(
         cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0
     ) -> AsyncIterator["Lab"]:
-        """Opens a lab for the time of an `async with` block.
+        """Run a lab for the duration of an `async with` block.
 
-        Labs on different base networks run side by side. `slow_ms` is the latency of every TCP connection to
-        a service (an HTTP connection carries one request); DNS is never slowed. Scanners wait about a second
-        for a greeting: a slower lab hides its banners.
+        Labs on different base networks can run concurrently. `slow_ms` delays every connection to a service,
+        but not DNS. Scanners wait about a second for a banner, so a longer delay hides banners.
 
         Raises:
-            Invalid: no such scenario, or a base network that is not loopback.
-            Unavailable: an address or a port cannot be had; the text says what to do.
+            Invalid: The scenario is unknown or the base network is not a loopback network.
+            Unavailable: An address or port cannot be bound.
         """
-        opener = _Opener(find_scenario(scenario), parse_base(base), slow_ms / 1000)
+        builder = _LabBuilder(find_scenario(scenario), parse_base(base), slow_ms / 1000)
         async with AsyncExitStack() as stack:
-            lab = await opener.open(stack)
+            lab = await builder.open(stack)
             log.info("lab_opened", scenario=scenario, base=base, resolver=lab.resolver)
             yield lab
         log.info("lab_closed", base=base)
 
 
-class _Opener:
+class _LabBuilder:
     def __init__(self, scenario: Scenario, base: BaseNetwork, latency_s: float) -> None:
-        self._scenario = scenario.placed(base.six_port if has_six() else None)
+        self._scenario = scenario.with_ipv6_port(base.ipv6_port if has_ipv6_loopback() else None)
         self._base = base
         self._latency_s = latency_s
         self._manifest = derive_manifest(self._scenario, base)
-        self._certificates = CertificateMaker(datetime.now(UTC))
+        self._certificates = CertificateFactory(datetime.now(UTC))
         self._hits: Counter[str] = Counter()
 
     async def open(self, stack: AsyncExitStack) -> Lab:
-        self._refuse_strangers()
+        self._check_ports_free()
         resolver = await self._open_nameserver(stack)
         for machine in self._scenario.machines:
             for listener in machine.listeners:
                 await self._open_listener(stack, machine, listener)
         return Lab(resolver, self._manifest, self._hits)
 
-    def _refuse_strangers(self) -> None:
-        """Fails if a foreign program answers on a port of the lab: a scan would report its services as ours.
+    def _check_ports_free(self) -> None:
+        """Fail if another program listens on any scanned port, because scans would report it.
 
-        A program that listens on all addresses answers on those of the lab as well, also where the lab itself
-        has nothing. Binding tells without connecting to it.
+        A wildcard listener also responds on lab addresses where the lab does not use that port. A trial bind
+        detects it without connecting.
         """
         for address in self._addresses():
             for port in self._scenario.ports:
@@ -91,7 +90,7 @@ class _Opener:
 
     def _try_bind(self, address: str, port: int) -> None:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
-            # connections that are closed already do not count
+            # Ignore connections in TIME_WAIT.
             trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 trial.bind((address, port))
@@ -111,9 +110,9 @@ class _Opener:
     async def _open_listener(self, stack: AsyncExitStack, machine: Machine, listener: Listener) -> None:
         address, tls = self._base.address(machine.host), None
         if listener.certificate is not None:
-            names = sorted(each.name for each in self._manifest.assets if each.address == address)
+            names = sorted(asset.name for asset in self._manifest.assets if asset.address == address)
             tls = self._certificates.server_context(listener.certificate, tuple(names))
-        server = serve_listener(listener, self._hits, self._latency_s, tls)
+        server = create_server(listener, self._hits, self._latency_s, tls)
         stack.push_async_callback(server.close)
         try:
             await server.open(address, listener.port)
@@ -121,5 +120,5 @@ class _Opener:
             raise bind_failure(error, f"{address}:{listener.port}", self._addresses()) from error
 
     def _addresses(self) -> list[str]:
-        hosts = {NAMESERVER_HOST, *(each.host for each in self._scenario.machines)}
-        return [self._base.address(each) for each in sorted(hosts)]
+        hosts = {NAMESERVER_HOST, *(machine.host for machine in self._scenario.machines)}
+        return [self._base.address(host) for host in sorted(hosts)]

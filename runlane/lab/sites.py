@@ -1,21 +1,23 @@
-"""The web sites of the lab: ordinary ones, ones with planted findings, and decoys that only look guilty."""
+"""The lab's websites: ordinary sites, sites with planted findings, and decoys that invite false positives."""
 
-from runlane.lab.model import SECURITY_HEADERS, Page, Plant, Site
+from runlane.lab.model import SECURITY_HEADERS, Page, PlantedFinding, Site
 
 _NGINX = "nginx/1.24.0"
 _APACHE = "Apache/2.4.58 (Debian)"
 _GIT_HEAD = Page(
-    "/.git/HEAD", text="ref: refs/heads/main\n", content_type="text/plain", plant=Plant.EXPOSED_GIT
+    "/.git/HEAD", text="ref: refs/heads/main\n", content_type="text/plain", finding=PlantedFinding.EXPOSED_GIT
 )
 _SCRIPT = "text/javascript"
 
 
 def _env_file(*lines: str) -> Page:
-    return Page("/.env", text="\n".join(lines) + "\n", content_type="text/plain", plant=Plant.EXPOSED_ENV)
+    return Page(
+        "/.env", text="\n".join(lines) + "\n", content_type="text/plain", finding=PlantedFinding.EXPOSED_ENV
+    )
 
 
 def _icon(number: int) -> bytes:
-    """A screenshot of one grey pixel; each number has its own hash."""
+    """Build a one-pixel gray icon whose hash differs for each number."""
     size, pixel = b"\x01\x00\x01\x00", bytes((number, number, number, 255))
     head = (
         b"\x00\x00\x01\x00\x01\x00\x01\x01\x00\x00" + size[:2] + b"\x20\x00\x30\x00\x00\x00\x16\x00\x00\x00"
@@ -29,7 +31,7 @@ UNKNOWN_HOST = Site(
     headers=SECURITY_HEADERS,
     catch_all=Page("/", title="Unknown site", text="No site of this name lives here.", status=404),
 )
-"""What a server with named sites says to any other name."""
+"""The default site for unknown virtual hosts."""
 
 TO_HTTPS = Site(
     server=_NGINX,
@@ -57,7 +59,7 @@ HOME = Site(
         Page("/js/site.js", text="document.title += '';", content_type=_SCRIPT),
     ),
 )
-"""Everything in order: complete headers, links of every kind, a linked page that is gone."""
+"""A site without findings, with every kind of link and one broken link."""
 
 APP = Site(
     server=_APACHE,
@@ -84,7 +86,7 @@ APP = Site(
         _GIT_HEAD,
     ),
 )
-"""Its repository is open, and it sends none of the security headers."""
+"""Exposes its Git repository and sends no security headers."""
 
 SHOP = Site(
     server=_APACHE,
@@ -109,13 +111,18 @@ API = Site(
         _env_file("# deployment", "SMTP_HOST=mail.lab.test", "SMTP_PASSWORD=lab-not-a-password"),
     ),
 )
-"""Answers no HTML, so that header policies of browsers do not apply to it."""
+"""Serves no HTML, so the security header check does not apply."""
 
 FILES = Site(
     server=_NGINX,
     headers=SECURITY_HEADERS,
     pages=(
-        Page("/", title="Index of /", links=("archive/", "report.txt"), plant=Plant.DIRECTORY_LISTING),
+        Page(
+            "/",
+            title="Index of /",
+            links=("archive/", "report.txt"),
+            finding=PlantedFinding.DIRECTORY_LISTING,
+        ),
         Page("/archive/", title="Archive", text="An index page stands in front of these files."),
         Page("/report.txt", text="Nothing to report.\n", content_type="text/plain"),
     ),
@@ -137,7 +144,7 @@ OLD = Site(
         Page("/manual", title="Manual", links=("/",)),
     ),
 )
-"""A forgotten server: no headers; its certificate has expired."""
+"""An unmaintained server with no security headers and an expired certificate."""
 
 CHAIN = Site(
     server=_NGINX,
@@ -165,7 +172,7 @@ BLOG = Site(
         Page("/.git/HEAD", title="Not here", text="You looked for .git/HEAD. Nice try.", status=403),
     ),
 )
-"""A decoy: it writes about every finding and has none."""
+"""A decoy that mentions every vulnerability but has none."""
 
 STATUS = Site(
     server="Caddy",
@@ -176,7 +183,6 @@ STATUS = Site(
         Page("/history", title="History", links=("/",)),
     ),
 )
-"""Slow: every answer takes a while."""
 
 SOFT_404 = Site(
     server=_NGINX,
@@ -186,11 +192,11 @@ SOFT_404 = Site(
         "/", title="Welcome", text="ref: refs/heads/main KEY=VALUE is what you asked for, surely."
     ),
 )
-"""A decoy: every path exists, with status 200."""
+"""A decoy that returns status 200 for every path."""
 
 DEV = Site(
     server="Werkzeug/3.0.1 Python/3.11.7",
-    headers={"X-Content-Type-Options": "nosniff"},  # one of many is not enough
+    headers={"X-Content-Type-Options": "nosniff"},  # only one of the required headers
     pages=(
         Page("/", title="Dev box", links=("/debug",), scripts=("/dev.js",)),
         Page("/debug", title="Debug", links=("/",)),
@@ -217,11 +223,11 @@ ADMIN = Site(
     icon=_icon(3),
     pages=(Page("/", title="Lab admin", links=("/users",)), Page("/users", title="Users")),
 )
-"""Behind a login that everybody can guess: without it there is nothing to see."""
+"""Protected by default credentials."""
 
-SIX = Site(
+IPV6 = Site(
     server="Caddy",
     headers=SECURITY_HEADERS,
     pages=(Page("/", title="Lab over IPv6", links=("/hello",)), Page("/hello", title="Hello")),
 )
-"""At an IPv6 address alone."""
+"""Reachable only over IPv6."""

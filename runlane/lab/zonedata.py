@@ -1,7 +1,4 @@
-"""The DNS records of a lab and how a query is answered from them. No sockets here.
-
-Source: RFC 1034 §4.3.2, RFC 4592 for wildcards.
-"""
+"""The lab's DNS records and pure query handling. Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,7 +10,7 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from runlane.lab.model import APEX, Name, Scenario, Zone
+from runlane.lab.model import APEX, DnsName, Scenario, Zone
 from runlane.lab.network import BaseNetwork
 
 TTL_S = 60
@@ -24,7 +21,7 @@ RecordSets = Mapping[dns.rdatatype.RdataType, dns.rrset.RRset]
 
 @dataclass(frozen=True, slots=True)
 class ZoneData:
-    """A zone ready to be served: one set of records per name and type."""
+    """A zone's record sets by name and type."""
 
     origin: dns.name.Name
     transfer: bool
@@ -32,31 +29,29 @@ class ZoneData:
 
     @property
     def soa(self) -> dns.rrset.RRset:
-        """The start of authority, which every zone has."""
         return self.nodes[self.origin][dns.rdatatype.SOA]
 
 
 def build_zones(scenario: Scenario, base: BaseNetwork) -> tuple[ZoneData, ...]:
-    """Makes the records of every zone of `scenario` with addresses on `base`."""
+    """Build the records of each zone, with addresses in `base`."""
     return tuple(_build_zone(zone, scenario, base) for zone in scenario.zones)
 
 
 def owner_name(label: str, origin: str) -> str:
-    """Full name, without final dot, of a label of the zone `origin`."""
+    """Return a label's fully qualified name without the trailing dot."""
     return origin if label == APEX else f"{label}.{origin}"
 
 
 def find_zone(zones: tuple[ZoneData, ...], name: dns.name.Name) -> ZoneData | None:
-    """The closest zone at or above `name`."""
-    holding = [each for each in zones if name.is_subdomain(each.origin)]
-    return max(holding, key=lambda each: len(each.origin), default=None)
+    """Return the most specific zone that contains `name`."""
+    enclosing = [zone for zone in zones if name.is_subdomain(zone.origin)]
+    return max(enclosing, key=lambda zone: len(zone.origin), default=None)
 
 
 def answer_query(zones: tuple[ZoneData, ...], query: dns.message.Message) -> dns.message.Message:
-    """Answers one ordinary query with authority; aliases are followed through all zones of the lab.
+    """Answer a query authoritatively, following aliases across the lab's zones.
 
-    REFUSED outside the zones and for AXFR (see `transfer_zone`); otherwise, where there is nothing, NXDOMAIN
-    or an empty answer, with the SOA.
+    Transfers and names outside the zones get REFUSED. NXDOMAIN and empty responses include the SOA.
     """
     response = dns.message.make_response(query)
     question = query.question[0]
@@ -85,33 +80,30 @@ def answer_query(zones: tuple[ZoneData, ...], query: dns.message.Message) -> dns
 
 
 def transfer_zone(zones: tuple[ZoneData, ...], query: dns.message.Message) -> dns.message.Message:
-    """Answers an AXFR: the zone between two copies of its SOA, or REFUSED where the zone keeps its list.
-
-    Source: RFC 5936. A lab zone fits in one message.
-    """
+    """Answer an AXFR query (RFC 5936) in one message, or with REFUSED if the zone forbids transfers."""
     response = dns.message.make_response(query)
-    zone = next((each for each in zones if each.origin == query.question[0].name), None)
+    zone = next((zone for zone in zones if zone.origin == query.question[0].name), None)
     if zone is None or not zone.transfer:
         response.set_rcode(dns.rcode.REFUSED)
         return response
     response.flags |= dns.flags.AA
-    rest = [each for sets in zone.nodes.values() for each in sets.values() if each is not zone.soa]
+    rest = [rrset for sets in zone.nodes.values() for rrset in sets.values() if rrset is not zone.soa]
     response.answer = [zone.soa, *rest, zone.soa]
     return response
 
 
 def _build_zone(zone: Zone, scenario: Scenario, base: BaseNetwork) -> ZoneData:
     origin = dns.name.from_text(zone.origin)
-    serial = f"{zone.nameserver}. hostmaster.{zone.origin}. 2026010101 3600 600 86400 {TTL_S}"
+    soa = f"{zone.nameserver}. hostmaster.{zone.origin}. 2026010101 3600 600 86400 {TTL_S}"
     records: list[tuple[str, str, tuple[str, ...]]] = [
-        (APEX, "SOA", (serial,)),
+        (APEX, "SOA", (soa,)),
         (APEX, "NS", (f"{zone.nameserver}.",)),
     ]
     if zone.mail is not None:
         records.append((APEX, "MX", (f"10 {owner_name(zone.mail, zone.origin)}.",)))
     if zone.texts:
-        records.append((APEX, "TXT", tuple(f'"{each}"' for each in zone.texts)))
-    records += [_name_record(each, zone, base) for each in zone.names]
+        records.append((APEX, "TXT", tuple(f'"{text}"' for text in zone.texts)))
+    records += [_name_record(name, zone, base) for name in zone.names]
     for child in scenario.zones:
         if child.origin.endswith(f".{zone.origin}"):
             records.append((child.origin.removesuffix(f".{zone.origin}"), "NS", (f"{child.nameserver}.",)))
@@ -123,21 +115,21 @@ def _build_zone(zone: Zone, scenario: Scenario, base: BaseNetwork) -> ZoneData:
     return ZoneData(origin, zone.transfer, nodes)
 
 
-def _name_record(name: Name, zone: Zone, base: BaseNetwork) -> tuple[str, str, tuple[str, ...]]:
+def _name_record(name: DnsName, zone: Zone, base: BaseNetwork) -> tuple[str, str, tuple[str, ...]]:
     if name.alias is not None:
         return name.label, "CNAME", (f"{owner_name(name.alias, zone.origin)}.",)
     if name.host is None:
-        raise ValueError(f"{name.label} in {zone.origin} has neither address nor alias")
+        raise ValueError(f"Name {name.label!r} in {zone.origin} needs a host or an alias.")
     address = base.address(name.host)
     return name.label, "AAAA" if ":" in address else "A", (address,)
 
 
 def _lookup(zone: ZoneData, name: dns.name.Name) -> RecordSets | None:
-    """The records at `name` or of a covering wildcard; empty for a name between others; None otherwise."""
+    """Return the records of `name` or its wildcard. Empty for an empty non-terminal; None for NXDOMAIN."""
     if name in zone.nodes:
         return zone.nodes[name]
     encloser = name
-    while not any(each.is_subdomain(encloser) for each in zone.nodes):
+    while not any(node.is_subdomain(encloser) for node in zone.nodes):
         encloser = encloser.parent()
     if encloser == name:
         return {}
@@ -145,5 +137,5 @@ def _lookup(zone: ZoneData, name: dns.name.Name) -> RecordSets | None:
 
 
 def _owned_by(records: dns.rrset.RRset, name: dns.name.Name) -> dns.rrset.RRset:
-    """The same records under the name that was asked, which differs from the owner for a wildcard."""
+    """Copy records under the queried name, which differs from their owner for a wildcard."""
     return dns.rrset.from_rdata_list(name, records.ttl, list(records))

@@ -1,5 +1,5 @@
-"""The probe programs: what a scan host runs in child processes.
+"""The built-in scan probes, which scan workers run in child processes.
 
-They know the record formats of `runlane.tools` and nothing else of the product. `python -m
-runlane.probes.<name>` runs one by itself; a process that forks calls `runlane.probes.programs.serve`.
+They depend only on `runlane.tools` and `runlane.core`. Run one with `python -m runlane.probes.<name>`, or
+from a forked process with `runlane.probes.programs.serve`.
 """

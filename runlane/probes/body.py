@@ -1,4 +1,4 @@
-"""Response bodies within bounds: bytes are counted after decompression, as they come out."""
+"""Size-limited reading of HTTP response bodies."""
 
 import zlib
 from collections.abc import Callable
@@ -8,58 +8,49 @@ _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 _RAW_DEFLATE: Final = -zlib.MAX_WBITS
 
 Decompressor: TypeAlias = Callable[[bytes, int], bytes]
-"""Takes the next piece, gives at most so many bytes of what it stands for."""
+"""Takes a compressed chunk and the maximum number of bytes to return."""
 
 
 class BoundedBody:
-    """Collects at most `limit` bytes of a body with the given Content-Encoding.
+    """A buffer for at most `limit` bytes of a body, counted after decompression to stop zip bombs.
 
-    A bomb of a thousand times its size in zeros costs `limit`, not its size. An encoding that was not asked
-    for is kept as it came.
+    A body with an unsupported Content-Encoding is stored as received.
     """
 
     def __init__(self, limit: int, encoding: str) -> None:
         self._limit = limit
         self._encoding = encoding.strip().lower()
-        self._decompressor = _decompressor(self._encoding)
+        self._decompressor: Decompressor | None = None
+        if self._encoding in {"gzip", "x-gzip", "deflate"}:
+            self._decompressor = zlib.decompressobj(_GZIP_OR_ZLIB).decompress
         self._bytes = bytearray()
-        self.is_cut = False
-        """Whether there was more than the limit, or the compressed form was broken."""
+        self.is_truncated = False
+        """Whether the body exceeded the limit or failed to decompress."""
 
     def feed(self, chunk: bytes) -> bool:
-        """Takes the next piece as received; False when no more is wanted."""
-        if self._decompressor is None:
-            self._take(chunk)
-            return not self.is_cut
+        """Add a received chunk. Return False when the caller should stop reading."""
         try:
-            self._take(self._inflate(self._decompressor, chunk))
+            self._append(chunk if self._decompressor is None else self._inflate(self._decompressor, chunk))
         except zlib.error:
-            self.is_cut = True
-        return not self.is_cut
+            self.is_truncated = True
+        return not self.is_truncated
 
     def value(self) -> bytes:
-        """What has come so far."""
         return bytes(self._bytes)
 
-    def _take(self, data: bytes) -> None:
-        room = self._limit - len(self._bytes)
-        self._bytes += data[:room]
-        self.is_cut = len(data) > room
+    def _append(self, data: bytes) -> None:
+        remaining = self._limit - len(self._bytes)
+        self._bytes += data[:remaining]
+        self.is_truncated = len(data) > remaining
 
     def _inflate(self, decompressor: Decompressor, chunk: bytes) -> bytes:
-        room = self._limit - len(self._bytes) + 1
+        remaining = self._limit - len(self._bytes) + 1
         try:
-            return decompressor(chunk, room)
+            return decompressor(chunk, remaining)
         except zlib.error:
             if self._encoding != "deflate" or self._bytes:
                 raise
-            # "deflate" means zlib, but some servers send the bare form
-            bare = zlib.decompressobj(_RAW_DEFLATE).decompress
-            self._decompressor = bare
-            return bare(chunk, room)
-
-
-def _decompressor(encoding: str) -> Decompressor | None:
-    if encoding in {"gzip", "x-gzip", "deflate"}:
-        return zlib.decompressobj(_GZIP_OR_ZLIB).decompress
-    return None
+            # "deflate" means the zlib format, but some servers send raw deflate.
+            raw_deflate = zlib.decompressobj(_RAW_DEFLATE).decompress
+            self._decompressor = raw_deflate
+            return raw_deflate(chunk, remaining)

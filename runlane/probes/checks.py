@@ -1,4 +1,4 @@
-"""What makes an HTTP answer a finding. Pure: answers in, evidence or nothing out."""
+"""The vulnerability checks of `webcheck`. Each `find_*` function returns evidence, or None for no finding."""
 
 import re
 from collections.abc import Mapping
@@ -9,17 +9,17 @@ from typing import Final
 from urllib.parse import unquote, urljoin
 
 from runlane.probes.html import read_page
-from runlane.probes.tls import TlsSession, describe
-from runlane.probes.web import Answer
+from runlane.probes.tls import TlsSession, describe_session
+from runlane.probes.web import WebResponse
+from runlane.tools.records import Severity
 from runlane.tools.urls import MalformedUrl, Url, parse_url
-from runlane.tools.vulnerabilities import Severity
 
-MAX_EVIDENCE: Final = 500
+MAX_EVIDENCE_LENGTH: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """What is said about a finding, wherever it is found."""
+    """The metadata shared by all findings of one check."""
 
     id: str
     name: str
@@ -30,7 +30,7 @@ class Check:
     cwe: tuple[str, ...]
 
     def finding(self, url: Url, evidence: str) -> dict[str, object]:
-        """The record of a finding at `url`."""
+        """Build the record for a finding at `url`."""
         return {
             "check": self.id,
             "name": self.name,
@@ -39,7 +39,7 @@ class Check:
             "host": url.host,
             "port": url.port,
             "description": self.description,
-            "evidence": evidence[:MAX_EVIDENCE],
+            "evidence": evidence[:MAX_EVIDENCE_LENGTH],
             "remediation": self.remediation,
             "references": list(self.references),
             "cwe": list(self.cwe),
@@ -51,7 +51,7 @@ _ALL: Final = (
         "exposed-git",
         "Exposed .git directory",
         Severity.HIGH,
-        "The web server hands out the files of a Git repository, and with them source code and history.",
+        "The web server exposes a Git repository, which discloses source code and its history.",
         "Do not deploy the .git directory, or deny access to it in the web server.",
         ("https://git-scm.com/docs/gitrepository-layout",),
         ("CWE-527",),
@@ -60,8 +60,8 @@ _ALL: Final = (
         "exposed-env",
         "Exposed .env file",
         Severity.CRITICAL,
-        "The web server hands out an environment file, which usually holds passwords and keys.",
-        "Remove the file from the document root and replace every secret in it.",
+        "The web server exposes an environment file, which typically contains passwords and API keys.",
+        "Remove the file from the document root and rotate every secret in it.",
         ("https://12factor.net/config",),
         ("CWE-538",),
     ),
@@ -70,7 +70,7 @@ _ALL: Final = (
         "Directory listing",
         Severity.MEDIUM,
         "The web server lists the files of a directory that has no index page.",
-        "Switch automatic indexes off in the web server.",
+        "Disable automatic directory indexes in the web server.",
         ("https://httpd.apache.org/docs/current/mod/mod_autoindex.html",),
         ("CWE-548",),
     ),
@@ -78,17 +78,17 @@ _ALL: Final = (
         "missing-security-headers",
         "Missing security headers",
         Severity.LOW,
-        "The page is sent without headers by which browsers protect its users.",
+        "The page lacks HTTP headers that protect users from attacks such as clickjacking and XSS.",
         "Send the missing headers with every HTML page.",
         ("https://owasp.org/www-project-secure-headers/",),
         ("CWE-693",),
     ),
     Check(
         "default-login",
-        "Default login",
+        "Default credentials",
         Severity.CRITICAL,
-        "The service lets in whoever knows the name and password that it was delivered with.",
-        "Change the password, and let nobody reach the service who does not need it.",
+        "The service accepts a well-known default username and password.",
+        "Change the password and restrict network access to the service.",
         ("https://owasp.org/www-project-web-security-testing-guide/",),
         ("CWE-1392",),
     ),
@@ -96,8 +96,8 @@ _ALL: Final = (
         "tls-expired",
         "Expired TLS certificate",
         Severity.MEDIUM,
-        "The certificate of the service is no longer valid; clients that check it refuse to connect.",
-        "Renew the certificate, and renew it automatically from now on.",
+        "The service's certificate has expired, so clients that verify it refuse to connect.",
+        "Renew the certificate and automate future renewals.",
         ("https://www.rfc-editor.org/rfc/rfc5280#section-4.1.2.5",),
         ("CWE-298",),
     ),
@@ -105,15 +105,14 @@ _ALL: Final = (
         "tls-self-signed",
         "Self-signed TLS certificate",
         Severity.LOW,
-        "The certificate is signed by itself; clients cannot tell it from that of an attacker.",
-        "Use a certificate of an authority that the clients trust.",
+        "The certificate is self-signed, so clients cannot distinguish the service from an impostor.",
+        "Install a certificate issued by a certificate authority that the clients trust.",
         ("https://www.rfc-editor.org/rfc/rfc5280#section-3.2",),
         ("CWE-295",),
     ),
 )
 
 CHECKS: Final[Mapping[str, Check]] = MappingProxyType({check.id: check for check in _ALL})
-"""Every check by its id."""
 
 _GIT_HEAD: Final = re.compile(r"\s*ref: refs/[\w./-]{1,200}\s*", re.ASCII)
 _ENV_LINE: Final = re.compile(r"(?:export\s+)?([A-Za-z_][A-Za-z0-9_]{0,100})\s*=(.*)", re.ASCII)
@@ -129,34 +128,38 @@ _TLS_HEADER: Final = "strict-transport-security"
 
 
 DEFAULT_LOGINS: Final = (("admin", "admin"), ("admin", "password"))
-"""Tried at most once each: more would lock accounts."""
+"""Each is tried at most once, to avoid locking accounts."""
 
 
-def asks_for_login(answer: Answer) -> bool:
-    """Whether a name and a password are asked for in the way of HTTP."""
-    challenge = answer.headers.get("www-authenticate", "").lower()
-    return answer.status == 401 and challenge.startswith("basic")
+def requires_basic_auth(response: WebResponse) -> bool:
+    challenge = response.headers.get("www-authenticate", "").lower()
+    return response.status == 401 and challenge.startswith("basic")
 
 
-def find_default_login(answer: Answer, name: str) -> str | None:
-    """Evidence that the answer to a request with a default login lets in."""
-    if answer.status >= 400:
+def find_default_login(response: WebResponse, name: str) -> str | None:
+    """Check whether a request with default credentials was accepted."""
+    if response.status >= 400:
         return None
-    return f"user {name} with its default password: status {answer.status}"
+    return f"User {name} logged in with a default password (HTTP {response.status})."
 
 
-def find_exposed_git(answer: Answer) -> str | None:
-    """Evidence that the answer is a repository's HEAD file."""
-    if answer.status != 200 or answer.is_html or answer.is_cut or not _GIT_HEAD.fullmatch(answer.text):
+def find_exposed_git(response: WebResponse) -> str | None:
+    """Check whether the response is a Git HEAD file."""
+    if (
+        response.status != 200
+        or response.is_html
+        or response.is_truncated
+        or not _GIT_HEAD.fullmatch(response.text)
+    ):
         return None
-    return answer.text.strip()
+    return response.text.strip()
 
 
-def find_exposed_env(answer: Answer) -> str | None:
-    """Evidence that the answer is an environment file: every line an assignment, values masked."""
-    if answer.status != 200 or answer.is_html or answer.is_cut:
+def find_exposed_env(response: WebResponse) -> str | None:
+    """Check whether every line is a variable assignment. The evidence masks the values."""
+    if response.status != 200 or response.is_html or response.is_truncated:
         return None
-    lines = [line.strip() for line in answer.text.splitlines()]
+    lines = [line.strip() for line in response.text.splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]
     if not lines or len(lines) > _MAX_ENV_LINES:
         return None
@@ -167,45 +170,43 @@ def find_exposed_env(answer: Answer) -> str | None:
     return "\n".join(f"{name}=***" for name in names)
 
 
-def find_listing(answer: Answer) -> str | None:
-    """Evidence that the answer is a server's listing of the directory that was asked for.
+def find_listing(response: WebResponse) -> str | None:
+    """Check whether the response is a listing of the requested directory.
 
-    The title alone proves nothing: articles are called "Index of" too. A listing is named after its own path
-    and leads nowhere but to the entries, the parent and itself in another order.
+    The title is not enough, because articles can also be titled "Index of". A listing names its own path and
+    links only to its entries, its parent and sorted views of itself.
     """
-    if answer.status != 200 or not answer.is_html or not answer.url.path.endswith("/"):
+    if response.status != 200 or not response.is_html or not response.url.path.endswith("/"):
         return None
-    page = read_page(answer.text)
+    page = read_page(response.text)
     match = _LISTING_TITLE.fullmatch(page.title or "")
-    if match is None or unquote(match[1]).rstrip("/") != unquote(answer.url.path).rstrip("/"):
+    if match is None or unquote(match[1]).rstrip("/") != unquote(response.url.path).rstrip("/"):
         return None
     references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
-    if not references or not all(_is_entry(answer.url, reference) for reference in references):
+    if not references or not all(_is_entry(response.url, reference) for reference in references):
         return None
     return f"{page.title}: {', '.join(references)}"
 
 
-def find_missing_headers(answer: Answer) -> str | None:
-    """Evidence that a page lacks headers; only HTML with status 200 is a page."""
-    if answer.status != 200 or not answer.is_html:
+def find_missing_headers(response: WebResponse) -> str | None:
+    """Check an HTML response with status 200 for missing security headers."""
+    if response.status != 200 or not response.is_html:
         return None
-    missing = [name for name in _HEADERS if not answer.headers.get(name)]
-    if "frame-ancestors" in answer.headers.get("content-security-policy", "").lower():
-        missing = [name for name in missing if name != "x-frame-options"]  # which it replaces
-    if answer.url.scheme == "https" and not answer.headers.get(_TLS_HEADER):
+    missing = [name for name in _HEADERS if not response.headers.get(name)]
+    if "frame-ancestors" in response.headers.get("content-security-policy", "").lower():
+        missing = [name for name in missing if name != "x-frame-options"]  # superseded by frame-ancestors
+    if response.url.scheme == "https" and not response.headers.get(_TLS_HEADER):
         missing.append(_TLS_HEADER)
     return f"missing: {', '.join(missing)}" if missing else None
 
 
-def find_expired(session: TlsSession, now: datetime) -> str | None:
-    """Evidence that the certificate's time is over."""
-    certificate = describe(session, now)
+def find_expired_certificate(session: TlsSession, now: datetime) -> str | None:
+    certificate = describe_session(session, now)
     return f"not valid after {certificate['not_after']}" if certificate.get("expired") else None
 
 
-def find_self_signed(session: TlsSession, now: datetime) -> str | None:
-    """Evidence that the certificate is its own issuer."""
-    certificate = describe(session, now)
+def find_self_signed_certificate(session: TlsSession, now: datetime) -> str | None:
+    certificate = describe_session(session, now)
     if not certificate.get("self_signed"):
         return None
     return f"subject and issuer: {certificate.get('subject_cn')}, SHA-256 {certificate.get('sha256')}"

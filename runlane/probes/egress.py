@@ -1,8 +1,7 @@
-"""The one way out: resolve, judge every answer, connect to the judged address itself.
+"""Enforcement of the egress policy for all outbound connections of a probe.
 
-A name that is judged and then resolved again by the connecting library can change in between; so what is
-connected to here is always an address, and the name only goes into Host and SNI. What is excluded is refused
-as a name, as an address that it leads to and as a port, before anything is sent there.
+To prevent DNS rebinding, a name is resolved once and connections go to the checked address; the name is used
+only for Host and SNI. Excluded names, addresses and ports are refused before any packet is sent.
 """
 
 import asyncio
@@ -11,98 +10,81 @@ from contextlib import suppress
 from typing import Final
 
 from runlane.core.rate import RequestSpacer
-from runlane.probes.job import BadInput, Options, ProbeTarget, Refused
+from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget
 from runlane.probes.resolver import Resolver
 from runlane.tools.addresses import is_allowed, parse_address
 from runlane.tools.hosts import MalformedHost, normalize_host
 
-CONNECT_S: Final = 5.0
-"""Seconds for one TCP connection, unless said otherwise."""
+CONNECT_TIMEOUT_S: Final = 5.0
 
 
 class Egress:
-    """Connections of one job under its allow-list and exclusions."""
+    """The connections of one job, subject to its allow-list, exclusions and rate limit."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: ProbeOptions) -> None:
         self._allow = options.allow
         self._is_bound = options.is_bound
         self._denied = options.denied
         self._resolver = Resolver(options.resolver)
         self._spacing = RequestSpacer(options.rate_per_s) if options.rate_per_s else None
 
-    async def address_of(self, target: ProbeTarget) -> str | None:
-        """Where to connect for a target: its address if known, else the first that its host resolves to.
-
-        None if the host has no address.
-
-        Raises:
-            Refused: the policy forbids it.
-            NoVerdict: the DNS server did not answer.
-        """
-        self.permit_place(target.host, target.port)
+    async def resolve_target(self, target: ProbeTarget) -> str | None:
+        """Return the target's known address or the first allowed one, if any. Raises like `resolve`."""
+        self.check_exclusions(target.host, target.port)
         if target.address is not None:
-            return self.permit(target.address)
+            return self.check_address(target.address)
         return next(iter(await self.resolve(target.host)), None)
 
     async def resolve(self, host: str) -> tuple[str, ...]:
-        """Addresses of `host` that may be contacted, IPv4 first; empty if it has none at all.
+        """Return the allowed addresses of `host`, IPv4 first. Empty if it has no addresses.
 
         Raises:
-            Refused: it has addresses, and the policy forbids each.
-            NoVerdict: the DNS server did not answer.
+            EgressDenied: The host is excluded, or the policy forbids all of its addresses.
+            DnsLookupError: The DNS query failed.
         """
         if parse_address(host) is not None:
-            return (self.permit(host),)
-        self.permit_place(host)
+            return (self.check_address(host),)
+        self.check_exclusions(host)
         addresses = await self._resolver.addresses(host)
         allowed = tuple(address for address in addresses if self._may_contact(address))
         if addresses and not allowed:
-            raise Refused(f"{host} leads to {', '.join(addresses[:3])}, which may not be contacted")
+            raise EgressDenied(f"{host} resolves to {', '.join(addresses[:3])}, which may not be contacted.")
         return allowed
 
-    def permit(self, address: str) -> str:
-        """The address in canonical text, if it may be contacted.
-
-        Raises:
-            Refused: it may not.
-            BadInput: it is no address.
-        """
+    def check_address(self, address: str) -> str:
+        """Return the normalized address. Raises `EgressDenied` if forbidden, `BadInput` if malformed."""
         if parse_address(address) is None:
-            raise BadInput(f"{address!r} is not an address")
+            raise BadInput(f"{address!r} is not an IP address.")
         if not self._may_contact(address):
-            raise Refused(f"{address} may not be contacted")
+            raise EgressDenied(f"{address} may not be contacted.")
         return normalize_host(address)
 
-    def permit_place(self, host: str, port: int | None = None) -> None:
-        """Judges a host by its name, and a port, for what is excluded; where it leads is judged elsewhere.
-
-        Raises:
-            Refused: it is excluded.
-        """
+    def check_exclusions(self, host: str, port: int | None = None) -> None:
+        """Raise `EgressDenied` if the host or port is excluded. The host is not resolved."""
         with suppress(MalformedHost):
             if self._denied.covers(normalize_host(host)):
-                raise Refused(f"{host} is excluded")
+                raise EgressDenied(f"{host} is excluded from scanning.")
         if port in self._denied.ports:
-            raise Refused(f"port {port} is excluded")
+            raise EgressDenied(f"Port {port} is excluded from scanning.")
 
     def _may_contact(self, address: str) -> bool:
-        is_open = is_allowed(address, self._allow, is_bound=self._is_bound)
-        return is_open and not self._denied.covers(address)
+        allowed = is_allowed(address, self._allow, is_bound=self._is_bound)
+        return allowed and not self._denied.covers(address)
 
     async def pace(self) -> None:
-        """Waits until one more connection or request may be made: all of a job pass here, evenly apart."""
+        """Wait until the job's rate limit allows another connection or request."""
         if self._spacing is not None:
             await asyncio.sleep(self._spacing.wait_s(asyncio.get_running_loop().time()))
 
-    async def connect(self, address: str, port: int, timeout_s: float = CONNECT_S) -> socket.socket:
-        """A connected, non-blocking TCP socket.
+    async def connect(self, address: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) -> socket.socket:
+        """Return a connected, non-blocking TCP socket.
 
         Raises:
-            Refused: the policy forbids the address or the port.
-            OSError: no connection (TimeoutError is one).
+            EgressDenied: The policy forbids the address or the port.
+            OSError: The connection failed or timed out.
         """
-        address = self.permit(address)
-        self.permit_place(address, port)
+        address = self.check_address(address)
+        self.check_exclusions(address, port)
         await self.pace()
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_STREAM)
@@ -118,17 +100,13 @@ class Egress:
 
 
 def _refuse_self_connection(sock: socket.socket) -> None:
-    """A closed port of this very host that is in the ephemeral range can connect to itself."""
+    """Reject a TCP self-connection, which makes a closed local port in the ephemeral range look open."""
     if sock.getsockname()[:2] == sock.getpeername()[:2]:
-        raise ConnectionRefusedError("connected to itself")
+        raise ConnectionRefusedError("The socket connected to itself.")
 
 
 def target_host(target: ProbeTarget) -> str:
-    """The target's host in its one spelling.
-
-    Raises:
-        BadInput: it is neither a name nor an address.
-    """
+    """Return the target's normalized host, or raise `BadInput`."""
     with suppress(MalformedHost):
         return normalize_host(target.host)
-    raise BadInput(f"{target.host[:100]!r} is neither a name nor an address")
+    raise BadInput(f"{target.host[:100]!r} is neither a domain name nor an IP address.")

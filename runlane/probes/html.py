@@ -1,7 +1,7 @@
-"""Tags and title of an HTML page, in time linear in its length.
+"""Extraction of tags and the title from HTML in linear time.
 
-The standard library's parser takes minutes for 64 KB of `<a <a <a …`; a hostile page must not freeze the jobs
-beside it. What is read here is what a browser would see in ordinary pages, and never more than the limits.
+The standard library's parser takes minutes on 64 KB of `<a <a <a …`, so a hostile page could freeze every job
+in the process. This parser matches browsers on ordinary pages and ignores input beyond its limits.
 """
 
 import html
@@ -10,15 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-MAX_TEXT: Final = 512 * 1024
-"""Characters of a page that are looked at."""
+MAX_PAGE_LENGTH: Final = 512 * 1024
 
 MAX_MARKUP: Final = 50_000
-"""Tags, end tags and comments of a page that are looked at."""
+"""The limit on start tags, end tags and comments per page."""
 
 MAX_ATTRIBUTES: Final = 50
-MAX_VALUE: Final = 4_000
-"""Characters of an attribute's value or of the title; the decoder of entities fails at longer numbers."""
+MAX_VALUE_LENGTH: Final = 4_000
+"""Applies to attribute values and the title. `html.unescape` fails on longer numeric entities."""
 
 _MARKUP: Final = re.compile(r"<[a-zA-Z/!?]")
 _TAG_NAME: Final = re.compile(r"[a-zA-Z][^\s/>]{0,50}")
@@ -34,26 +33,26 @@ _RAW_TEXT_ENDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Tag:
-    """One start tag: names in lower case, values decoded; the first of equal attributes counts."""
+    """A start tag with lower-case names and decoded values. The first duplicate attribute wins."""
 
     name: str
     attributes: Mapping[str, str]
 
 
 @dataclass(slots=True)
-class Page:
-    """What was read of a page."""
+class HtmlPage:
+    """The title and start tags of an HTML page."""
 
     title: str | None = None
-    """Of the first title element, white space collapsed; None if absent or empty."""
+    """The first title, with whitespace collapsed. None if it is missing or empty."""
     tags: list[Tag] = field(default_factory=list)
     """In document order."""
 
 
-def read_page(text: str) -> Page:
-    """Reads a page; never raises."""
-    text = text[:MAX_TEXT]
-    page = Page()
+def read_page(text: str) -> HtmlPage:
+    """Parse HTML. Malformed input never raises."""
+    text = text[:MAX_PAGE_LENGTH]
+    page = HtmlPage()
     position = 0
     for _ in range(MAX_MARKUP):
         markup = _MARKUP.search(text, position)
@@ -63,8 +62,8 @@ def read_page(text: str) -> Page:
     return page
 
 
-def _read_markup(text: str, start: int, page: Page) -> int:
-    """Reads what begins at the `<` at `start`; returns where to go on."""
+def _read_markup(text: str, start: int, page: HtmlPage) -> int:
+    """Parse the markup whose `<` is at `start` and return the position after it."""
     if text.startswith("<!--", start):
         return _after(text, "-->", start + 4)
     if text.startswith(("<!", "<?", "</"), start):
@@ -78,12 +77,12 @@ def _read_markup(text: str, start: int, page: Page) -> int:
     closing = _RAW_TEXT_ENDS[tag_name].search(text, end)
     content_end = closing.start() if closing else len(text)
     if tag_name == "title" and page.title is None:
-        page.title = " ".join(html.unescape(text[end:content_end][:MAX_VALUE]).split()) or None
+        page.title = " ".join(html.unescape(text[end:content_end][:MAX_VALUE_LENGTH]).split()) or None
     return content_end
 
 
 def _read_attributes(text: str, position: int) -> tuple[dict[str, str], int]:
-    """Attributes from `position` to the tag's `>`; an unfinished tag ends with the text, as in browsers."""
+    """Return a tag's attributes and end position. An unclosed tag runs to the end, as in browsers."""
     attributes: dict[str, str] = {}
     for _ in range(MAX_ATTRIBUTES):
         position = _skip(_BETWEEN, text, position)
@@ -92,9 +91,9 @@ def _read_attributes(text: str, position: int) -> tuple[dict[str, str], int]:
         if text[position] == ">":
             return attributes, position + 1
         name_end = _skip(_ATTRIBUTE_NAME, text, position)
-        name = text[position:name_end][:MAX_VALUE].lower()
+        name = text[position:name_end][:MAX_VALUE_LENGTH].lower()
         value, position = _read_value(text, name_end)
-        attributes.setdefault(name, html.unescape(value[:MAX_VALUE]))
+        attributes.setdefault(name, html.unescape(value[:MAX_VALUE_LENGTH]))
     return attributes, _after(text, ">", position)
 
 

@@ -1,4 +1,4 @@
-"""What a probe is given and what it answers: the typed form of the tool stream's lines."""
+"""A probe's job and outcome, and the parsing of job lines from the tool stream."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -10,45 +10,44 @@ from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
 
-MAX_ERROR: Final = 2_000
-"""Characters of an error text."""
+MAX_ERROR_LENGTH: Final = 2_000
 
 
 class BadInput(ValueError):
-    """The job cannot be done as it is written; doing it again gives the same. Its outcome is `fatal`."""
+    """The job is invalid and retrying cannot help. Its outcome is `fatal`."""
 
 
-class Refused(BadInput):
-    """The egress policy forbids the address; doing the job again gives the same."""
+class EgressDenied(BadInput):
+    """The egress policy forbids the destination."""
 
 
-class DoneOutcome(StrEnum):
-    """How a job ended, as the probe sees it."""
+class ProbeOutcome(StrEnum):
+    """The outcome of a job as reported by the probe."""
 
-    COMPLETED = "completed"  # also with no record at all: an empty result is a result
-    FAILED = "failed"  # doing it again may help
-    FATAL = "fatal"  # doing it again never helps
+    COMPLETED = "completed"  # includes empty results
+    FAILED = "failed"  # retryable
+    FATAL = "fatal"  # not retryable
     SKIPPED = "skipped"  # the host or port is excluded or not allowed
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """The last word on a job."""
+class ProbeResult:
+    """The final message for a job."""
 
-    outcome: DoneOutcome = DoneOutcome.COMPLETED
+    outcome: ProbeOutcome = ProbeOutcome.COMPLETED
     error: str | None = None
     complete: bool = True
-    """False if the records are only a part of what there is."""
+    """False if the records are partial."""
     reachable: bool = False
-    """Whether this job got an answer from the target at all; without it, absence means nothing."""
+    """Whether the target responded. If not, missing records prove nothing."""
     coverage: Mapping[str, object] = field(default_factory=dict)
-    """What was looked at: whatever lies inside and was not reported is not there."""
+    """The scope that was scanned. Anything in it without a record is considered absent."""
 
     def as_json(self) -> dict[str, object]:
-        """The `done` object of the stream."""
+        """Return the stream's `done` object."""
         return {
             "outcome": self.outcome.value,
-            "error": self.error[:MAX_ERROR] if self.error else None,
+            "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,
             "complete": self.complete,
             "reachable": self.reachable,
             "coverage": dict(self.coverage),
@@ -57,70 +56,68 @@ class Done:
 
 @dataclass(frozen=True, slots=True)
 class ProbeTarget:
-    """What to look at; fields are present as far as the platform knows them."""
+    """The host or service to scan. Optional fields are set if earlier steps found them."""
 
     host: str
-    """Domain name or address: for the Host header, SNI and resolving."""
+    """A domain name or IP address, used for DNS, SNI and the Host header."""
     kind: str
     address: str | None = None
-    """Where to connect; resolved from `host` if absent."""
+    """The address to connect to. Resolved from `host` if None."""
     port: int | None = None
     url: str | None = None
     tls: bool | None = None
-    """Whether the port speaks TLS, if an earlier step has tried."""
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """Options of a job: those the platform adds, typed, and those of the tool, read by name."""
+class ProbeOptions:
+    """A job's options: typed fields set by the platform, and the tool's own in `values`.
+
+    The accessor methods raise `BadInput` for invalid values.
+    """
 
     timeout_s: float
     allow: tuple[str, ...] = ()
-    """CIDRs beyond global addresses that may be contacted."""
+    """CIDRs that may be contacted in addition to public addresses."""
     resolver: tuple[str, int] | None = None
-    """Address and port of the DNS server to ask; None is the system's."""
+    """The DNS server's address and port, or None for the system resolver."""
     values: Mapping[str, JsonValue] = field(default_factory=dict)
     deny: tuple[str, ...] = ()
-    """Exclusions: names, networks and ports that are not contacted, whatever `allow` says."""
+    """Excluded names, networks and ports. They take precedence over `allow`."""
     rate_per_s: int | None = None
-    """Connections and requests that may be made a second; None: there is no rate."""
+    """The limit on connections and requests per second, if one applies."""
     is_bound: bool = False
-    """The host is bound to an internal network: nothing but `allow` may be contacted."""
+    """Whether the worker is bound to an internal network and may contact only `allow`."""
 
     @property
     def denied(self) -> DenyList:
-        """The exclusions, ready to be asked."""
         return parse_denied(self.deny)
 
     def integer(self, name: str, default: int, low: int, high: int) -> int:
-        """Whole number; out of range or no number is BadInput."""
         value = self.values.get(name, default)
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-            raise BadInput(f"option {name}: whole number from {low} to {high} expected")
+            raise BadInput(f"Invalid option '{name}': Use an integer from {low} to {high}.")
         return value
 
     def text(self, name: str, default: str | None = None) -> str | None:
-        """Text; anything else but null is BadInput."""
         value = self.values.get(name, default)
         if value is None:
             return None
-        return value if value == "" else _expect_text(value, f"option {name}")
+        return value if value == "" else _expect_text(value, f"Option '{name}'")
 
     def texts(self, name: str) -> tuple[str, ...] | None:
-        """List of texts, None if absent; anything else is BadInput."""
         value = self.values.get(name)
         if value is None:
             return None
         if not isinstance(value, list):
-            raise BadInput(f"option {name}: list of texts expected")
-        return tuple(_expect_text(item, f"option {name}") for item in value)
+            raise BadInput(f"Invalid option '{name}': Use a list of strings.")
+        return tuple(_expect_text(item, f"Each item of option '{name}'") for item in value)
 
     def headers(self) -> dict[str, str]:
-        """Headers that the step adds to requests to its own service; malformed ones are BadInput."""
+        """Return the custom headers for requests to the job's own service."""
         try:
             return read_headers(self.values.get("headers"))
         except MalformedHeaders as error:
-            raise BadInput(f"option headers: {error}") from error
+            raise BadInput(f"Invalid option 'headers': {error}.") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,34 +126,34 @@ class ProbeJob:
 
     id: str
     target: ProbeTarget
-    options: Options
+    options: ProbeOptions
 
 
 Emit: TypeAlias = Callable[[Mapping[str, object]], Awaitable[None]]
-"""Reports one record; waits while the reader is slow."""
+"""Reports one record, waiting if the reader is slow."""
 
-RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[Done]]
-"""Does one job. Raises BadInput for what can never work, anything else for what may work later."""
+RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
+"""Runs one job. `BadInput` is a permanent failure; any other exception is retryable."""
 
 
 def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: float) -> ProbeJob:
-    """Reads a job line.
+    """Parse a job line.
 
     Raises:
-        BadInput: a field is missing or of the wrong form.
-        Refused: the policy forbids the DNS server that an option names.
+        BadInput: A field is missing or invalid.
+        EgressDenied: The policy forbids the DNS server in the `resolver` option.
     """
     target, options = line.get("target"), line.get("options", {})
     if not isinstance(target, dict) or not isinstance(options, dict):
-        raise BadInput("target and options must be objects")
-    read = _parse_options(options, target.get("deny"), default_timeout_s)
-    return ProbeJob(job_id, _parse_target(target), replace(read, rate_per_s=_parse_rate(target)))
+        raise BadInput("The job's target and options must be objects.")
+    parsed = _parse_options(options, target.get("deny"), default_timeout_s)
+    return ProbeJob(job_id, _parse_target(target), replace(parsed, rate_per_s=_parse_rate(target)))
 
 
 def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:
     rate = target.get("rate_per_s")
     if rate is not None and (isinstance(rate, bool) or not isinstance(rate, int) or rate < 1):
-        raise BadInput("target.rate_per_s: whole number from 1 on expected")
+        raise BadInput(f"target.rate_per_s must be a positive integer, not {rate!r:.100}.")
     return rate
 
 
@@ -164,9 +161,9 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
     port, tls = raw.get("port"), raw.get("tls")
     address, url = raw.get("address"), raw.get("url")
     if port is not None and (isinstance(port, bool) or not isinstance(port, int) or not 1 <= port <= 65_535):
-        raise BadInput("target.port: whole number from 1 to 65535 expected")
+        raise BadInput(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
     if tls is not None and not isinstance(tls, bool):
-        raise BadInput("target.tls: true, false or null expected")
+        raise BadInput(f"target.tls must be true, false or null, not {tls!r:.100}.")
     return ProbeTarget(
         host=_expect_text(raw.get("host"), "target.host"),
         kind=_expect_text(raw.get("kind", "host"), "target.kind"),
@@ -177,28 +174,30 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
     )
 
 
-def _parse_options(raw: Mapping[str, JsonValue], of_target: JsonValue, default_timeout_s: float) -> Options:
+def _parse_options(
+    raw: Mapping[str, JsonValue], target_deny: JsonValue, default_timeout_s: float
+) -> ProbeOptions:
     timeout_s = raw.get("timeout_s", default_timeout_s)
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not 0 < timeout_s < 1e6:
-        raise BadInput("option timeout_s: positive number expected")
-    options = Options(timeout_s=float(timeout_s), values=raw)
+        raise BadInput("Invalid option 'timeout_s': Use a positive number below 1000000.")
+    options = ProbeOptions(timeout_s=float(timeout_s), values=raw)
     allow = options.texts("allow") or ()
     try:
         parse_networks(allow)
     except ValueError as error:
-        raise BadInput(f"option allow: {error}") from error
+        raise BadInput(f"Invalid option 'allow': {error}") from error
     try:
-        deny = (*read_denied(raw.get("deny")), *read_denied(of_target))
+        deny = (*read_denied(raw.get("deny")), *read_denied(target_deny))
     except ValueError as error:
-        raise BadInput(f"option deny: {error}") from error
+        raise BadInput(f"Invalid option 'deny': {error}") from error
     resolver = _parse_resolver(options.text("resolver"))
     is_bound = raw.get("bound") is True
-    # it is sent packets like any other host, and the option comes from whoever wrote the definition
+    # The definition's author chooses the resolver, so it is subject to the same rules as any target.
     if resolver is not None and not (
         is_allowed(resolver[0], allow, is_bound=is_bound) and not parse_denied(deny).covers(resolver[0])
     ):
-        raise Refused(f"option resolver: {resolver[0]} may not be contacted")
-    return Options(float(timeout_s), allow, resolver, raw, deny, is_bound=is_bound)
+        raise EgressDenied(f"Invalid option 'resolver': {resolver[0]} may not be contacted.")
+    return ProbeOptions(float(timeout_s), allow, resolver, raw, deny, is_bound=is_bound)
 
 
 def _parse_resolver(text: str | None) -> tuple[str, int] | None:
@@ -207,11 +206,11 @@ def _parse_resolver(text: str | None) -> tuple[str, int] | None:
     host, _, port = text.rpartition(":")
     address = host.removeprefix("[").removesuffix("]")
     if parse_address(address) is None or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise BadInput("option resolver: address and port expected, such as 192.0.2.53:53")
+        raise BadInput("Invalid option 'resolver': Use an IP address and a port, such as 192.0.2.53:53.")
     return address, int(port)
 
 
 def _expect_text(value: JsonValue, name: str) -> str:
     if not isinstance(value, str) or not value or is_unstorable(value):
-        raise BadInput(f"{name}: text expected")
+        raise BadInput(f"{name} must be a non-empty string of valid characters.")
     return value

@@ -1,4 +1,4 @@
-"""A tool that finds nothing, in every way a tool can: for benchmarks and tests of the pipeline around it."""
+"""A probe that simulates tool behavior without scanning, for benchmarks and tests."""
 
 import asyncio
 import os
@@ -6,25 +6,28 @@ import signal
 import sys
 import time
 
-from runlane.probes.job import BadInput, Done, DoneOutcome, Emit, ProbeJob
+from runlane.probes.job import BadInput, Emit, ProbeJob, ProbeOutcome, ProbeResult
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 
 
-async def run_job(job: ProbeJob, emit: Emit) -> Done:
-    """Does nothing, as told by its options.
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Simulate a job. The options apply in this order.
 
-    `sleep_ms` waits first · `freeze_ms` blocks the whole process, ticks included · `stderr_bytes` writes that
-    much diagnostics · `records` emits that many records ·
-    `linger_ms` waits after them · `hold` (a host) keeps the job about it until SIGUSR1 comes ·
-    `exit` ends the process with this code ·
-    `fail_first` fails while the option `attempt` is not above it · `fatal` (text) ends fatally.
+    - `sleep_ms`: wait.
+    - `freeze_ms`: block the whole process, including its heartbeat.
+    - `stderr_bytes`, `records`: write that many bytes to standard error, then emit that many records.
+    - `linger_ms`: wait again.
+    - `hold`: if the job is for this host, wait for SIGUSR1.
+    - `exit`: exit the process with this code.
+    - `fatal`: fail permanently with this message.
+    - `fail_first`: fail while the option `attempt` is at most this number.
     """
     options = job.options
     if sleep_ms := options.integer("sleep_ms", 0, 0, 86_400_000):
         await asyncio.sleep(sleep_ms / 1_000)
     if freeze_ms := options.integer("freeze_ms", 0, 0, 86_400_000):
-        time.sleep(freeze_ms / 1_000)  # noqa: ASYNC251  # a frozen process is what is asked for
+        time.sleep(freeze_ms / 1_000)  # noqa: ASYNC251  # Blocking is intended.
     if stderr_bytes := options.integer("stderr_bytes", 0, 0, 100_000_000):
         sys.stderr.write("x" * stderr_bytes)
         sys.stderr.flush()
@@ -33,26 +36,21 @@ async def run_job(job: ProbeJob, emit: Emit) -> Done:
     if linger_ms := options.integer("linger_ms", 0, 0, 86_400_000):
         await asyncio.sleep(linger_ms / 1_000)
     if options.text("hold") == job.target.host:
-        await _let_go()
+        await _wait_for_release()
     if code := options.integer("exit", 0, 0, 255):
         os._exit(code)
     if fatal := options.text("fatal"):
         raise BadInput(fatal)
     if options.integer("attempt", 1, 1, 2**31) <= options.integer("fail_first", 0, 0, 2**31):
-        return Done(DoneOutcome.FAILED, "failed as asked", complete=False, reachable=True)
-    return Done(reachable=True)
+        return ProbeResult(ProbeOutcome.FAILED, "Simulated failure.", complete=False, reachable=True)
+    return ProbeResult(reachable=True)
 
 
-async def _let_go() -> None:
-    told = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, told.set)
-    await told.wait()
-
-
-def main() -> int:
-    """Runs the probe on fd 0 and fd 1."""
-    return serve_stream(TOOLS["noop"], run_job)
+async def _wait_for_release() -> None:
+    released = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, released.set)
+    await released.wait()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(serve_stream(TOOLS["noop"], run_job))

@@ -1,4 +1,4 @@
-"""Open TCP ports of a host, with what the service says unasked and whether it speaks TLS."""
+"""A TCP port scanner that also reads banners and detects TLS."""
 
 import asyncio
 import errno
@@ -9,33 +9,32 @@ from dataclasses import dataclass
 from typing import Final
 
 from runlane.probes.egress import Egress, target_host
-from runlane.probes.job import BadInput, Done, Emit, ProbeJob
+from runlane.probes.job import BadInput, Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
 from runlane.probes.tls import permissive_context
 from runlane.tools import TOOLS
 from runlane.tools.addresses import parse_address
 from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
 
-CONNECT_S: Final = 2.0
-"""Seconds until a port that does not answer counts as closed."""
+CONNECT_TIMEOUT_S: Final = 2.0
+"""A port that does not respond within this time counts as closed."""
 
-BANNER_S: Final = 1.5
-"""Seconds that a service has to say something by itself."""
+BANNER_TIMEOUT_S: Final = 1.5
 
-HANDSHAKE_S: Final = 4.0
-MAX_BANNER: Final = 1_024
+HANDSHAKE_TIMEOUT_S: Final = 4.0
+MAX_BANNER_BYTES: Final = 1_024
 DEFAULT_CONCURRENCY: Final = 50
 MAX_CONCURRENCY: Final = 300
-"""Connections of one job at once; the jobs of a batch share the process's limit of open files."""
+"""Connections per job. The jobs of a batch share the process's file descriptor limit."""
 
-FULL_PAUSE_S: Final = 0.1
-"""Seconds until another try when this process has no descriptor left."""
+EXHAUSTED_RETRY_S: Final = 0.1
+"""The retry delay when the process is out of file descriptors or buffers."""
 
-_CLOSED: Final = frozenset(
+_CLOSED_ERRNOS: Final = frozenset(
     {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EACCES, errno.EPERM, errno.EADDRNOTAVAIL}
 )
 
-_FULL: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
+_EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +44,15 @@ class _Host:
     egress: Egress
 
 
-async def run_job(job: ProbeJob, emit: Emit) -> Done:
-    """Scans one address of one host: the known one, else the first that the name leads to."""
-    ports = _ports_of(job)
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Scan the target's known address, or else the first one that its name resolves to."""
+    ports = _select_ports(job)
     concurrency = job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, MAX_CONCURRENCY)
     egress = Egress(job.options)
     name = target_host(job.target)
-    address = await egress.address_of(job.target)
+    address = await egress.resolve_target(job.target)
     if address is None:
-        return Done(coverage={"ports": format_ports(ports), "protocol": "tcp"})
+        return ProbeResult(coverage={"ports": format_ports(ports), "protocol": "tcp"})
     host = _Host(name, address, egress)
     pending = iter(ports)
     is_reachable = False
@@ -69,22 +68,22 @@ async def run_job(job: ProbeJob, emit: Emit) -> Done:
     async with asyncio.TaskGroup() as group:
         for _ in range(min(concurrency, len(ports))):
             group.create_task(scan())
-    # A refused connection does not count as an answer: a firewall on our side of the way refuses, too.
+    # A refused connection does not prove reachability, because a local firewall can also refuse it.
     coverage = {"ports": format_ports(ports), "protocol": "tcp", "address": address}
-    return Done(reachable=is_reachable, coverage=coverage)
+    return ProbeResult(reachable=is_reachable, coverage=coverage)
 
 
-def _ports_of(job: ProbeJob) -> list[int]:
+def _select_ports(job: ProbeJob) -> list[int]:
     try:
         ports = parse_ports(job.options.values.get("ports"))
     except MalformedPorts as error:
-        raise BadInput(f"option ports: {error}") from error
-    # what is excluded is not tried, and so the result says nothing about it
+        raise BadInput(f"Invalid option 'ports': {error}.") from error
+    # Excluded ports are left out of both the scan and its coverage.
     return [port for port in ports if port not in job.options.denied.ports]
 
 
 async def _probe(host: _Host, port: int) -> dict[str, object] | None:
-    """The record of a port; None if it is not open."""
+    """Return the port's record, or None if it is not open."""
     sock = await _connect(host, port)
     if sock is None:
         return None
@@ -95,38 +94,38 @@ async def _probe(host: _Host, port: int) -> dict[str, object] | None:
 
 
 async def _connect(host: _Host, port: int) -> socket.socket | None:
-    """A connection; None if the port is not open. Trouble of our own says nothing about the port."""
+    """Connect, or return None if the port is not open. Local errors never mark a port as closed."""
     while True:
         try:
-            return await host.egress.connect(host.address, port, CONNECT_S)
+            return await host.egress.connect(host.address, port, CONNECT_TIMEOUT_S)
         except (TimeoutError, ConnectionError):
             return None
         except OSError as error:
-            if error.errno in _CLOSED:
+            if error.errno in _CLOSED_ERRNOS:
                 return None
-            if error.errno not in _FULL:
+            if error.errno not in _EXHAUSTED_ERRNOS:
                 raise
-        await asyncio.sleep(FULL_PAUSE_S)
+        await asyncio.sleep(EXHAUSTED_RETRY_S)
 
 
 async def _read_banner(sock: socket.socket) -> str | None:
     try:
-        async with asyncio.timeout(BANNER_S):
-            data = await asyncio.get_running_loop().sock_recv(sock, MAX_BANNER)
+        async with asyncio.timeout(BANNER_TIMEOUT_S):
+            data = await asyncio.get_running_loop().sock_recv(sock, MAX_BANNER_BYTES)
     except OSError:
         return None
     return data.decode(errors="replace").strip() or None
 
 
 async def _speaks_tls(host: _Host, port: int) -> bool | None:
-    """Whether a handshake succeeds; None if the port did not take a second connection."""
+    """Return whether a TLS handshake succeeds, or None if the port refuses a second connection."""
     try:
-        sock = await host.egress.connect(host.address, port, CONNECT_S)
+        sock = await host.egress.connect(host.address, port, CONNECT_TIMEOUT_S)
     except OSError:
         return None
     server_name = host.name if parse_address(host.name) is None else ""
     try:
-        async with asyncio.timeout(HANDSHAKE_S):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(
                 sock=sock, ssl=permissive_context(), server_hostname=server_name
             )
@@ -137,10 +136,5 @@ async def _speaks_tls(host: _Host, port: int) -> bool | None:
     return True
 
 
-def main() -> int:
-    """Runs the probe on fd 0 and fd 1."""
-    return serve_stream(TOOLS["portprobe"], run_job)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(serve_stream(TOOLS["portprobe"], run_job))

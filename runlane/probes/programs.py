@@ -1,6 +1,6 @@
-"""All probe programs behind one door, for a process that imports them once and forks for each batch.
+"""The entry point for a process that imports all probes once and forks for each batch.
 
-Importing starts no thread and opens nothing, so that a fork finds a quiet process.
+Importing this module starts no threads and opens no files, so it is safe to fork afterwards.
 """
 
 import os
@@ -25,9 +25,8 @@ PROBES: Final[Mapping[str, RunJob]] = MappingProxyType(
         "noop": noop.run_job,
     }
 )
-"""How one job of each tool is done; one for each probe of `TOOLS` (asserted by a test)."""
 
-_LATE_IMPORTS: Final = (
+_LAZY_IMPORTS: Final = (
     "anyio._backends._asyncio",
     "anyio.streams.tls",
     "cryptography.hazmat.backends.openssl.backend",
@@ -39,39 +38,35 @@ _LATE_IMPORTS: Final = (
     "httpcore2._backends.anyio",
 )
 
-_REHEARSALS: Final = 16
-"""The interpreter specialises code after some uses; a fork then starts 1.6 ms earlier."""
+_WARM_UP_RUNS: Final = 16
+"""The interpreter specializes code after several runs, which saves each fork 1.6 ms."""
 
 
 def warm_up() -> None:
-    """Does once what each fork would do anew: what libraries import at first use is 45 ms of a web batch.
+    """Preload lazy imports and warm the interpreter before forking. This saves 45 ms per web batch.
 
-    The names are the libraries' own business; one that is gone costs time, not correctness.
+    The modules are library internals. If one disappears, forks are only slower.
     """
-    for name in _LATE_IMPORTS:
+    for name in _LAZY_IMPORTS:
         with suppress(ImportError):
             import_module(name)
-    for _ in range(_REHEARSALS):
-        _rehearse()
+    for _ in range(_WARM_UP_RUNS):
+        _run_empty_job()
 
 
-def _rehearse() -> None:
-    """Works off a job that does nothing: forks find code and type caches as a first use leaves them."""
+def _run_empty_job() -> None:
+    """Run an empty job so that forks inherit warm code and type caches."""
     source, jobs = os.pipe()
-    answers, sink = os.pipe()
+    output, sink = os.pipe()
     try:
-        os.write(jobs, b'{"job":"rehearsal","target":{"host":"localhost"}}\n')
+        os.write(jobs, b'{"job":"warm-up","target":{"host":"localhost"}}\n')
         os.close(jobs)
         serve_stream(TOOLS["noop"], noop.run_job, source, sink)
     finally:
-        for end in (source, answers, sink):
-            os.close(end)
+        for fd in (source, output, sink):
+            os.close(fd)
 
 
 def serve(tool: str) -> int:
-    """Works off the jobs on fd 0, reports on fd 1, and returns the exit code once fd 0 ends.
-
-    Raises:
-        KeyError: there is no such probe.
-    """
+    """Run a probe on standard input and output until input ends, and return the exit code."""
     return serve_stream(TOOLS[tool], PROBES[tool])

@@ -1,4 +1,4 @@
-"""Questions to the DNS server that the platform names, or to the system's."""
+"""DNS lookups through the configured server or the system resolver."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -12,33 +12,27 @@ import dns.resolver
 
 from runlane.tools.hosts import MalformedHost, normalize_name
 
-QUESTION_S: Final = 6.0
-"""Seconds for one question with its repetitions."""
+QUERY_TIMEOUT_S: Final = 6.0
+"""Includes retries."""
 
-_TRY_S: Final = 2.0
+_ATTEMPT_TIMEOUT_S: Final = 2.0
 
 
-class NoVerdict(Exception):
-    """The server did not say whether the name exists; asking again may help."""
+class DnsLookupError(Exception):
+    """A DNS query failed, so it is unknown whether the name exists. Retrying may help."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resolver:
-    """Asks about absolute names only: search domains never apply."""
+    """A DNS client that never applies search domains. Failed queries raise `DnsLookupError`."""
 
     server: tuple[str, int] | None
-    """Address and port; None is the system's configuration."""
+    """The server's address and port, or None for the system configuration."""
 
     async def records(self, name: str, kind: str) -> tuple[str, ...] | None:
-        """Records of a type that `name` itself has, in zone file notation, sorted; None without such a name.
-
-        What the target of an alias has does not count.
-
-        Raises:
-            NoVerdict: see there.
-        """
+        """Return sorted records in zone file notation, or None for NXDOMAIN. CNAMEs are not followed."""
         question = dns.name.from_text(f"{name}.")
-        answer = await self._ask(question, kind)
+        answer = await self._query(question, kind)
         if answer is None:
             return None
         response = answer.response
@@ -48,34 +42,30 @@ class Resolver:
         return tuple(sorted(rdata.to_text() for rdata in rrset)) if rrset else ()
 
     async def addresses(self, host: str) -> tuple[str, ...]:
-        """Addresses that `host` leads to, through aliases; IPv4 first, each family sorted.
-
-        Raises:
-            NoVerdict: see there.
-        """
+        """Return the sorted IPv4 and then IPv6 addresses of `host`, following CNAMEs."""
         try:
             question = dns.name.from_text(f"{normalize_name(host, underscores=True)}.")
         except MalformedHost:
             return ()
         found: list[str] = []
         for kind in ("A", "AAAA"):
-            answer = await self._ask(question, kind)
+            answer = await self._query(question, kind)
             found += sorted(rdata.to_text() for rdata in answer.rrset or ()) if answer else ()
         return tuple(found)
 
-    async def _ask(self, question: dns.name.Name, kind: str) -> dns.resolver.Answer | None:
+    async def _query(self, question: dns.name.Name, kind: str) -> dns.resolver.Answer | None:
         try:
             return await self._client().resolve(question, kind, raise_on_no_answer=False, search=False)
         except (dns.resolver.NXDOMAIN, dns.resolver.YXDOMAIN):
             return None
         except (dns.exception.DNSException, OSError) as error:
-            raise NoVerdict(f"{question} {kind}: {error}") from error
+            raise DnsLookupError(f"The {kind} lookup for {question} failed: {error}") from error
 
     def _client(self) -> dns.asyncresolver.Resolver:
         client = dns.asyncresolver.Resolver(configure=self.server is None)
         if self.server is not None:
             client.nameservers = [self.server[0]]
             client.port = self.server[1]
-        client.timeout = _TRY_S
-        client.lifetime = QUESTION_S
+        client.timeout = _ATTEMPT_TIMEOUT_S
+        client.lifetime = QUERY_TIMEOUT_S
         return client

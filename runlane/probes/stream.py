@@ -1,7 +1,7 @@
-"""The tool stream: jobs and cancels as JSON Lines on fd 0, records and outcomes on fd 1.
+"""The JSON Lines loop shared by all probes: jobs and cancellations in, records and outcomes out.
 
-One loop for all probes. A cancel ends its job at once; that it has ended is the last that is said about it.
-An error of one job is its own outcome and no other's; a tick tells the reader that the loop itself is alive.
+A cancellation stops its job immediately, and the `done` line is always a job's last. An error affects only
+its own job. Periodic `tick` lines show that the event loop is responsive.
 """
 
 import asyncio
@@ -11,20 +11,22 @@ import stat
 import sys
 import traceback
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
+from itertools import count
 from typing import Final
 
 from runlane.core.json_values import JsonValue
-from runlane.probes.job import BadInput, Done, DoneOutcome, ProbeJob, Refused, RunJob, parse_job
+from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeOutcome, ProbeResult, RunJob, parse_job
 from runlane.tools import Tool
 
 TICK_S: Final = 1.0
-"""Seconds between life signs; readers expect one every two."""
+"""The heartbeat interval. Readers expect a tick at least every two seconds."""
 
 MAX_LINE_BYTES: Final = 1_000_000
-"""Longest line that is written; a longer record is dropped and the job's result marked as incomplete."""
+"""A longer record is dropped and its job's result is marked incomplete."""
 
 MAX_UNSENT_BYTES: Final = 65_536
-"""Written lines that may wait for the reader; beyond, a job waits before it goes on."""
+"""The output buffer size above which jobs wait for the reader."""
 
 _CHUNK: Final = 65_536
 _EXIT_OK: Final = 0
@@ -32,9 +34,10 @@ _EXIT_READER_GONE: Final = 1
 
 
 def serve_stream(tool: Tool, run_job: RunJob, source: int = 0, sink: int = 1) -> int:
-    """Works off the stream from `source` to `sink` with the tool's parallelism; returns the exit code.
+    """Run the jobs read from file descriptor `source` and write their output to `sink`.
 
-    0 after the end of the source once all jobs are done, 1 if the reader of the sink has gone.
+    Returns:
+        Exit code 0 when input has ended and all jobs are done, or 1 if the reader closed `sink`.
     """
     code = _EXIT_OK
     try:
@@ -75,13 +78,13 @@ class _Stream:
         elif isinstance(job_id, str) and job_id not in self._jobs:
             task = group.create_task(self._work(job_id, fields))
             self._jobs[job_id] = task
-            task.add_done_callback(lambda ended: self._forget(job_id, ended))
+            task.add_done_callback(lambda finished: self._on_job_done(job_id, finished))
         else:
-            sys.stderr.write(f"ignored: {line[:200]!r}\n")
+            sys.stderr.write(f"Ignored an invalid or duplicate input line: {line[:200]!r}\n")
 
-    def _forget(self, job_id: str, ended: asyncio.Task[None]) -> None:
+    def _on_job_done(self, job_id: str, finished: asyncio.Task[None]) -> None:
         del self._jobs[job_id]
-        if ended.cancelled():  # said here: one that was cancelled before it began runs no line of its own
+        if finished.cancelled():  # Reported here because a task cancelled before it starts runs no code.
             self._output.put({"job": job_id, "done": {"outcome": "cancelled"}})
 
     async def _work(self, job_id: str, fields: Mapping[str, JsonValue]) -> None:
@@ -89,12 +92,12 @@ class _Stream:
             try:
                 job = parse_job(job_id, fields, self._tool.timeout_s)
             except BadInput as error:
-                done = Done(DoneOutcome.FATAL, str(error), complete=False)
+                done = ProbeResult(ProbeOutcome.FATAL, str(error), complete=False)
             else:
                 done = await self._attempt(job)
             await self._output.write({"job": job_id, "done": done.as_json()})
 
-    async def _attempt(self, job: ProbeJob) -> Done:
+    async def _attempt(self, job: ProbeJob) -> ProbeResult:
         dropped = 0
 
         async def emit(record: Mapping[str, object]) -> None:
@@ -107,82 +110,74 @@ class _Stream:
             async with limit:
                 done = await self._run_job(job, emit)
         except Exception as error:
-            # one job's error must not reach the other jobs of the batch
+            # One job's error must not affect the rest of the batch.
             if self._output.is_broken:
                 raise
             if limit.expired():
-                text = f"timed out after {job.options.timeout_s:g} s"
-                return Done(DoneOutcome.FAILED, text, complete=False)
-            return _judge(error)
-        return (
-            done
-            if not dropped
-            else Done(
-                done.outcome, done.error, complete=False, reachable=done.reachable, coverage=done.coverage
-            )
-        )
+                text = f"The job timed out after {job.options.timeout_s:g} s."
+                return ProbeResult(ProbeOutcome.FAILED, text, complete=False)
+            return _classify_error(error)
+        return replace(done, complete=False) if dropped else done
 
     async def _tick(self) -> None:
-        number = 0
-        while True:
+        for number in count(1):
             await asyncio.sleep(TICK_S)
-            number += 1
             await self._output.write({"tick": number})
 
 
-def _judge(error: Exception) -> Done:
+def _classify_error(error: Exception) -> ProbeResult:
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
-    if isinstance(error, Refused):
-        return Done(DoneOutcome.SKIPPED, str(error), complete=False)
+    if isinstance(error, EgressDenied):
+        return ProbeResult(ProbeOutcome.SKIPPED, str(error), complete=False)
     if isinstance(error, BadInput):
-        return Done(DoneOutcome.FATAL, str(error), complete=False)
+        return ProbeResult(ProbeOutcome.FATAL, str(error), complete=False)
     traceback.print_exception(error, file=sys.stderr)
-    return Done(DoneOutcome.FAILED, f"{type(error).__name__}: {error}", complete=False)
+    return ProbeResult(ProbeOutcome.FAILED, f"{type(error).__name__}: {error}", complete=False)
 
 
 class _Output:
-    """Whole lines to a file descriptor: those of one turn of the loop in one call, never blocking it."""
+    """A non-blocking line writer that batches the lines of each event loop iteration."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._unsent = bytearray()
-        self._is_planned = False
+        self._is_scheduled = False
         self._sent = asyncio.Event()
         self._error: OSError | None = None
         mode = os.fstat(fd).st_mode
         if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):
-            # anything else (terminal, file) may be shared with other programs and is written to as it is
+            # Terminals and files may be shared with other programs, so they stay blocking.
             os.set_blocking(fd, False)
 
     @property
     def is_broken(self) -> bool:
-        """Whether the reader has gone: every further write raises."""
+        """Whether the reader is gone, in which case every write raises."""
         return self._error is not None
 
     async def write(self, message: Mapping[str, object]) -> bool:
-        """Writes one line, waiting while much is unsent; False if it is too long and was dropped."""
-        is_taken = self.put(message)
+        """Queue a line like `put`, then wait if the buffer is full."""
+        is_queued = self.put(message)
         if len(self._unsent) > MAX_UNSENT_BYTES or self.is_broken:
             await self.drain()
-        return is_taken
+        return is_queued
 
     def put(self, message: Mapping[str, object]) -> bool:
-        """Takes one line to be written in this turn of the loop; False if it is too long."""
+        """Queue a line without waiting. Return False if it is too long and was dropped."""
         line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
         if len(line) > MAX_LINE_BYTES:
-            sys.stderr.write(f"dropped a line of {len(line)} bytes\n")
+            sys.stderr.write(f"Dropped an output line of {len(line)} bytes; the limit is {MAX_LINE_BYTES}.\n")
             return False
         self._unsent += line
-        if not self._is_planned:
-            self._is_planned = True
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._sent.clear()
             asyncio.get_running_loop().call_soon(self._send)
         return True
 
     async def drain(self) -> None:
-        """Waits until everything is written; raises what made it impossible."""
-        if self._is_planned:
+        """Wait until the buffer is empty, or raise the write error."""
+        if self._is_scheduled:
             await self._sent.wait()
         if self._error is not None:
             raise self._error
@@ -199,7 +194,7 @@ class _Output:
             self._error = error
             self._unsent.clear()
         loop.remove_writer(self._fd)
-        self._is_planned = False
+        self._is_scheduled = False
         self._sent.set()
 
 
@@ -215,7 +210,7 @@ async def _read_lines(fd: int) -> AsyncIterator[bytes]:
 
 async def _read_chunks(fd: int) -> AsyncIterator[bytes]:
     if stat.S_ISREG(os.fstat(fd).st_mode):
-        # the loop cannot wait for a regular file, and need not
+        # The event loop cannot poll a regular file, and reading one does not block.
         while chunk := os.read(fd, _CHUNK):
             yield chunk
         return

@@ -1,7 +1,7 @@
-"""Software that an HTTP answer gives away: a small table of our own rules.
+"""Fingerprinting of server software and frameworks from an HTTP response.
 
-A rule names where to look and a pattern; a group in the pattern is the version. Patterns are matched against
-texts of at most a few thousand characters and have no nested repetition.
+A rule's capture group, if any, is the version. To bound matching time, inputs are truncated and patterns have
+no nested repetition.
 """
 
 import re
@@ -9,43 +9,43 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from runlane.probes.html import Page
-from runlane.probes.web import Answer
+from runlane.probes.html import HtmlPage
+from runlane.probes.web import WebResponse
 
 _MAX_TEXT: Final = 2_000
 _VERSION: Final = r"(?:[/ ]v?(\d[\w.-]{0,30}))?"
 
 
-class _Place(StrEnum):
+class _Source(StrEnum):
     HEADER = "header"
     COOKIE = "cookie"
     GENERATOR = "generator"
-    ASSET = "asset"  # address of a script or style sheet
+    ASSET = "asset"  # the URL of a script or style sheet
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
     technology: str
-    place: _Place
+    source: _Source
     pattern: re.Pattern[str]
     name: str = ""
-    """Header name; empty elsewhere."""
+    """The header name, for header rules."""
 
 
 def _header(technology: str, name: str, pattern: str) -> _Rule:
-    return _Rule(technology, _Place.HEADER, re.compile(pattern, re.IGNORECASE), name)
+    return _Rule(technology, _Source.HEADER, re.compile(pattern, re.IGNORECASE), name)
 
 
 def _cookie(technology: str, pattern: str) -> _Rule:
-    return _Rule(technology, _Place.COOKIE, re.compile(pattern))
+    return _Rule(technology, _Source.COOKIE, re.compile(pattern))
 
 
 def _generator(technology: str, pattern: str) -> _Rule:
-    return _Rule(technology, _Place.GENERATOR, re.compile(pattern, re.IGNORECASE))
+    return _Rule(technology, _Source.GENERATOR, re.compile(pattern, re.IGNORECASE))
 
 
 def _asset(technology: str, pattern: str) -> _Rule:
-    return _Rule(technology, _Place.ASSET, re.compile(pattern, re.IGNORECASE))
+    return _Rule(technology, _Source.ASSET, re.compile(pattern, re.IGNORECASE))
 
 
 RULES: Final = (
@@ -96,29 +96,29 @@ RULES: Final = (
 )
 
 
-def find_technologies(answer: Answer, page: Page) -> list[dict[str, str | None]]:
-    """What the answer gives away: name and version or null, each name once, sorted by name."""
+def find_technologies(response: WebResponse, page: HtmlPage) -> list[dict[str, str | None]]:
+    """Return the detected technologies as unique `{"name", "version"}` objects, sorted by name."""
     found: dict[str, str | None] = {}
     for rule in RULES:
-        for text in _texts(rule, answer, page):
+        for text in _texts(rule, response, page):
             if match := rule.pattern.search(text[:_MAX_TEXT]):
                 version = match[1] if match.re.groups else None
                 found[rule.technology] = found.get(rule.technology) or version
     return [{"name": name, "version": version} for name, version in sorted(found.items())]
 
 
-def _texts(rule: _Rule, answer: Answer, page: Page) -> list[str]:
-    match rule.place:
-        case _Place.HEADER:
-            return [answer.headers[rule.name]] if rule.name in answer.headers else []
-        case _Place.COOKIE:
-            return list(answer.cookies)
-        case _Place.GENERATOR:
+def _texts(rule: _Rule, response: WebResponse, page: HtmlPage) -> list[str]:
+    match rule.source:
+        case _Source.HEADER:
+            return [response.headers[rule.name]] if rule.name in response.headers else []
+        case _Source.COOKIE:
+            return list(response.cookies)
+        case _Source.GENERATOR:
             return [
                 tag.attributes.get("content", "")
                 for tag in page.tags
                 if tag.name == "meta" and tag.attributes.get("name", "").lower() == "generator"
             ]
-        case _Place.ASSET:
+        case _Source.ASSET:
             sources = (tag.attributes.get("src") or tag.attributes.get("href") for tag in page.tags)
             return [source for source in sources if source][:500]

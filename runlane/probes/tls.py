@@ -1,4 +1,4 @@
-"""TLS without trust: a probe looks at certificates, it does not rely on them."""
+"""Inspection of TLS sessions and certificates. Probes report certificates but never verify them."""
 
 import hashlib
 import ssl
@@ -30,7 +30,7 @@ _DECODE_ERRORS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class TlsSession:
-    """A handshake that was completed, with the certificate as it came."""
+    """The parameters and raw certificate of a completed handshake."""
 
     version: str | None
     cipher: str | None
@@ -38,7 +38,7 @@ class TlsSession:
 
 
 def permissive_context() -> ssl.SSLContext:
-    """Client context that verifies nothing and speaks to old servers too."""
+    """Create a client context that skips verification and supports legacy protocols and ciphers."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -48,26 +48,25 @@ def permissive_context() -> ssl.SSLContext:
     return context
 
 
-def session_of(connection: ssl.SSLObject) -> TlsSession:
-    """What a completed handshake agreed on."""
+def read_session(connection: ssl.SSLObject) -> TlsSession:
     cipher = connection.cipher()
     return TlsSession(connection.version(), cipher[0] if cipher else None, connection.getpeercert(True))
 
 
-def describe(session: TlsSession, now: datetime) -> dict[str, object]:
-    """The `tls` object of a web record. A field that a broken certificate does not yield is null."""
+def describe_session(session: TlsSession, now: datetime) -> dict[str, object]:
+    """Build the `tls` object of an HTTP record. Certificate fields that cannot be decoded are null."""
     fields: dict[str, object] = {"version": session.version, "cipher": session.cipher}
     if session.certificate_der is None:
         return fields
     fields["sha256"] = hashlib.sha256(session.certificate_der).hexdigest()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the library's advice is for the makers of the certificate
+        warnings.simplefilter("ignore")  # Scanned certificates are often non-conforming.
         certificate = _try(lambda: x509.load_der_x509_certificate(session.certificate_der or b""))
         return fields if certificate is None else fields | _describe_certificate(certificate, now)
 
 
 def _describe_certificate(certificate: x509.Certificate, now: datetime) -> dict[str, object]:
-    # certificates are parsed field by field on access, and any field of a hostile one may be the broken one
+    # Fields are decoded on access, and any of them may be malformed.
     not_before = _try(lambda: certificate.not_valid_before_utc)
     not_after = _try(lambda: certificate.not_valid_after_utc)
     return {
@@ -108,10 +107,9 @@ def _is_self_signed(certificate: x509.Certificate) -> bool:
     except InvalidSignature:
         return False
     except _DECODE_ERRORS:
-        return True  # an algorithm that cannot be checked here; the names say it all the same
+        return True  # The algorithm is unsupported, so rely on the matching names.
     return True
 
 
 def utc_now() -> datetime:
-    """The time by which certificates are judged."""
     return datetime.now(UTC)

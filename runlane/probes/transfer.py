@@ -1,8 +1,6 @@
-"""Zone transfers: the whole zone from a server that gives it to anybody.
+"""DNS zone transfers (AXFR, RFC 5936).
 
-Read record by record instead of by a library's transfer, because how much a hostile server sends must be
-bounded here.
-Source: RFC 5936.
+Messages are read here rather than by dnspython's transfer function, to limit how much a hostile server sends.
 """
 
 import asyncio
@@ -24,59 +22,59 @@ from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 
 MAX_RECORDS: Final = 10_000
 MAX_BYTES: Final = 8 * 1024 * 1024
-TRANSFER_S: Final = 30.0
+TRANSFER_TIMEOUT_S: Final = 30.0
 
 
 @dataclass(slots=True)
 class ZoneCopy:
-    """What a transfer gave: records by name and type, in zone file notation."""
+    """The transferred records by name and type, in zone file notation."""
 
     zone: str
     names: dict[str, dict[str, list[str]]] = field(
         default_factory=lambda: defaultdict(lambda: defaultdict(list))
     )
-    """Only names of the zone; wildcards and names that are none are left out."""
+    """Excludes wildcards, invalid names and names outside the zone."""
     is_complete: bool = False
-    """Whether the end of the zone came before any limit."""
+    """Whether the closing SOA arrived within the limits."""
 
-    def cuts(self) -> frozenset[str]:
-        """Names that the zone hands to other servers, with all below: of these its own records say little."""
+    def delegations(self) -> frozenset[str]:
+        """Return the names delegated to other servers, for which this zone is not authoritative."""
         return frozenset(
             name for name, records in self.names.items() if "NS" in records and name != self.zone
         )
 
 
-def is_below_any(name: str, cuts: frozenset[str]) -> bool:
-    """Whether `name` is one of `cuts` or below one."""
+def is_below_any(name: str, zones: frozenset[str]) -> bool:
+    """Return whether `name` is one of `zones` or a subdomain of one."""
     labels = name.split(".")
-    return any(".".join(labels[start:]) in cuts for start in range(len(labels)))
+    return any(".".join(labels[start:]) in zones for start in range(len(labels)))
 
 
 async def transfer_zone(sock: socket.socket, zone: str) -> ZoneCopy | None:
-    """Asks a connected server for a zone and closes the connection; None if it does not give it."""
+    """Request a zone from a connected server and close the socket. Return None if no records arrive."""
     copy = ZoneCopy(zone)
     try:
-        async with asyncio.timeout(TRANSFER_S):
+        async with asyncio.timeout(TRANSFER_TIMEOUT_S):
             await _fill(copy, sock)
     except (OSError, EOFError, dns.exception.DNSException):
-        pass  # what came before is as good as it is
+        pass  # Keep the records received so far.
     finally:
         sock.close()
     return copy if copy.names else None
 
 
 async def _fill(copy: ZoneCopy, sock: socket.socket) -> None:
-    """Keeps records until the SOA comes again, which ends the zone, or no more come."""
+    """Collect records until the closing SOA or the end of the stream."""
     origin = dns.name.from_text(f"{copy.zone}.")
     async for rrset in _records(sock, origin):
         if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
             copy.is_complete = True
             return
-        _keep(copy, rrset)
+        _add_records(copy, rrset)
 
 
 async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[dns.rrset.RRset]:
-    """Single records in the order sent, until a limit or a refusal."""
+    """Yield records in order until the server refuses or a limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
     query.flags &= ~dns.flags.RD
     wire = query.to_wire()
@@ -97,7 +95,7 @@ async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[
         writer.transport.abort()
 
 
-def _keep(copy: ZoneCopy, rrset: dns.rrset.RRset) -> None:
+def _add_records(copy: ZoneCopy, rrset: dns.rrset.RRset) -> None:
     try:
         name = normalize_name(rrset.name.to_text(omit_final_dot=True), underscores=True)
     except MalformedHost:

@@ -1,4 +1,4 @@
-"""GET requests of a probe: pinned to judged addresses, bounded in bytes and time, following nothing."""
+"""The probes' HTTP client. It connects to approved addresses, limits size and time, and ignores redirects."""
 
 import asyncio
 import codecs
@@ -6,22 +6,22 @@ import ssl
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from types import MappingProxyType, TracebackType
+from types import MappingProxyType
 from typing import Final, Self
 
 import httpx2
 
 from runlane.probes.body import BoundedBody
 from runlane.probes.egress import Egress
-from runlane.probes.tls import TlsSession, permissive_context, session_of
+from runlane.probes.tls import TlsSession, permissive_context, read_session
 from runlane.tools.urls import Url
 
 USER_AGENT: Final = "Mozilla/5.0 (compatible; Runlane)"
 MAX_BODY_BYTES: Final = 1024 * 1024
-"""Bytes of a body that are read, after decompression."""
+"""Counted after decompression."""
 
-REQUEST_S: Final = 15.0
-"""Seconds for one request from connecting to the last byte that is read."""
+REQUEST_TIMEOUT_S: Final = 15.0
+"""From connecting to the last byte read."""
 
 _TIMEOUTS: Final = {"connect": 5.0, "read": 10.0, "write": 5.0, "pool": 10.0}
 _CHARSETS: Final = frozenset(
@@ -35,46 +35,44 @@ _CHARSETS: Final = frozenset(
 _HEADERS: Final = {
     "User-Agent": USER_AGENT,
     "Accept": "*/*",
-    "Accept-Encoding": "gzip, deflate",  # what BoundedBody understands
+    "Accept-Encoding": "gzip, deflate",  # the encodings that BoundedBody supports
     "Connection": "keep-alive",
 }
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
-class NoAnswer(Exception):
-    """The service gave no HTTP answer: not reachable, another protocol, broken, or too slow."""
+class NoHttpResponse(Exception):
+    """The service is unreachable, too slow or did not send a valid HTTP response."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """One HTTP answer, of whatever status."""
+class WebResponse:
+    """An HTTP response with any status."""
 
     url: Url
     status: int
     headers: Mapping[str, str]
-    """Names in lower case; values of a repeated name joined by comma and space."""
+    """Names are lower-case; repeated headers are joined with commas."""
     cookies: tuple[str, ...]
-    """Names of the cookies that it sets."""
+    """The names of the cookies set."""
     body: bytes
-    is_cut: bool
-    """Whether the body is longer than what was read."""
+    is_truncated: bool
     elapsed_ms: int
-    """From the request to the headers."""
+    """The time until the headers arrived."""
     tls: TlsSession | None
 
     @property
     def content_type(self) -> str:
-        """Media type in lower case without parameters; empty if absent."""
+        """The lower-case media type without parameters, or an empty string."""
         return self.headers.get("content-type", "").partition(";")[0].strip().lower()
 
     @property
     def is_html(self) -> bool:
-        """Whether a browser would render it."""
         return self.content_type in {"text/html", "application/xhtml+xml"}
 
     @property
     def text(self) -> str:
-        """The body as text, never failing: by its declared charset if it is a known one, else UTF-8."""
+        """The body, decoded leniently with its declared charset if supported, otherwise as UTF-8."""
         _, _, charset = self.headers.get("content-type", "").lower().partition("charset=")
         try:
             name = codecs.lookup(charset.partition(";")[0].strip(" \"'")).name
@@ -84,92 +82,91 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class Home:
-    """The service that a job is about, and what is sent to it alone: headers may hold credentials."""
+class ScopedHeaders:
+    """Custom headers, which may contain credentials, and the only host and port that may receive them."""
 
     host: str = ""
     port: int = 0
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def headers_for(self, url: Url) -> Mapping[str, str]:
-        """What is sent to a URL: nothing to another host or port, where a redirect or link may lead."""
         return self.headers if (url.host, url.port) == (self.host, self.port) else _NO_HEADERS
 
 
-_NOWHERE: Final = Home()
+_NO_CUSTOM_HEADERS: Final = ScopedHeaders()
 
 
 class WebClient:
-    """HTTP connections of one job. `addresses` says where known hosts live, the others are resolved."""
+    """The HTTP connections of one job. Hosts that are not in `addresses` are resolved on first use."""
 
-    def __init__(self, egress: Egress, addresses: Mapping[str, str], home: Home = _NOWHERE) -> None:
+    def __init__(
+        self, egress: Egress, addresses: Mapping[str, str], custom: ScopedHeaders = _NO_CUSTOM_HEADERS
+    ) -> None:
         self._egress = egress
-        self._home = home
+        self._custom = custom
         self._addresses = dict(addresses)
         self._context = permissive_context()
-        # by host, not by address: hosts that share an address must not share TLS connections
+        # Keyed by host, because hosts that share an address must not share TLS connections.
         self._transports: dict[str, httpx2.AsyncHTTPTransport] = {}
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         for transport in self._transports.values():
             await transport.aclose()
 
     async def get(
         self, url: Url, max_body: int = MAX_BODY_BYTES, headers: Mapping[str, str] = _NO_HEADERS
-    ) -> Answer:
-        """One request, tried again once if a kept connection turns out to be closed; `headers` are added.
+    ) -> WebResponse:
+        """Send a GET request, retrying once if a kept-alive connection was closed.
 
         Raises:
-            NoAnswer: see there.
-            Refused: the policy forbids every address of the host, or the URL is excluded.
-            NoVerdict: the DNS server did not answer.
+            NoHttpResponse: The request failed.
+            EgressDenied: The URL is excluded, or the policy forbids all addresses of its host.
+            DnsLookupError: The DNS query failed.
         """
-        self._egress.permit_place(url.host, url.port)
-        address = await self._address_of(url.host)
+        self._egress.check_exclusions(url.host, url.port)
+        address = await self._resolve(url.host)
         await self._egress.pace()
         try:
-            async with asyncio.timeout(REQUEST_S):
-                request = _request(url, address, self._home.headers_for(url), headers)
-                return await self._ask(request, url, max_body)
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                request = _build_request(url, address, self._custom.headers_for(url), headers)
+                return await self._send(request, url, max_body)
         except (httpx2.TransportError, ssl.SSLError, OSError) as error:
-            raise NoAnswer(f"{url}: {type(error).__name__}: {error}") from error
+            raise NoHttpResponse(f"{url}: {type(error).__name__}: {error}") from error
 
-    async def _ask(self, request: httpx2.Request, url: Url, max_body: int) -> Answer:
-        may_be_kept = url.host in self._transports
+    async def _send(self, request: httpx2.Request, url: Url, max_body: int) -> WebResponse:
+        may_be_reused = url.host in self._transports
         try:
             return await self._exchange(request, url, max_body)
         except (httpx2.ReadError, httpx2.WriteError, httpx2.RemoteProtocolError):
-            if not may_be_kept:
+            if not may_be_reused:
                 raise
         await self._egress.pace()
         return await self._exchange(request, url, max_body)
 
-    async def _address_of(self, host: str) -> str:
+    async def _resolve(self, host: str) -> str:
         if host not in self._addresses:
             addresses = await self._egress.resolve(host)
             if not addresses:
-                raise NoAnswer(f"{host} has no address")
+                raise NoHttpResponse(f"{host} has no IP address.")
             self._addresses[host] = addresses[0]
-        return self._egress.permit(self._addresses[host])
+        return self._egress.check_address(self._addresses[host])
 
-    async def _exchange(self, request: httpx2.Request, url: Url, max_body: int) -> Answer:
+    async def _exchange(self, request: httpx2.Request, url: Url, max_body: int) -> WebResponse:
         started = time.monotonic()
         response = await self._transport(url.host).handle_async_request(request)
         elapsed_ms = round((time.monotonic() - started) * 1_000)
         try:
-            tls = _session_of(response)
+            tls = _tls_session(response)
             body = BoundedBody(max_body, response.headers.get("content-encoding", ""))
-            async for chunk in response.stream:  # type: ignore[union-attr] # an async transport's is async
+            async for chunk in response.stream:  # type: ignore[union-attr] # always an async stream
                 if not body.feed(chunk):
                     break
         finally:
             await response.aclose()
-        return Answer(
+        return WebResponse(
             url=url,
             status=response.status_code,
             headers={name.lower(): value for name, value in response.headers.items()},
@@ -177,7 +174,7 @@ class WebClient:
                 cookie.partition("=")[0].strip() for cookie in response.headers.get_list("set-cookie")
             ),
             body=body.value(),
-            is_cut=body.is_cut,
+            is_truncated=body.is_truncated,
             elapsed_ms=elapsed_ms,
             tls=tls,
         )
@@ -192,11 +189,11 @@ class WebClient:
         return self._transports[host]
 
 
-def _request(url: Url, address: str, *added: Mapping[str, str]) -> httpx2.Request:
+def _build_request(url: Url, address: str, *added: Mapping[str, str]) -> httpx2.Request:
     literal = f"[{address}]" if ":" in address else address
     headers = httpx2.Headers(_HEADERS)
-    for more in added:
-        headers.update(more)  # in whatever case a name is written
+    for extra in added:
+        headers.update(extra)  # case-insensitive
     target = f"{url.path}?{url.query}" if url.query else url.path
     return httpx2.Request(
         "GET",
@@ -206,7 +203,7 @@ def _request(url: Url, address: str, *added: Mapping[str, str]) -> httpx2.Reques
     )
 
 
-def _session_of(response: httpx2.Response) -> TlsSession | None:
+def _tls_session(response: httpx2.Response) -> TlsSession | None:
     stream = response.extensions.get("network_stream")
     connection = stream.get_extra_info("ssl_object") if stream is not None else None
-    return session_of(connection) if connection is not None else None
+    return read_session(connection) if connection is not None else None

@@ -1,7 +1,7 @@
-"""URLs of a web service: a breadth-first crawl of one origin from its root, robots.txt and sitemap.xml.
+"""A breadth-first crawler for one origin, starting from its root, robots.txt and sitemap.xml.
 
-robots.txt is read for the paths it names. Forms are never sent: the address of a form that would be sent by
-GET is asked for without fields, that of any other is only reported.
+Paths in robots.txt are treated as links. Forms are never submitted: the action of a GET form is requested
+without fields, and other actions are only reported.
 """
 
 import asyncio
@@ -13,22 +13,22 @@ from typing import Final
 from urllib.parse import urljoin
 
 from runlane.probes.egress import Egress, target_host
-from runlane.probes.html import Page, read_page
-from runlane.probes.job import Done, Emit, ProbeJob, Refused
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.html import HtmlPage, read_page
+from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.probes.resolver import DnsLookupError
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import Answer, Home, NoAnswer, WebClient
+from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
 from runlane.probes.webprobe import candidate_urls
 from runlane.tools import TOOLS
 from runlane.tools.urls import Url, parse_url
 
 MAX_DEPTH: Final = 3
-"""Links away from the root; what robots.txt and sitemap.xml name is one link away, a redirect is a link."""
+"""Links from the root. Redirects and the entries of robots.txt and sitemaps count as one link."""
 
 DEFAULT_PAGES: Final = 200
 MAX_PAGES: Final = 5_000
-MAX_FOUND: Final = 10_000
-"""URLs that are reported, asked for or not."""
+MAX_URLS: Final = 10_000
+"""The limit on reported URLs, including those not requested."""
 
 _MAX_BODY_BYTES: Final = 512 * 1024
 _CONCURRENCY: Final = 8
@@ -40,27 +40,27 @@ _LINE_BREAKS: Final = re.compile(r"[\t\r\n]")
 
 
 @dataclass(frozen=True, slots=True)
-class _Lead:
+class _Link:
     url: Url
     source: str
     is_followed: bool = True
 
 
-async def run_job(job: ProbeJob, emit: Emit) -> Done:
-    """Crawls one origin."""
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Crawl one origin."""
     egress = Egress(job.options)
     start = candidate_urls(job.target)[0]
-    address = await egress.address_of(job.target)
+    address = await egress.resolve_target(job.target)
     coverage = {"scope": start.origin}
     if address is None:
-        return Done(complete=False, coverage=coverage)
+        return ProbeResult(complete=False, coverage=coverage)
     host = target_host(job.target)
-    home = Home(host, start.port, job.options.headers())
-    async with WebClient(egress, {host: address}, home) as client:
+    headers = ScopedHeaders(host, start.port, job.options.headers())
+    async with WebClient(egress, {host: address}, headers) as client:
         pages = job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
         crawl = _Crawl(client, start, pages, emit)
         await crawl.run()
-    return Done(complete=crawl.is_complete, reachable=crawl.is_reachable, coverage=coverage)
+    return ProbeResult(complete=crawl.is_complete, reachable=crawl.is_reachable, coverage=coverage)
 
 
 class _Crawl:
@@ -75,111 +75,111 @@ class _Crawl:
         self._slots = asyncio.Semaphore(_CONCURRENCY)
 
     async def run(self) -> None:
-        level = self._take_new([_Lead(self._start, "start")])
+        level = self._take_new([_Link(self._start, "start")])
         for depth in range(MAX_DEPTH + 1):
-            answers = await self._visit(level)
-            if depth == 0 and answers == [None]:
+            responses = await self._visit(level)
+            if depth == 0 and responses == [None]:
                 self.is_complete = False
                 return
-            await self._report(level, answers, depth)
+            await self._report(level, responses, depth)
             if depth == MAX_DEPTH:
                 return
-            leads = await self._read_indexes() if depth == 0 else []
-            for answer in answers:
-                leads += find_leads(answer) if answer is not None else ()
-            level = self._take_new(leads)
+            links = await self._read_indexes() if depth == 0 else []
+            for response in responses:
+                links += find_links(response) if response is not None else ()
+            level = self._take_new(links)
 
-    def _take_new(self, leads: Iterable[_Lead]) -> list[_Lead]:
-        """Leads to URLs of this origin that were not seen before, as many as may still be reported."""
+    def _take_new(self, links: Iterable[_Link]) -> list[_Link]:
+        """Return the unseen same-origin links, up to `MAX_URLS` in total."""
         fresh = []
-        for lead in leads:
-            if lead.url.origin != self._start.origin or str(lead.url) in self._found:
+        for link in links:
+            if link.url.origin != self._start.origin or str(link.url) in self._found:
                 continue
-            if len(self._found) >= MAX_FOUND:
+            if len(self._found) >= MAX_URLS:
                 self.is_complete = False
                 break
-            self._found.add(str(lead.url))
-            fresh.append(lead)
+            self._found.add(str(link.url))
+            fresh.append(link)
         return fresh
 
-    async def _visit(self, level: list[_Lead]) -> list[Answer | None]:
-        """Answers in the order of the leads; None where there is none."""
-        wanted = []
-        for lead in level:
-            wanted.append(lead.is_followed and self._pages_left > 0)
-            self._pages_left -= wanted[-1]
-            self.is_complete &= wanted[-1] or not lead.is_followed
+    async def _visit(self, level: list[_Link]) -> list[WebResponse | None]:
+        """Request the links. The result has None for each one that was skipped or failed."""
+        selected = []
+        for link in level:
+            selected.append(link.is_followed and self._pages_left > 0)
+            self._pages_left -= selected[-1]
+            self.is_complete &= selected[-1] or not link.is_followed
         async with asyncio.TaskGroup() as group:
             visits = [
-                group.create_task(self._get(lead.url)) if is_wanted else None
-                for lead, is_wanted in zip(level, wanted, strict=True)
+                group.create_task(self._get(link.url)) if is_selected else None
+                for link, is_selected in zip(level, selected, strict=True)
             ]
         return [visit.result() if visit is not None else None for visit in visits]
 
-    async def _get(self, url: Url) -> Answer | None:
+    async def _get(self, url: Url) -> WebResponse | None:
         async with self._slots:
             try:
-                answer = await self._client.get(url, _MAX_BODY_BYTES)
-            except (NoAnswer, NoVerdict, Refused):
+                response = await self._client.get(url, _MAX_BODY_BYTES)
+            except (NoHttpResponse, DnsLookupError, EgressDenied):
                 self.is_complete = False
                 return None
             self.is_reachable = True
-            return answer
+            return response
 
-    async def _report(self, level: list[_Lead], answers: list[Answer | None], depth: int) -> None:
-        for lead, answer in zip(level, answers, strict=True):
+    async def _report(self, level: list[_Link], responses: list[WebResponse | None], depth: int) -> None:
+        for link, response in zip(level, responses, strict=True):
             await self._emit(
                 {
-                    "url": str(lead.url),
-                    "status": answer.status if answer else None,
-                    "content_type": answer.headers.get("content-type") if answer else None,
+                    "url": str(link.url),
+                    "status": response.status if response else None,
+                    "content_type": response.headers.get("content-type") if response else None,
                     "depth": depth,
-                    "source": lead.source,
+                    "source": link.source,
                 }
             )
 
-    async def _read_indexes(self) -> list[_Lead]:
-        """What robots.txt names, then what the sitemaps list."""
-        robots = await self._get(self._at("/robots.txt"))
+    async def _read_indexes(self) -> list[_Link]:
+        """Return the links from robots.txt, followed by those from sitemaps."""
+        robots = await self._get(self._url("/robots.txt"))
         lines = _robots_lines(robots) if robots is not None and robots.status == 200 else []
-        leads = [
-            _Lead(url, "robots")
+        links = [
+            _Link(url, "robots")
             for kind, value in lines
             if kind != "sitemap" and (url := _join(self._start, value.partition("*")[0].rstrip("$")))
         ]
-        sitemaps = [self._at("/sitemap.xml")]
+        sitemaps = [self._url("/sitemap.xml")]
         sitemaps += [url for kind, value in lines if kind == "sitemap" and (url := _join(self._start, value))]
-        return leads + [_Lead(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
+        return links + [_Link(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
 
     async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
         found: list[Url] = []
         seen: set[str] = set()
-        for url in queue:  # grows while it is read: sitemaps of sitemaps
+        for url in queue:  # Sitemap indexes extend the queue during iteration.
             if url.origin != self._start.origin or str(url) in seen or len(seen) >= _MAX_SITEMAPS:
                 continue
             seen.add(str(url))
-            answer = await self._get(url)
-            if answer is None or answer.status != 200 or answer.is_html:
+            response = await self._get(url)
+            if response is None or response.status != 200 or response.is_html:
                 continue
-            text = answer.text
-            urls = [each for match in _LOCATION.finditer(text) if (each := _join(url, match[1]))]
-            (queue if "<sitemapindex" in text else found).extend(urls[:MAX_FOUND])
+            text = response.text
+            urls = [entry for match in _LOCATION.finditer(text) if (entry := _join(url, match[1]))]
+            (queue if "<sitemapindex" in text else found).extend(urls[:MAX_URLS])
         return found
 
-    def _at(self, path: str) -> Url:
+    def _url(self, path: str) -> Url:
         return parse_url(f"{self._start.origin}{path[1:]}")
 
 
-def find_leads(answer: Answer) -> list[_Lead]:
-    """Where an answer leads: scripts, links and forms of a page in document order, then its redirect."""
-    leads = list(_page_leads(answer.url, read_page(answer.text))) if answer.is_html else []
-    location = answer.headers.get("location") if 300 <= answer.status < 400 else None
-    if location and (url := _join(answer.url, location)):
-        leads.append(_Lead(url, "link"))
-    return leads
+def find_links(response: WebResponse) -> list[_Link]:
+    """Return the page's scripts, links and forms in document order, then any redirect target."""
+    links = list(_page_links(response.url, read_page(response.text))) if response.is_html else []
+    location = response.headers.get("location") if 300 <= response.status < 400 else None
+    if location and (url := _join(response.url, location)):
+        links.append(_Link(url, "link"))
+    return links
 
 
-def _page_leads(url: Url, page: Page) -> Iterator[_Lead]:
+def _page_links(url: Url, page: HtmlPage) -> Iterator[_Link]:
     base = url
     for tag in page.tags:
         attributes = tag.attributes
@@ -187,26 +187,26 @@ def _page_leads(url: Url, page: Page) -> Iterator[_Lead]:
             case "base":
                 base = _join(url, attributes.get("href", "")) or base
             case "a" | "area" if "href" in attributes:
-                yield from _lead(base, attributes["href"], "link")
+                yield from _link(base, attributes["href"], "link")
             case "iframe" | "frame" if "src" in attributes:
-                yield from _lead(base, attributes["src"], "link")
+                yield from _link(base, attributes["src"], "link")
             case "script" if "src" in attributes:
-                yield from _lead(base, attributes["src"], "script")
+                yield from _link(base, attributes["src"], "script")
             case "form":
                 is_get = attributes.get("method", "get").strip().lower() == "get"
-                yield from _lead(base, attributes.get("action", ""), "form", is_followed=is_get)
+                yield from _link(base, attributes.get("action", ""), "form", is_followed=is_get)
             case "meta" if attributes.get("http-equiv", "").lower() == "refresh":
                 refresh = _REFRESH.search(attributes.get("content", ""))
-                yield from _lead(base, refresh[1], "link") if refresh else ()
+                yield from _link(base, refresh[1], "link") if refresh else ()
 
 
-def _lead(base: Url, reference: str, source: str, *, is_followed: bool = True) -> Iterator[_Lead]:
+def _link(base: Url, reference: str, source: str, *, is_followed: bool = True) -> Iterator[_Link]:
     if url := _join(base, reference):
-        yield _Lead(url, source, is_followed)
+        yield _Link(url, source, is_followed)
 
 
 def _join(base: Url, reference: str) -> Url | None:
-    """The URL that a reference means on a page, as browsers read it; None if it is no web address."""
+    """Resolve a reference as browsers do. Return None if the result is not an HTTP(S) URL."""
     reference = _LINE_BREAKS.sub("", reference).strip().replace(" ", "%20")
     try:
         return parse_url(urljoin(str(base), reference))
@@ -214,17 +214,12 @@ def _join(base: Url, reference: str) -> Url | None:
         return None
 
 
-def _robots_lines(answer: Answer) -> list[tuple[str, str]]:
-    if answer.is_html:
+def _robots_lines(response: WebResponse) -> list[tuple[str, str]]:
+    if response.is_html:
         return []
-    matches = (_ROBOTS_LINE.match(line.strip()) for line in answer.text.splitlines()[:5_000])
+    matches = (_ROBOTS_LINE.match(line.strip()) for line in response.text.splitlines()[:5_000])
     return [(match[1].lower(), match[2]) for match in matches if match]
 
 
-def main() -> int:
-    """Runs the probe on fd 0 and fd 1."""
-    return serve_stream(TOOLS["webcrawl"], run_job)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(serve_stream(TOOLS["webcrawl"], run_job))

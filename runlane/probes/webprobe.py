@@ -1,6 +1,6 @@
-"""What answers HTTP on a port: one record with the service's own answer to `GET /` and where it leads.
+"""An HTTP probe that records a service's response to `GET /` and its redirect chain.
 
-A port that speaks something else, or nothing, is a valid empty result.
+A port that does not speak HTTP gives a valid empty result.
 """
 
 import hashlib
@@ -9,55 +9,55 @@ from typing import Final
 from urllib.parse import urljoin
 
 from runlane.probes.egress import Egress, target_host
-from runlane.probes.html import Page, read_page
-from runlane.probes.job import BadInput, Done, Emit, ProbeJob, ProbeTarget, Refused
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.html import HtmlPage, read_page
+from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult, ProbeTarget
+from runlane.probes.resolver import DnsLookupError
 from runlane.probes.stream import serve_stream
 from runlane.probes.technologies import find_technologies
-from runlane.probes.tls import describe, utc_now
-from runlane.probes.web import Answer, Home, NoAnswer, WebClient
+from runlane.probes.tls import describe_session, utc_now
+from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
 from runlane.tools import TOOLS
 from runlane.tools.urls import MalformedUrl, Url, parse_url
 
 MAX_REDIRECTS: Final = 5
-"""Redirects that are followed; each one is judged anew by the egress policy."""
+"""The egress policy checks every hop."""
 
 _MAX_ICON_BYTES: Final = 256 * 1024
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 
 
-async def run_job(job: ProbeJob, emit: Emit) -> Done:
-    """Probes one port of one host."""
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Probe one port of one host."""
     egress = Egress(job.options)
     host = target_host(job.target)
     candidates = candidate_urls(job.target)
     port = candidates[0].port
-    address = await egress.address_of(job.target)
+    address = await egress.resolve_target(job.target)
     coverage = {"host": host, "port": port}
     if address is None:
-        return Done(coverage=coverage)
-    async with WebClient(egress, {host: address}, Home(host, port, job.options.headers())) as client:
+        return ProbeResult(coverage=coverage)
+    async with WebClient(egress, {host: address}, ScopedHeaders(host, port, job.options.headers())) as client:
         for url in candidates:
             try:
-                answer = await client.get(url)
-            except NoAnswer:
+                response = await client.get(url)
+            except NoHttpResponse:
                 continue
-            await emit(await _describe(client, answer))
-            return Done(reachable=True, coverage=coverage)
-    return Done(reachable=await _accepts(egress, address, port), coverage=coverage)
+            await emit(await _build_record(client, response))
+            return ProbeResult(reachable=True, coverage=coverage)
+    return ProbeResult(reachable=await _accepts_connection(egress, address, port), coverage=coverage)
 
 
 def candidate_urls(target: ProbeTarget) -> list[Url]:
-    """The root URLs to try, in order: the target's own, or http and https as far as both are possible.
+    """Return the URLs to try, in order: the target's URL, or else the root URL for each possible scheme.
 
     Raises:
-        BadInput: the target has no port, or its URL cannot be read.
+        BadInput: The target has neither a port nor a valid URL.
     """
     if target.url is None and target.port is None:
-        raise BadInput("a port or a URL is needed")
+        raise BadInput("The probe needs target.port or target.url, but the job has neither.")
     host = target_host(target)
     authority = f"[{host}]" if ":" in host else host
-    # TLS first unless it is known not to be there: such a server answers plain HTTP with an error of its own
+    # Try HTTPS first, because many TLS servers respond to plain HTTP with an HTTP error page.
     schemes = ("http",) if target.tls is False else ("https", "http")
     texts = [target.url] if target.url else [f"{scheme}://{authority}:{target.port}/" for scheme in schemes]
     try:
@@ -66,8 +66,7 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
         raise BadInput(f"target.url: {error}") from error
 
 
-async def _accepts(egress: Egress, address: str, port: int) -> bool:
-    """Whether the port takes a connection at all, whatever it speaks."""
+async def _accepts_connection(egress: Egress, address: str, port: int) -> bool:
     try:
         sock = await egress.connect(address, port)
     except OSError:
@@ -76,55 +75,55 @@ async def _accepts(egress: Egress, address: str, port: int) -> bool:
     return True
 
 
-async def _describe(client: WebClient, answer: Answer) -> dict[str, object]:
-    page = read_page(answer.text) if answer.is_html else Page()
-    redirects, final = await _follow(client, answer)
-    length = answer.headers.get("content-length", "")
+async def _build_record(client: WebClient, response: WebResponse) -> dict[str, object]:
+    page = read_page(response.text) if response.is_html else HtmlPage()
+    redirects, final = await _follow(client, response)
+    length = response.headers.get("content-length", "")
     return {
-        "url": str(answer.url),
-        "scheme": answer.url.scheme,
-        "host": answer.url.host,
-        "port": answer.url.port,
-        "path": answer.url.path,
-        "status": answer.status,
+        "url": str(response.url),
+        "scheme": response.url.scheme,
+        "host": response.url.host,
+        "port": response.url.port,
+        "path": response.url.path,
+        "status": response.status,
         "title": page.title,
-        "server": answer.headers.get("server"),
-        "content_type": answer.headers.get("content-type"),
+        "server": response.headers.get("server"),
+        "content_type": response.headers.get("content-type"),
         "content_length": int(length) if length.isascii() and length.isdigit() and len(length) < 19 else None,
-        "headers": dict(list(answer.headers.items())[:100]),
+        "headers": dict(list(response.headers.items())[:100]),
         "redirects": redirects,
         "final_url": str(final),
-        "technologies": find_technologies(answer, page),
-        "body_sha256": hashlib.sha256(answer.body).hexdigest(),
-        "favicon_sha256": await _hash_icon(client, answer, page),
-        "tls": describe(answer.tls, utc_now()) if answer.tls else None,
-        "response_ms": answer.elapsed_ms,
+        "technologies": find_technologies(response, page),
+        "body_sha256": hashlib.sha256(response.body).hexdigest(),
+        "favicon_sha256": await _hash_icon(client, response, page),
+        "tls": describe_session(response.tls, utc_now()) if response.tls else None,
+        "response_ms": response.elapsed_ms,
     }
 
 
-async def _follow(client: WebClient, answer: Answer) -> tuple[list[dict[str, object]], Url]:
-    """Where redirects lead: the hops that answered with one, and the URL where following ended."""
+async def _follow(client: WebClient, response: WebResponse) -> tuple[list[dict[str, object]], Url]:
+    """Follow redirects. Return the hops and the last URL that responded."""
     hops: list[dict[str, object]] = []
-    while len(hops) < MAX_REDIRECTS and (onward := _redirect_of(answer)) is not None:
-        hops.append({"url": str(answer.url), "status": answer.status})
+    while len(hops) < MAX_REDIRECTS and (location := _redirect_target(response)) is not None:
+        hops.append({"url": str(response.url), "status": response.status})
         try:
-            answer = await client.get(onward, max_body=0)
-        except (NoAnswer, Refused, NoVerdict):
+            response = await client.get(location, max_body=0)
+        except (NoHttpResponse, EgressDenied, DnsLookupError):
             break
-    return hops, answer.url
+    return hops, response.url
 
 
-def _redirect_of(answer: Answer) -> Url | None:
-    location = answer.headers.get("location")
-    if answer.status not in _REDIRECTS or not location:
+def _redirect_target(response: WebResponse) -> Url | None:
+    location = response.headers.get("location")
+    if response.status not in _REDIRECTS or not location:
         return None
     try:
-        return parse_url(urljoin(str(answer.url), location.strip()))
+        return parse_url(urljoin(str(response.url), location.strip()))
     except ValueError:
         return None
 
 
-async def _hash_icon(client: WebClient, answer: Answer, page: Page) -> str | None:
+async def _hash_icon(client: WebClient, response: WebResponse, page: HtmlPage) -> str | None:
     icon = next(
         (
             tag.attributes.get("href", "")
@@ -134,21 +133,16 @@ async def _hash_icon(client: WebClient, answer: Answer, page: Page) -> str | Non
         "/favicon.ico",
     )
     try:
-        url = parse_url(urljoin(str(answer.url), icon.strip()))
-        if url.origin != answer.url.origin:
+        url = parse_url(urljoin(str(response.url), icon.strip()))
+        if url.origin != response.url.origin:
             return None
-        found = await client.get(url, _MAX_ICON_BYTES)
-    except (ValueError, NoAnswer):
+        favicon = await client.get(url, _MAX_ICON_BYTES)
+    except (ValueError, NoHttpResponse):
         return None
-    if found.status != 200 or found.is_html or found.is_cut or not found.body:
+    if favicon.status != 200 or favicon.is_html or favicon.is_truncated or not favicon.body:
         return None
-    return hashlib.sha256(found.body).hexdigest()
-
-
-def main() -> int:
-    """Runs the probe on fd 0 and fd 1."""
-    return serve_stream(TOOLS["webprobe"], run_job)
+    return hashlib.sha256(favicon.body).hexdigest()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(serve_stream(TOOLS["webprobe"], run_job))

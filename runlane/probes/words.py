@@ -1,4 +1,4 @@
-"""Names that are worth a question under any domain: the default word list of name discovery."""
+"""The default word list for subdomain discovery."""
 
 from typing import Final
 
@@ -20,4 +20,3 @@ zabbix
 """
 
 DEFAULT_WORDS: Final = tuple(_WORDS.split())
-"""First labels, each once."""

@@ -4,13 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, Refused
-from runlane.probes.job import Options as ProbeOptions
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.job import BadInput, EgressDenied, ProbeOptions
+from runlane.probes.resolver import DnsLookupError
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.tools.adapters.adapter import Adapter, ToolJob
-from runlane.tools.adapters.jobs import BadTarget, read_job
+from runlane.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
 
@@ -40,17 +38,17 @@ async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJo
                 is_bound=options.is_bound,
             )
         )
-        egress.permit_place(tool_job.host, tool_job.port)
+        egress.check_exclusions(tool_job.host, tool_job.port)
         if not adapter.needs_address:
             return tool_job
         if tool_job.address is not None:
-            return replace(tool_job, address=egress.permit(tool_job.address))
+            return replace(tool_job, address=egress.check_address(tool_job.address))
         addresses = await egress.resolve(tool_job.host)
-    except Refused as error:
+    except EgressDenied as error:
         return Refusal(Outcome.SKIPPED, str(error))
     except (BadTarget, BadInput) as error:
         return Refusal(Outcome.FATAL, str(error))
-    except NoVerdict as error:
+    except DnsLookupError as error:
         return Refusal(Outcome.TOOL_FAILED, str(error))
     if not addresses:
         return Refusal(Outcome.COMPLETED, f"{tool_job.host} has no address")

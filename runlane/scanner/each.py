@@ -18,6 +18,7 @@ from runlane.scanner.endings import refuse, settle, with_diagnostics
 from runlane.scanner.running import How, RunEnd, Runner, Running
 from runlane.tools.adapters.adapter import (
     Adapter,
+    BadTarget,
     OutputReader,
     PerJob,
     ProcessResult,
@@ -27,7 +28,6 @@ from runlane.tools.adapters.adapter import (
     ToolJob,
     ToolOutcome,
 )
-from runlane.tools.adapters.jobs import BadTarget
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 

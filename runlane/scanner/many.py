@@ -17,8 +17,7 @@ from runlane.scanner.booked import BookedBatch
 from runlane.scanner.endings import refuse, settle, with_diagnostics, with_tail
 from runlane.scanner.programs import Bounds, ProgramHost, Run, private_folder
 from runlane.scanner.running import How, RunEnd
-from runlane.tools.adapters.adapter import Adapter, PerBatch, ToolContext, ToolJob
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import Adapter, BadTarget, PerBatch, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
 from runlane.tools.records import MalformedRecord

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.events import BusEvent, Envelope
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 
 MAX_DAYS: Final = 400
 """Days of one answer."""

@@ -6,21 +6,17 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, TypeAlias
 
-from runlane.tools import (
-    http_probe,
-    ports_scanner,
-    screenshot,
-    subdomains,
-    url_discovery,
-    vulnerabilities,
+from runlane.tools import records
+from runlane.tools.records import (
+    Category,
+    FindingRecord,
+    HttpRecord,
+    MalformedRecord,
+    PortRecord,
+    ScreenshotRecord,
+    SubdomainRecord,
+    UrlRecord,
 )
-from runlane.tools.http_probe import HttpRecord
-from runlane.tools.ports_scanner import PortRecord
-from runlane.tools.records import Category, MalformedRecord
-from runlane.tools.screenshot import ScreenshotRecord
-from runlane.tools.subdomains import SubdomainRecord
-from runlane.tools.url_discovery import UrlRecord
-from runlane.tools.vulnerabilities import FindingRecord
 
 __all__ = [
     "RECORD_PARSERS",
@@ -160,12 +156,12 @@ def _reject_record(raw: object) -> Record:
 
 RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = MappingProxyType(
     {
-        Category.SUBDOMAINS: subdomains.parse_subdomain_record,
-        Category.PORTS_SCANNER: ports_scanner.parse_port_record,
-        Category.HTTP_PROBE: http_probe.parse_http_record,
-        Category.URL_DISCOVERY: url_discovery.parse_url_record,
-        Category.VULNERABILITIES: vulnerabilities.parse_finding_record,
-        Category.SCREENSHOT: screenshot.parse_screenshot_record,
+        Category.SUBDOMAINS: records.parse_subdomain_record,
+        Category.PORTS_SCANNER: records.parse_port_record,
+        Category.HTTP_PROBE: records.parse_http_record,
+        Category.URL_DISCOVERY: records.parse_url_record,
+        Category.VULNERABILITIES: records.parse_finding_record,
+        Category.SCREENSHOT: records.parse_screenshot_record,
         Category.BENCH: _reject_record,
     }
 )
@@ -174,14 +170,14 @@ RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = MappingPr
 def parse_records(category: Category, raw_records: Iterable[object]) -> ParsedRecords:
     """Parse the records of a result, counting and skipping the malformed ones."""
     parse = RECORD_PARSERS[category]
-    records: list[Record] = []
+    valid: list[Record] = []
     quarantined = 0
     sample: list[str] = []
     for raw in raw_records:
         try:
-            records.append(parse(raw))
+            valid.append(parse(raw))
         except MalformedRecord as error:
             quarantined += 1
             if len(sample) < MAX_SAMPLE_REASONS:
                 sample.append(error.reason)
-    return ParsedRecords(tuple(records), quarantined, tuple(sample))
+    return ParsedRecords(tuple(valid), quarantined, tuple(sample))

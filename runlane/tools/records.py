@@ -3,6 +3,7 @@
 Every parser raises `MalformedRecord` for an invalid record.
 """
 
+import base64
 import hashlib
 import re
 import struct
@@ -14,6 +15,7 @@ from typing import Any, Final
 
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
+from runlane.tools.portlists import PROTOCOLS
 from runlane.tools.urls import MalformedUrl, Url, parse_url
 
 MAX_REASON_LENGTH: Final = 200
@@ -190,3 +192,323 @@ class Fields:
             return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
         except (ValueError, OverflowError):
             return None
+
+
+@dataclass(frozen=True, slots=True)
+class SubdomainRecord:
+    """A name that exists in DNS. The natural key is `name` within the target."""
+
+    name: str
+    records: Mapping[str, tuple[str, ...]]
+    """Sorted, unique values in zone file notation, for each of `RECORD_TYPES` that has any."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The A values followed by the AAAA values."""
+        return (*self.records.get("A", ()), *self.records.get("AAAA", ()))
+
+
+def parse_subdomain_record(raw: object) -> SubdomainRecord:
+    """Parse `{"name": "app.example.com", "records": {"A": ["192.0.2.7"]}}`, ignoring unknown types."""
+    fields = Fields.from_raw(raw)
+    return SubdomainRecord(fields.domain("name"), _parse_dns_records(fields.child("records")))
+
+
+def _parse_dns_records(fields: Fields | None) -> Mapping[str, tuple[str, ...]]:
+    if fields is None:
+        return {}
+    found = {kind: fields.texts(kind, limit=2_000, count=200) for kind in RECORD_TYPES}
+    return {kind: tuple(sorted(set(values))) for kind, values in found.items() if values}
+
+
+@dataclass(frozen=True, slots=True)
+class PortRecord:
+    """An open port. The natural key is `port` and `protocol` within the asset."""
+
+    port: int
+    protocol: str
+    address: str
+    """The normalized IP address that was scanned."""
+    banner: str | None
+    """The text that the service sent on connect."""
+    tls: bool | None
+    """Whether a TLS handshake succeeded, or None if none was attempted."""
+
+
+def parse_port_record(raw: object) -> PortRecord:
+    fields = Fields.from_raw(raw)
+    address = fields.host("address")
+    if not _is_address(address):
+        raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
+    return PortRecord(
+        port=fields.integer("port", 1, 65_535),
+        protocol=fields.one_of("protocol", PROTOCOLS),
+        address=address,
+        banner=fields.excerpt("banner", 1_024),
+        tls=fields.flag("tls"),
+    )
+
+
+def _is_address(host: str) -> bool:
+    # A normalized name never contains a colon or ends in a number.
+    return ":" in host or host.rpartition(".")[2].isdigit()
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    """One redirect hop: the requested URL and its 3xx status."""
+
+    url: str
+    status: int
+
+
+@dataclass(frozen=True, slots=True)
+class Technology:
+    """Software identified from a response."""
+
+    name: str
+    version: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """The TLS session and the unverified leaf certificate. Any field may be missing."""
+
+    version: str | None
+    cipher: str | None
+    subject_cn: str | None
+    issuer_cn: str | None
+    san: tuple[str, ...]
+    not_before: datetime | None
+    not_after: datetime | None
+    serial: str | None
+    sha256: bytes | None
+    self_signed: bool
+    expired: bool
+    """At the time of the scan."""
+
+
+@dataclass(frozen=True, slots=True)
+class HttpRecord:
+    """A web service's response to `GET /`. The natural key is `key`, the hash of `url`."""
+
+    key: bytes
+    url: str
+    scheme: str
+    host: str
+    port: int
+    path: str
+    status: int
+    """The status before following redirects, which end at `final_url`."""
+    title: str | None
+    server: str | None
+    content_type: str | None
+    content_length: int | None
+    headers: Mapping[str, str]
+    """Names are lower-case; the probe joins repeated headers."""
+    redirects: tuple[Redirect, ...]
+    final_url: str | None
+    technologies: tuple[Technology, ...]
+    body_sha256: bytes | None
+    favicon_sha256: bytes | None
+    tls: Certificate | None
+    response_ms: int | None
+
+
+def parse_http_record(raw: object) -> HttpRecord:
+    """Parse an HTTP record. Scheme, host, port and path are always derived from its URL."""
+    fields = Fields.from_raw(raw)
+    url = fields.url("url")
+    return HttpRecord(
+        key=digest(str(url)),
+        url=str(url),
+        scheme=url.scheme,
+        host=url.host,
+        port=url.port,
+        path=url.path,
+        status=fields.integer("status", 100, 999),
+        title=fields.excerpt("title", 500),
+        server=fields.excerpt("server", 200),
+        content_type=fields.excerpt("content_type", 200),
+        content_length=fields.integer_or_none("content_length", 0, 2**63 - 1),
+        headers=_parse_headers(fields.child("headers")),
+        redirects=tuple(_parse_redirect(item) for item in fields.objects("redirects", 10)),
+        final_url=fields.excerpt("final_url", 4_096),
+        technologies=tuple(_parse_technology(item) for item in fields.objects("technologies", 100)),
+        body_sha256=fields.sha256_or_none("body_sha256"),
+        favicon_sha256=fields.sha256_or_none("favicon_sha256"),
+        tls=_parse_certificate(fields.child("tls")),
+        response_ms=fields.integer_or_none("response_ms", 0, 2**31 - 1),
+    )
+
+
+def _parse_headers(fields: Fields | None) -> Mapping[str, str]:
+    if fields is None:
+        return {}
+    headers: dict[str, str] = {}
+    for name, value in list(fields.values.items())[:_MAX_HEADERS]:
+        if not isinstance(value, str):
+            raise MalformedRecord("Field 'headers' must be an object of strings.")
+        headers[name.lower()[:_MAX_HEADER_NAME]] = value[:_MAX_HEADER_VALUE]
+    return headers
+
+
+def _parse_redirect(fields: Fields) -> Redirect:
+    return Redirect(url=fields.text("url", 4_096), status=fields.integer("status", 100, 999))
+
+
+def _parse_technology(fields: Fields) -> Technology:
+    return Technology(name=fields.text("name", 100), version=fields.excerpt("version", 100))
+
+
+def _parse_certificate(fields: Fields | None) -> Certificate | None:
+    if fields is None:
+        return None
+    return Certificate(
+        version=fields.excerpt("version", 50),
+        cipher=fields.excerpt("cipher", 100),
+        subject_cn=fields.excerpt("subject_cn", 300),
+        issuer_cn=fields.excerpt("issuer_cn", 300),
+        san=fields.texts("san", 300, 500),
+        not_before=fields.time_or_none("not_before"),
+        not_after=fields.time_or_none("not_after"),
+        serial=fields.excerpt("serial", 100),
+        sha256=fields.sha256_or_none("sha256"),
+        self_signed=fields.flag("self_signed") or False,
+        expired=fields.flag("expired") or False,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class UrlRecord:
+    """A URL found by a crawl. The natural key is `key`, the hash of `url`."""
+
+    key: bytes
+    url: str
+    host: str
+    port: int
+    status: int | None
+    """None if the URL was seen but not requested."""
+    content_type: str | None
+    depth: int
+    """The number of links from the start page."""
+    source: str
+
+
+def parse_url_record(raw: object) -> UrlRecord:
+    fields = Fields.from_raw(raw)
+    url = fields.url("url")
+    return UrlRecord(
+        key=digest(str(url)),
+        url=str(url),
+        host=url.host,
+        port=url.port,
+        status=fields.integer_or_none("status", 100, 999),
+        content_type=fields.excerpt("content_type", 200),
+        depth=fields.integer("depth", 0, 1_000),
+        source=fields.one_of("source", URL_SOURCES),
+    )
+
+
+class Severity(StrEnum):
+    """The severity of a finding, in ascending order."""
+
+    INFO = "info"
+    LOW = "low"
+    MEDIUM = "medium"
+    HIGH = "high"
+    CRITICAL = "critical"
+
+
+SEVERITIES: Final = frozenset(severity.value for severity in Severity)
+
+
+@dataclass(frozen=True, slots=True)
+class FindingRecord:
+    """A finding at one URL. The natural key is `key`, the hash of check, host, port, path and query."""
+
+    key: bytes
+    check: str
+    name: str
+    severity: Severity
+    url: str
+    host: str
+    port: int
+    description: str | None
+    evidence: str | None
+    """The tool is expected to mask secrets."""
+    remediation: str | None
+    references: tuple[str, ...]
+    cwe: tuple[str, ...]
+
+
+def parse_finding_record(raw: object) -> FindingRecord:
+    """Parse a finding. Host and port are always derived from its URL."""
+    fields = Fields.from_raw(raw)
+    check = fields.text("check", 200)
+    if not _CHECK.fullmatch(check):
+        raise MalformedRecord("Field 'check' must be a lower-case identifier.")
+    url = fields.url("url")
+    return FindingRecord(
+        key=digest(check, url.host, url.port, url.path, url.query),
+        check=check,
+        name=fields.text("name", 500),
+        severity=Severity(fields.one_of("severity", SEVERITIES)),
+        url=str(url),
+        host=url.host,
+        port=url.port,
+        description=fields.excerpt("description", 4_000),
+        evidence=fields.excerpt("evidence", 500),
+        remediation=fields.excerpt("remediation", 4_000),
+        references=fields.texts("references", 1_000, 20),
+        cwe=_parse_cwe(fields),
+    )
+
+
+def _parse_cwe(fields: Fields) -> tuple[str, ...]:
+    weaknesses = fields.texts("cwe", 20, 20)
+    if not all(_CWE.fullmatch(weakness) for weakness in weaknesses):
+        raise MalformedRecord("Field 'cwe' must contain identifiers such as CWE-79.")
+    return weaknesses
+
+
+@dataclass(frozen=True, slots=True)
+class ScreenshotRecord:
+    """A screenshot of a web service. Each job has at most one, and the image goes to object storage."""
+
+    url: str
+    host: str
+    port: int
+    png: bytes
+    sha256: bytes
+    width: int
+    height: int
+
+
+def parse_screenshot_record(raw: object) -> ScreenshotRecord:
+    """Parse a record with a base64 `png` field. Only the image's header is validated."""
+    if not isinstance(raw, Mapping):
+        raise MalformedRecord("A record must be a JSON object.")
+    png = _read_png(raw.get("png"))
+    width, height = _read_png_size(png)
+    url = Fields.from_raw({name: value for name, value in raw.items() if name != "png"}).url("url")
+    return ScreenshotRecord(str(url), url.host, url.port, png, hashlib.sha256(png).digest(), width, height)
+
+
+def _read_png(value: object) -> bytes:
+    if not isinstance(value, str) or not value or len(value) > MAX_PNG_BYTES * 4 // 3 + 4:
+        raise MalformedRecord(f"Field 'png' must be base64 of at most {MAX_PNG_BYTES} bytes.")
+    try:
+        return base64.b64decode(value, validate=True)
+    except ValueError as error:
+        raise MalformedRecord("Field 'png' is not valid base64.") from error
+
+
+def _read_png_size(png: bytes) -> tuple[int, int]:
+    head = png[len(_PNG_SIGNATURE) : len(_PNG_SIGNATURE) + _PNG_HEADER.size]
+    if not png.startswith(_PNG_SIGNATURE) or len(head) < _PNG_HEADER.size:
+        raise MalformedRecord("Field 'png' is not a PNG image.")
+    length, kind, width, height = _PNG_HEADER.unpack(head)
+    if (length, kind) != (13, b"IHDR") or not (0 < width <= MAX_PNG_SIDE and 0 < height <= MAX_PNG_SIDE):
+        raise MalformedRecord("Field 'png' has an invalid header or dimensions.")
+    return width, height

@@ -20,7 +20,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
 from runlane.events.payloads.scanning import JobCancelled, JobCreated
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 from tests.chaos.bus_tenants import Tenant
 from tests.e2e.installation import AWAY
 

@@ -35,7 +35,7 @@ from runlane.tools import TOOLS
 from runlane.tools.adapters import config_errors
 from runlane.tools.adapters.options import schema_errors
 from runlane.tools.connectors import Connector
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 
 REQUEST: Final = "request"
 """A manual start. Every definition allows it, so the entry is accepted but not stored."""

@@ -28,10 +28,7 @@ from runlane.events.payloads.inventory import (
     VulnerabilityDetected,
 )
 from runlane.registry.inventory.observations import MergeJob
-from runlane.tools.http_probe import Technology
-from runlane.tools.ports_scanner import PortRecord
-from runlane.tools.url_discovery import UrlRecord
-from runlane.tools.vulnerabilities import FindingRecord
+from runlane.tools.records import FindingRecord, PortRecord, Technology, UrlRecord
 
 
 def asset_discovered(workspace_id: UUID, payload: AssetDiscovered) -> Envelope:

@@ -26,8 +26,7 @@ from runlane.registry.inventory.observations import (
 )
 from runlane.registry.inventory.subjects import Services, find_services, owned, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
-from runlane.tools.records import digest
-from runlane.tools.vulnerabilities import FindingRecord
+from runlane.tools.records import FindingRecord, digest
 
 _UPSERT: Final = """
 WITH merged AS (

@@ -29,7 +29,7 @@ from runlane.registry.inventory.observations import (
     speaks_of_absence,
 )
 from runlane.registry.inventory.subjects import given_addresses, pin_assets
-from runlane.tools.ports_scanner import PortRecord
+from runlane.tools.records import PortRecord
 
 _UPSERT_PORTS: Final = """
 WITH merged AS (

@@ -17,7 +17,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_services, assets, screenshots, technologies, urls, vulnerabilities
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 
 _SEVERITY_RANK: Final = case(
     *((vulnerabilities.c.severity == name, rank) for rank, name in enumerate(Severity)), else_=0

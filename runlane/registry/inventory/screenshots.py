@@ -10,7 +10,7 @@ from runlane.events.payloads.inventory import AssetScreenshotCaptured
 from runlane.registry.inventory.events import screenshot_captured
 from runlane.registry.inventory.observations import Ledger, MergeJob, chunks, columns
 from runlane.registry.inventory.subjects import find_services, owned, pin_assets
-from runlane.tools.screenshot import ScreenshotRecord
+from runlane.tools.records import ScreenshotRecord
 
 _OBSERVE: Final = """
 INSERT INTO screenshots AS o (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256,

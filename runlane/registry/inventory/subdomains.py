@@ -25,7 +25,7 @@ from runlane.registry.inventory.seed import ensure_primary_assets
 from runlane.registry.inventory.subjects import Target, pin_targets
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
-from runlane.tools.subdomains import SubdomainRecord
+from runlane.tools.records import SubdomainRecord
 from runlane.tools.targets import TargetKind
 
 _UPSERT: Final = """

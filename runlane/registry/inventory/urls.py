@@ -19,7 +19,7 @@ from runlane.registry.inventory.observations import (
     url_coverage,
 )
 from runlane.registry.inventory.subjects import Services, find_services, owned, pin_assets
-from runlane.tools.url_discovery import UrlRecord
+from runlane.tools.records import UrlRecord
 
 _UPSERT: Final = """
 INSERT INTO urls AS u (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type,

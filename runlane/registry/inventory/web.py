@@ -17,7 +17,7 @@ from runlane.registry.inventory.events import (
 )
 from runlane.registry.inventory.observations import Ledger, MergeJob, Sighting, chunks, columns, fold
 from runlane.registry.inventory.subjects import Asset, owned, pin_assets
-from runlane.tools.http_probe import HttpRecord, Technology
+from runlane.tools.records import HttpRecord, Technology
 
 CHUNK: Final = 500
 """Answers of one statement: each may hold hundreds of kilobytes of headers and names."""

@@ -21,10 +21,11 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_address,
+    require_url,
 )
-from runlane.tools.adapters.jobs import BadTarget, require_address, require_url
 from runlane.tools.adapters.options import ToolOptions, integer
-from runlane.tools.screenshot import MAX_PNG_BYTES
+from runlane.tools.records import MAX_PNG_BYTES
 
 _OUTPUT_FILE: Final = "page.png"
 _TRANSIENT_ERRORS: Final = re.compile(

@@ -16,16 +16,20 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_port,
 )
-from runlane.tools.adapters.jobs import require_port
-from runlane.tools.adapters.jsonl import integer_or_none, nested, read_object, text_list, text_or_none
 from runlane.tools.adapters.options import HEADERS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
     DENIED_NETWORKS,
     GO_ADDRESS_SPACE,
     header_files,
+    integer_or_none,
+    nested,
     program,
+    read_object,
     resolver_arguments,
+    text_list,
+    text_or_none,
 )
 from runlane.tools.records import Fields
 

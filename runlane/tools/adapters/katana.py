@@ -15,19 +15,23 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_url,
 )
-from runlane.tools.adapters.jobs import require_url
-from runlane.tools.adapters.jsonl import integer_or_none, nested, read_object, text_or_none
 from runlane.tools.adapters.options import HEADERS, ToolOptions, integer
-from runlane.tools.adapters.origins import job_origin, parse_origin
 from runlane.tools.adapters.projectdiscovery import (
     DENIED_NETWORKS,
     GO_ADDRESS_SPACE,
     header_files,
+    integer_or_none,
+    job_origin,
+    nested,
+    parse_origin,
     program,
+    read_object,
     resolver_arguments,
+    text_or_none,
 )
-from runlane.tools.records import Fields, MalformedRecord
+from runlane.tools.records import Fields
 
 _SOURCES: Final[Mapping[str, str]] = {
     "form": "form",

@@ -15,11 +15,10 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_address,
 )
-from runlane.tools.adapters.jobs import BadTarget, require_address
-from runlane.tools.adapters.jsonl import read_object
 from runlane.tools.adapters.options import PORTS, ToolOptions, integer
-from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program
+from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program, read_object
 from runlane.tools.portlists import PROTOCOLS, format_ports
 from runlane.tools.workloads import NAABU_TRIES
 

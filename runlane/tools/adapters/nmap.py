@@ -20,8 +20,8 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_address,
 )
-from runlane.tools.adapters.jobs import BadTarget, require_address
 from runlane.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import normalize_host

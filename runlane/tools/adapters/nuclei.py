@@ -17,14 +17,21 @@ from runlane.tools.adapters.adapter import (
     ToolContext,
     ToolJob,
     ToolOutcome,
+    require_url,
 )
-from runlane.tools.adapters.jobs import require_url
-from runlane.tools.adapters.jsonl import nested, read_object, text_list, text_or_none
 from runlane.tools.adapters.options import HEADERS, ToolOptions, integer, word_list
-from runlane.tools.adapters.origins import job_origin, parse_origin
-from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, header_files, program
-from runlane.tools.records import Fields, MalformedRecord
-from runlane.tools.vulnerabilities import SEVERITIES
+from runlane.tools.adapters.projectdiscovery import (
+    GO_ADDRESS_SPACE,
+    header_files,
+    job_origin,
+    nested,
+    parse_origin,
+    program,
+    read_object,
+    text_list,
+    text_or_none,
+)
+from runlane.tools.records import SEVERITIES, Fields, MalformedRecord
 
 _NOT_IN_ID: Final = re.compile(r"[^a-z0-9._:-]+")
 _CWE: Final = re.compile(r"cwe-[0-9]{1,6}", re.IGNORECASE)

@@ -3,9 +3,11 @@
 import json
 from typing import Final
 
-from runlane.tools.adapters.adapter import GIB, Program, ToolContext
+from runlane.tools.adapters.adapter import GIB, Program, ToolContext, ToolJob, require_url
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.addresses import METADATA
+from runlane.tools.records import Fields, MalformedRecord
+from runlane.tools.urls import MalformedUrl, parse_url
 
 GO_ADDRESS_SPACE: Final = 16 * GIB
 """The Go runtime reserves far more virtual memory than it uses."""
@@ -40,3 +42,51 @@ def header_files(
 
 def resolver_arguments(options: ToolOptions) -> tuple[str, ...]:
     return () if options.resolver is None else ("-resolvers", options.resolver)
+
+
+def read_object(line: bytes) -> Fields:
+    """Parse and sanitize one line of output, or raise `MalformedRecord` if it is not a JSON object."""
+    try:
+        value: object = json.loads(line)
+    except (ValueError, RecursionError) as error:
+        raise MalformedRecord("An output line is not valid JSON.") from error
+    return Fields.from_raw(value)
+
+
+def nested(fields: Fields, name: str) -> Fields:
+    """Return a nested object, which is empty if the field is missing or has another type."""
+    value = fields.values.get(name)
+    return Fields(value if isinstance(value, dict) else {})
+
+
+def text_or_none(fields: Fields, name: str) -> str | None:
+    """Return a non-empty string, or None for any other value."""
+    value = fields.values.get(name)
+    return value if isinstance(value, str) and value else None
+
+
+def text_list(fields: Fields, name: str) -> list[str]:
+    """Return the non-empty strings of a field that holds a string or a list."""
+    value = fields.values.get(name)
+    items = value if isinstance(value, list) else [value]
+    return [item for item in items if isinstance(item, str) and item]
+
+
+def integer_or_none(fields: Fields, name: str) -> int | None:
+    """Return an integer, which may be written as a string, or None for any other value."""
+    value = fields.values.get(name)
+    if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:
+        return int(value)
+    return value if isinstance(value, int) and not isinstance(value, bool) else None
+
+
+def job_origin(job: ToolJob) -> str:
+    return parse_url(require_url(job)).origin
+
+
+def parse_origin(text: str) -> str:
+    """Return the origin of a reported URL, or raise `MalformedRecord` if the URL is invalid."""
+    try:
+        return parse_url(text).origin
+    except MalformedUrl as error:
+        raise MalformedRecord(f"Field 'url' is invalid. {error}") from error

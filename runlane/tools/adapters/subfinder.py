@@ -5,6 +5,7 @@ from typing import Final
 
 from runlane.tools.adapters.adapter import (
     Adapter,
+    BadTarget,
     Command,
     OutputReader,
     PerJob,
@@ -14,14 +15,11 @@ from runlane.tools.adapters.adapter import (
     ToolJob,
     ToolOutcome,
 )
-from runlane.tools.adapters.jobs import BadTarget
-from runlane.tools.adapters.jsonl import read_object, text_list
 from runlane.tools.adapters.options import PROVIDER_KEYS, ToolOptions, integer, word_list
-from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program
-from runlane.tools.hosts import MalformedHost, is_under, normalize_name
+from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program, read_object, text_list
+from runlane.tools.hosts import is_under
 from runlane.tools.providers import provider_file
-from runlane.tools.records import Fields, MalformedRecord
-from runlane.tools.subdomains import RECORD_TYPES
+from runlane.tools.records import RECORD_TYPES, Fields, MalformedRecord
 
 _MAX_NAMES: Final = 100_000
 _KEYS_FILE: Final = "providers.yaml"

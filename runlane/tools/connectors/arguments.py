@@ -9,8 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from runlane.tools import FanOut
-from runlane.tools.adapters.adapter import ToolJob
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import BadTarget, ToolJob
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.connectors.options import FlagOption, Option, option_value
 

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
 from runlane.core.validation import StrictModel, raise_nested
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import BadTarget
 from runlane.tools.adapters.options import COMMON, FLAG, PORTS, OptionType, ToolOptions, choice, integer
 from runlane.tools.portlists import format_ports
 

@@ -10,8 +10,7 @@ from typing import Final
 import orjson
 
 from runlane.core.json_values import sanitize_json
-from runlane.tools.adapters.adapter import ProcessResult, RawRecord, ToolJob, ToolOutcome
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import BadTarget, ProcessResult, RawRecord, ToolJob, ToolOutcome
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 

@@ -14,7 +14,7 @@ from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, Outcome
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import ENDED, WorkStatus
 

@@ -8,8 +8,7 @@ from typing import overload
 import pytest
 
 from runlane.tools import Category
-from runlane.tools.records import digest
-from runlane.tools.url_discovery import UrlRecord
+from runlane.tools.records import UrlRecord, digest
 from tests.support.registry.merge_harness import World
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

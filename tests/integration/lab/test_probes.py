@@ -12,7 +12,7 @@ import pytest
 
 from runlane.lab.manifest import (
     Inventory,
-    Manifest,
+    LabManifest,
     asset_key,
     compare,
     finding_key,
@@ -22,11 +22,7 @@ from runlane.lab.manifest import (
 )
 from runlane.lab.server import Lab
 from runlane.tools import TOOLS, parse_records
-from runlane.tools.http_probe import HttpRecord
-from runlane.tools.ports_scanner import PortRecord
-from runlane.tools.subdomains import SubdomainRecord
-from runlane.tools.url_discovery import UrlRecord
-from runlane.tools.vulnerabilities import FindingRecord
+from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, UrlRecord
 
 Json = Mapping[str, object]
 R = TypeVar("R")
@@ -45,7 +41,7 @@ class Result:
 class Scan:
     """What the whole chain of probes found in one lab."""
 
-    manifest: Manifest
+    manifest: LabManifest
     names: list[SubdomainRecord]
     ports: list[tuple[str, PortRecord]]
     web: list[HttpRecord]

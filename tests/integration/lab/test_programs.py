@@ -29,8 +29,7 @@ from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
 from runlane.tools.adapters.chromium import take_screenshot
 from runlane.tools.adapters.options import ToolOptions
-from runlane.tools.ports_scanner import PortRecord
-from runlane.tools.screenshot import ScreenshotRecord
+from runlane.tools.records import PortRecord, ScreenshotRecord
 from tests.support.scanner.probe_servers import Reply, page, serve_http
 from tests.support.waiting import until
 

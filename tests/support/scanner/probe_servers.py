@@ -20,14 +20,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from runlane.probes.job import Done, RunJob, parse_job
+from runlane.probes.job import ProbeResult, RunJob, parse_job
 
 LOOPBACK = ["127.0.0.0/8", "::1/128"]
 
 
 async def run_job(
     probe: RunJob, target: Mapping[str, Any], **options: Any
-) -> tuple[list[Mapping[str, object]], Done]:
+) -> tuple[list[Mapping[str, object]], ProbeResult]:
     """Runs one job of a probe; records in the order of appearance."""
     records: list[Mapping[str, object]] = []
 

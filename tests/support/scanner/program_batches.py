@@ -29,8 +29,8 @@ from runlane.tools.adapters.adapter import (
     ToolJob,
     ToolOutcome,
 )
-from runlane.tools.adapters.jsonl import read_object
 from runlane.tools.adapters.options import ToolOptions, integer
+from runlane.tools.adapters.projectdiscovery import read_object
 from tests.support.waiting import WAIT_S
 
 

@@ -5,8 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
-from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolContext, ToolJob
 from runlane.tools.adapters.options import read_options
 from runlane.tools.connectors import Manifest, read_manifest
 from tests.support.scanner.manifests import MANIFEST

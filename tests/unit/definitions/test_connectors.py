@@ -8,8 +8,15 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.tools import FanOut, MalformedRecord, ProcessMode, Toolset
-from runlane.tools.adapters.adapter import Command, OutputReader, PerJob, ProcessResult, ToolContext, ToolJob
-from runlane.tools.adapters.jobs import BadTarget
+from runlane.tools.adapters.adapter import (
+    BadTarget,
+    Command,
+    OutputReader,
+    PerJob,
+    ProcessResult,
+    ToolContext,
+    ToolJob,
+)
 from runlane.tools.adapters.options import read_options, schema_errors
 from runlane.tools.connectors import Limits, Manifest, load_manifest, read_manifest
 from runlane.tools.connectors.manifest import manifest_schema

@@ -25,8 +25,7 @@ from runlane.registry.inventory.observations import (
 )
 from runlane.tools import Category
 from runlane.tools.portlists import MalformedPorts, parse_ports
-from runlane.tools.ports_scanner import PortRecord
-from runlane.tools.url_discovery import UrlRecord
+from runlane.tools.records import PortRecord, UrlRecord
 from tests.support.registry.merge_harness import untold
 
 NIL = UUID(int=0)

@@ -5,39 +5,39 @@ from collections import Counter
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.lab.manifest import Inventory, Manifest, compare
+from runlane.lab.expectations import derive_manifest
+from runlane.lab.manifest import Inventory, LabManifest, compare
 from runlane.lab.model import Scenario
 from runlane.lab.network import parse_base
 from runlane.lab.scenario import FULL, SMALL, find_scenario
-from runlane.lab.truth import derive_manifest
 from runlane.tools.urls import parse_url
 
 FIRST_EPHEMERAL_PORT = 32768
 
 
-def derive(scenario: Scenario, base: str = "127.7.0.0/24") -> Manifest:
+def derive(scenario: Scenario, base: str = "127.7.0.0/24") -> LabManifest:
     network = parse_base(base)
-    return derive_manifest(scenario.placed(network.six_port), network)
+    return derive_manifest(scenario.with_ipv6_port(network.ipv6_port), network)
 
 
 @pytest.fixture(scope="module")
-def full() -> Manifest:
+def full() -> LabManifest:
     return derive(FULL)
 
 
 @pytest.fixture(scope="module")
-def small() -> Manifest:
+def small() -> LabManifest:
     return derive(SMALL)
 
 
-def test_full_scenario_is_as_large_as_documented(full: Manifest) -> None:
+def test_full_scenario_is_as_large_as_documented(full: LabManifest) -> None:
     assert len({each.address for each in full.assets}) >= 10
     assert sum(len(each.listeners) for each in FULL.machines) >= 16
     assert len({each.url for each in full.urls}) >= 36
     assert len(full.findings) >= 9
 
 
-def test_full_scenario_plants_every_check(full: Manifest) -> None:
+def test_full_scenario_plants_every_check(full: LabManifest) -> None:
     assert {each.check for each in full.findings} == {
         "exposed-git",
         "exposed-env",
@@ -49,7 +49,7 @@ def test_full_scenario_plants_every_check(full: Manifest) -> None:
     }
 
 
-def test_small_scenario_has_two_services_and_little_else(small: Manifest) -> None:
+def test_small_scenario_has_two_services_and_little_else(small: LabManifest) -> None:
     assert sorted(small.inventory().keys()) == [
         "asset lab.test",
         "asset mail.lab.test",
@@ -80,18 +80,18 @@ def test_manifest_names_nothing_twice(scenario: Scenario) -> None:
     assert [key for key, count in counted.items() if count > 1] == []
 
 
-def test_urls_are_in_their_one_spelling(full: Manifest) -> None:
+def test_urls_are_in_their_one_spelling(full: LabManifest) -> None:
     places = [*(each.url for each in full.urls), *(each.url for each in full.findings)]
 
     assert [each for each in places if str(parse_url(each)) != each] == []
 
 
-def test_ports_are_fixed_and_outside_the_range_for_outgoing_connections(full: Manifest) -> None:
+def test_ports_are_fixed_and_outside_the_range_for_outgoing_connections(full: LabManifest) -> None:
     assert all(1024 <= port < FIRST_EPHEMERAL_PORT for port in full.ports)
     assert full.port_list == ",".join(str(port) for port in sorted(full.ports))
 
 
-def test_names_of_one_address_are_assets_with_services_of_their_own(full: Manifest) -> None:
+def test_names_of_one_address_are_assets_with_services_of_their_own(full: LabManifest) -> None:
     ports = {
         host: sorted(each.port for each in full.services if each.host == host)
         for host in ("app.lab.test", "shop.lab.test")
@@ -100,20 +100,20 @@ def test_names_of_one_address_are_assets_with_services_of_their_own(full: Manife
     assert ports["app.lab.test"] == ports["shop.lab.test"] != []
 
 
-def test_virtual_hosts_on_one_port_have_their_own_content(full: Manifest) -> None:
+def test_virtual_hosts_on_one_port_have_their_own_content(full: LabManifest) -> None:
     titles = {each.url: each.title for each in full.web}
 
     assert titles["http://app.lab.test:18080/"] != titles["http://shop.lab.test:18080/"]
 
 
-def test_alias_keeps_its_own_record_and_leads_to_the_address(full: Manifest) -> None:
+def test_alias_keeps_its_own_record_and_leads_to_the_address(full: LabManifest) -> None:
     www = next(each for each in full.assets if each.name == "www.lab.test")
 
     assert www.records == {"CNAME": ("lab.test.",)}
     assert www.address == "127.7.0.10"
 
 
-def test_zone_without_an_address_is_an_asset_without_services(small: Manifest) -> None:
+def test_zone_without_an_address_is_an_asset_without_services(small: LabManifest) -> None:
     apex = next(each for each in small.assets if each.name == "lab.test")
 
     assert apex.address is None
@@ -121,36 +121,36 @@ def test_zone_without_an_address_is_an_asset_without_services(small: Manifest) -
     assert [each for each in small.services if each.host == apex.name] == []
 
 
-def test_wildcard_is_no_asset(full: Manifest) -> None:
+def test_wildcard_is_no_asset(full: LabManifest) -> None:
     assert not any("*" in each.name for each in full.assets)
     assert [each.name for each in full.assets if each.name.endswith(".dev.lab.test")] == []
 
 
-def test_crawl_stops_three_links_away(full: Manifest) -> None:
+def test_crawl_stops_three_links_away(full: LabManifest) -> None:
     months = {each.url.partition("month=")[2]: each.depth for each in full.urls if "month=" in each.url}
 
     assert months == {"1": 1, "2": 2, "3": 3}
 
 
-def test_crawl_stays_on_its_origin(full: Manifest) -> None:
+def test_crawl_stays_on_its_origin(full: LabManifest) -> None:
     assert [each.url for each in full.urls if each.url.startswith("http://lab.test:18080/")] == [
         "http://lab.test:18080/"
     ]
     assert not any("elsewhere" in each.url for each in full.urls)
 
 
-def test_redirect_counts_with_its_own_status(full: Manifest) -> None:
+def test_redirect_counts_with_its_own_status(full: LabManifest) -> None:
     web = next(each for each in full.web if each.url == "http://www.lab.test:18080/")
 
     assert (web.status, web.location) == (301, "https://www.lab.test:18443/")
 
 
 @pytest.mark.parametrize("host", ["blog", "static", "status", "www"])
-def test_decoys_have_no_finding(full: Manifest, host: str) -> None:
+def test_decoys_have_no_finding(full: LabManifest, host: str) -> None:
     assert [each for each in full.findings if f"//{host}.lab.test" in each.url] == []
 
 
-def test_answer_that_is_no_html_needs_no_headers(full: Manifest) -> None:
+def test_answer_that_is_no_html_needs_no_headers(full: LabManifest) -> None:
     checks = {each.check for each in full.findings if "//api.lab.test" in each.url}
 
     assert checks == {"exposed-env"}
@@ -163,14 +163,14 @@ def test_base_network_changes_addresses_and_the_port_of_the_ipv6_machine() -> No
     assert moved == []
     assert {each.address for each in there.assets} & {each.address for each in here.assets} == {"::1"}
     assert set(here.ports) ^ set(there.ports) == {
-        parse_base("127.7.0.0/24").six_port,
-        parse_base("127.9.3.0/24").six_port,
+        parse_base("127.7.0.0/24").ipv6_port,
+        parse_base("127.9.3.0/24").ipv6_port,
     }
 
 
-def test_ipv6_machine_is_an_asset_like_the_others_where_there_is_ipv6(full: Manifest) -> None:
+def test_ipv6_machine_is_an_asset_like_the_others_where_there_is_ipv6(full: LabManifest) -> None:
     six = next(each for each in full.assets if each.name == "six.lab.test")
-    without = derive_manifest(FULL.placed(None), parse_base("127.7.0.0/24"))
+    without = derive_manifest(FULL.with_ipv6_port(None), parse_base("127.7.0.0/24"))
 
     assert (six.address, six.records) == ("::1", {"AAAA": ("::1",)})
     assert full.networks == ("127.7.0.0/24", "::1/128")
@@ -178,7 +178,7 @@ def test_ipv6_machine_is_an_asset_like_the_others_where_there_is_ipv6(full: Mani
     assert not [each for each in without.assets if each.name == "six.lab.test"]
 
 
-def test_service_behind_a_default_login_shows_nothing_but_the_finding(full: Manifest) -> None:
+def test_service_behind_a_default_login_shows_nothing_but_the_finding(full: LabManifest) -> None:
     everything = full.inventory().keys()
 
     assert sorted(key for key in everything if "admin.lab.test:18080" in key) == [
@@ -189,18 +189,18 @@ def test_service_behind_a_default_login_shows_nothing_but_the_finding(full: Mani
     ]
 
 
-def test_icons_are_told_apart_by_their_hashes(full: Manifest) -> None:
+def test_icons_are_told_apart_by_their_hashes(full: LabManifest) -> None:
     hashes = {each.url: each.favicon_sha256 for each in full.web if each.favicon_sha256 is not None}
 
     assert len(set(hashes.values())) >= 2
     assert "http://admin.lab.test:18080/" not in hashes
 
 
-def test_complete_inventory_shows_no_difference(full: Manifest) -> None:
+def test_complete_inventory_shows_no_difference(full: LabManifest) -> None:
     assert not compare(full, full.inventory())
 
 
-def test_compare_names_what_is_missing_and_what_is_too_much(small: Manifest) -> None:
+def test_compare_names_what_is_missing_and_what_is_too_much(small: LabManifest) -> None:
     found = small.inventory()
     found.assets.remove("asset mail.lab.test")
     found.services.add("service www.lab.test:22/tcp")
@@ -212,7 +212,7 @@ def test_compare_names_what_is_missing_and_what_is_too_much(small: Manifest) -> 
     assert difference.unexpected == ["service www.lab.test:22/tcp"]
 
 
-def test_empty_inventory_misses_everything(small: Manifest) -> None:
+def test_empty_inventory_misses_everything(small: LabManifest) -> None:
     assert compare(small, Inventory()).missing == sorted(small.inventory().keys())
 
 
@@ -221,7 +221,7 @@ def test_unknown_scenario_is_refused_with_the_known_ones() -> None:
         find_scenario("huge")
 
 
-def test_only_screenshots_of_login_prompts_are_optional(full: Manifest) -> None:
+def test_only_screenshots_of_login_prompts_are_optional(full: LabManifest) -> None:
     manifest = full.with_screenshots()
 
     missing = compare(manifest, full.inventory()).missing

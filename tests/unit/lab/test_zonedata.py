@@ -6,7 +6,7 @@ import dns.rcode
 import dns.rdatatype
 import pytest
 
-from runlane.lab.model import APEX, WILDCARD, Name, Scenario, Zone
+from runlane.lab.model import APEX, WILDCARD, DnsName, Scenario, Zone
 from runlane.lab.network import parse_base
 from runlane.lab.scenario import FULL
 from runlane.lab.zonedata import answer_query, build_zones, transfer_zone
@@ -80,7 +80,7 @@ def test_wildcard_does_not_reach_the_parent_zone() -> None:
 
 
 def test_name_between_others_exists_without_records() -> None:
-    zone = Zone("z.test", nameserver="a.b.z.test", names=(Name("a.b", host=2), Name(WILDCARD, host=3)))
+    zone = Zone("z.test", nameserver="a.b.z.test", names=(DnsName("a.b", host=2), DnsName(WILDCARD, host=3)))
     zones = build_zones(Scenario("s", (zone,), ()), parse_base("127.7.0.0/24"))
 
     response = answer_query(zones, dns.message.make_query("b.z.test", "A"))
@@ -90,7 +90,9 @@ def test_name_between_others_exists_without_records() -> None:
 
 
 def test_alias_out_of_the_zones_ends_there() -> None:
-    zone = Zone("z.test", nameserver="z.test", names=(Name(APEX, host=2), Name("gone", alias="nowhere")))
+    zone = Zone(
+        "z.test", nameserver="z.test", names=(DnsName(APEX, host=2), DnsName("gone", alias="nowhere"))
+    )
     zones = build_zones(Scenario("s", (zone,), ()), parse_base("127.7.0.0/24"))
 
     response = answer_query(zones, dns.message.make_query("gone.z.test", "A"))
@@ -100,7 +102,7 @@ def test_alias_out_of_the_zones_ends_there() -> None:
 
 
 def test_alias_loop_ends() -> None:
-    zone = Zone("z.test", nameserver="z.test", names=(Name("a", alias="b"), Name("b", alias="a")))
+    zone = Zone("z.test", nameserver="z.test", names=(DnsName("a", alias="b"), DnsName("b", alias="a")))
     zones = build_zones(Scenario("s", (zone,), ()), parse_base("127.7.0.0/24"))
 
     response = answer_query(zones, dns.message.make_query("a.z.test", "A"))

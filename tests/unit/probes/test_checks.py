@@ -19,14 +19,14 @@ from runlane.probes.checks import (
     find_listing,
     find_missing_headers,
 )
-from runlane.probes.html import Page, Tag
-from runlane.probes.job import Refused
+from runlane.probes.html import HtmlPage, Tag
+from runlane.probes.job import EgressDenied
 from runlane.probes.technologies import find_technologies
-from runlane.probes.tls import TlsSession, describe
-from runlane.probes.web import Answer
+from runlane.probes.tls import TlsSession, describe_session
+from runlane.probes.web import WebResponse
 from runlane.tools import Category, parse_records
+from runlane.tools.records import FindingRecord
 from runlane.tools.urls import parse_url
-from runlane.tools.vulnerabilities import FindingRecord
 from tests.support.scanner.probe_servers import (
     Reply,
     Request,
@@ -58,10 +58,10 @@ def answer(
     html: bool = True,
     status: int = 200,
     headers: Mapping[str, str] | None = None,
-) -> Answer:
+) -> WebResponse:
     head = {"content-type": "text/html" if html else "text/plain"}
     head |= {name.lower(): value for name, value in (headers or {}).items()}
-    return Answer(parse_url(url), status, head, (), body.encode(), False, 1, None)
+    return WebResponse(parse_url(url), status, head, (), body.encode(), False, 1, None)
 
 
 async def check(
@@ -178,7 +178,7 @@ class TestProbe:
 
     async def test_a_service_that_may_not_be_contacted_is_refused(self) -> None:
         async with serve_http(lambda _: page("x")) as server:
-            with pytest.raises(Refused):
+            with pytest.raises(EgressDenied):
                 await check(server, allow=["10.0.0.0/8"])
 
         assert server.connections == 0
@@ -284,7 +284,7 @@ def test_every_check_makes_a_record_that_reads_back() -> None:
 
 @pytest.mark.parametrize("der", [b"", b"\x30\x03\x02\x01\x01", b"\x30" * 1_000, None])
 def test_a_broken_certificate_is_described_as_far_as_it_goes(der: bytes | None) -> None:
-    fields = describe(TlsSession("TLSv1.3", "AES", der), datetime.now(UTC))
+    fields = describe_session(TlsSession("TLSv1.3", "AES", der), datetime.now(UTC))
 
     assert fields["version"] == "TLSv1.3"
     assert not fields.get("expired")
@@ -296,7 +296,7 @@ def test_no_changed_byte_makes_a_certificate_fail(certificate_der: bytes, positi
     changed = bytearray(certificate_der)
     changed[position % len(changed)] = value
 
-    describe(TlsSession(None, None, bytes(changed)), datetime.now(UTC) + timedelta(days=1))
+    describe_session(TlsSession(None, None, bytes(changed)), datetime.now(UTC) + timedelta(days=1))
 
 
 @pytest.fixture(scope="module")
@@ -328,8 +328,8 @@ def certificate_der(tmp_path_factory: pytest.TempPathFactory) -> bytes:
 def test_technologies_are_told_by_headers_cookies_and_markup(
     headers: dict[str, str], cookies: tuple[str, ...], tags: list[Tag], expected: list[tuple[str, str | None]]
 ) -> None:
-    given_answer = Answer(parse_url("http://a.test/"), 200, headers, cookies, b"", False, 1, None)
+    given_answer = WebResponse(parse_url("http://a.test/"), 200, headers, cookies, b"", False, 1, None)
 
-    found = find_technologies(given_answer, Page(tags=tags))
+    found = find_technologies(given_answer, HtmlPage(tags=tags))
 
     assert [(each["name"], each["version"]) for each in found] == expected

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from runlane.probes import webcrawl
-from runlane.probes.job import Refused
-from runlane.probes.web import Answer
-from runlane.probes.webcrawl import find_leads
+from runlane.probes.job import EgressDenied
+from runlane.probes.web import WebResponse
+from runlane.probes.webcrawl import find_links
 from runlane.tools import Category, parse_records
-from runlane.tools.url_discovery import UrlRecord
+from runlane.tools.records import UrlRecord
 from runlane.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, WebServer, page, run_job, serve_http
 
@@ -39,8 +39,8 @@ async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord]
 
 def leads(body: str, url: str = "http://app.test/dir/page", **headers: str) -> list[tuple[str, str]]:
     head = {"content-type": "text/html", **headers}
-    answer = Answer(parse_url(url), 200, head, (), body.encode(), False, 1, None)
-    return [(str(lead.url), lead.source) for lead in find_leads(answer)]
+    answer = WebResponse(parse_url(url), 200, head, (), body.encode(), False, 1, None)
+    return [(str(lead.url), lead.source) for lead in find_links(answer)]
 
 
 async def test_every_url_is_told_once_with_its_least_depth_and_source() -> None:
@@ -169,7 +169,7 @@ async def test_a_page_that_breaks_off_is_told_without_status() -> None:
 
 async def test_a_site_that_may_not_be_contacted_is_refused() -> None:
     async with serve_http(lambda _: page("x")) as server:
-        with pytest.raises(Refused):
+        with pytest.raises(EgressDenied):
             await crawl(server, allow=[])
 
     assert server.connections == 0

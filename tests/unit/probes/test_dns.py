@@ -9,8 +9,8 @@ import dns.rrset
 import pytest
 
 from runlane.probes import dnsprobe, transfer
-from runlane.probes.job import BadInput, DoneOutcome, Refused
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.job import BadInput, EgressDenied, ProbeOutcome
+from runlane.probes.resolver import DnsLookupError
 from runlane.probes.words import DEFAULT_WORDS
 from runlane.tools.hosts import normalize_name
 from tests.support.scanner.probe_servers import DnsServer, run_job, serve_dns
@@ -62,7 +62,7 @@ async def test_word_list_finds_names_and_what_their_records_point_to() -> None:
         "smtp-x7.lab.test": {"A": ["127.0.0.3"], "TXT": ['"v=spf1 -all"']},
         "mail.lab.test": {"CNAME": ["mail.elsewhere.test."]},
     }
-    assert (done.outcome, done.complete, done.reachable) == (DoneOutcome.COMPLETED, True, True)
+    assert (done.outcome, done.complete, done.reachable) == (ProbeOutcome.COMPLETED, True, True)
     assert done.coverage == {"zone": "lab.test", "method": ["wordlist"]}
 
 
@@ -97,7 +97,7 @@ async def test_a_domain_that_does_not_exist_is_an_empty_result() -> None:
     async with serve_dns({}) as server:
         found, done = await survey(server, "gone.test")
 
-    assert (found, done.outcome, done.complete) == ({}, DoneOutcome.COMPLETED, True)
+    assert (found, done.outcome, done.complete) == ({}, ProbeOutcome.COMPLETED, True)
 
 
 async def test_a_name_without_verdict_makes_the_result_incomplete() -> None:
@@ -113,7 +113,7 @@ async def test_a_name_without_verdict_makes_the_result_incomplete() -> None:
 async def test_a_zone_without_verdict_is_an_error() -> None:
     async with serve_dns(ZONE) as server:
         server.failing.add("lab.test")
-        with pytest.raises(NoVerdict):
+        with pytest.raises(DnsLookupError):
             await survey(server)
 
 
@@ -179,7 +179,7 @@ async def test_an_endless_transfer_is_cut(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def test_a_resolver_that_may_not_be_contacted_is_asked_nothing() -> None:
     async with serve_dns(ZONE) as server:
-        with pytest.raises(Refused):
+        with pytest.raises(EgressDenied):
             await survey(server, allow=["127.0.0.77/32"])
 
     assert server.questions == {}
@@ -190,7 +190,7 @@ async def test_under_an_address_or_a_network_there_is_nothing_to_find(host: str,
     records, done = await run_job(dnsprobe.run_job, {"host": host, "kind": kind})
 
     assert records == []
-    assert done.outcome is DoneOutcome.COMPLETED
+    assert done.outcome is ProbeOutcome.COMPLETED
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "10.0.0.0/8", "a b", "-x"])

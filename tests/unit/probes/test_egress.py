@@ -7,8 +7,8 @@ import pytest
 
 from runlane.core.json_values import JsonValue
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, Options, ProbeTarget, Refused, parse_job
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget, parse_job
+from runlane.probes.resolver import DnsLookupError
 from tests.support.scanner.probe_servers import LOOPBACK, DnsServer, serve_dns, serve_tcp
 
 ZONE = {
@@ -25,7 +25,7 @@ def egress(dns: DnsServer | None = None, allow: list[str] | None = None) -> Egre
     if dns is not None:
         host, _, port = dns.address.rpartition(":")
         resolver = (host, int(port))
-    return Egress(Options(60.0, tuple(LOOPBACK if allow is None else allow), resolver))
+    return Egress(ProbeOptions(60.0, tuple(LOOPBACK if allow is None else allow), resolver))
 
 
 def target(host: str, address: str | None = None) -> ProbeTarget:
@@ -40,9 +40,9 @@ async def test_only_addresses_that_may_be_contacted_are_resolved_to() -> None:
 
 async def test_a_name_that_only_leads_inside_is_refused() -> None:
     async with serve_dns(ZONE) as dns:
-        with pytest.raises(Refused, match=r"inside\.test leads to 10\.0\.0\.1, 169\.254\.169\.254"):
+        with pytest.raises(EgressDenied, match=r"inside\.test leads to 10\.0\.0\.1, 169\.254\.169\.254"):
             await egress(dns).resolve("inside.test")
-        with pytest.raises(Refused):
+        with pytest.raises(EgressDenied):
             await egress(dns, []).resolve("mapped.test")
 
 
@@ -50,39 +50,39 @@ async def test_a_name_without_address_has_none_to_connect_to() -> None:
     async with serve_dns(ZONE) as dns:
         assert await egress(dns).resolve("empty.test") == ()
         assert await egress(dns).resolve("missing.test") == ()
-        assert await egress(dns).address_of(target("missing.test")) is None
+        assert await egress(dns).resolve_target(target("missing.test")) is None
 
 
 async def test_a_server_that_fails_gives_no_verdict() -> None:
     async with serve_dns(ZONE) as dns:
         dns.failing.add("mixed.test")
-        with pytest.raises(NoVerdict):
+        with pytest.raises(DnsLookupError):
             await egress(dns).resolve("mixed.test")
 
 
 async def test_a_known_address_is_used_without_a_question_and_judged_all_the_same() -> None:
     async with serve_dns(ZONE) as dns:
-        assert await egress(dns).address_of(target("inside.test", "127.0.0.3")) == "127.0.0.3"
-        with pytest.raises(Refused):
-            await egress(dns).address_of(target("mixed.test", "10.0.0.1"))
+        assert await egress(dns).resolve_target(target("inside.test", "127.0.0.3")) == "127.0.0.3"
+        with pytest.raises(EgressDenied):
+            await egress(dns).resolve_target(target("mixed.test", "10.0.0.1"))
         with pytest.raises(BadInput):
-            await egress(dns).address_of(target("mixed.test", "mixed.test"))
+            await egress(dns).resolve_target(target("mixed.test", "mixed.test"))
         assert not dns.questions
 
 
 async def test_an_address_as_host_needs_no_resolver() -> None:
     assert await egress().resolve("::ffff:127.0.0.1") == ("127.0.0.1",)
-    with pytest.raises(Refused):
+    with pytest.raises(EgressDenied):
         await egress().resolve("192.168.1.1")
 
 
 def test_no_allow_list_opens_metadata() -> None:
-    with pytest.raises(Refused):
-        egress(allow=["0.0.0.0/0"]).permit("169.254.169.254")
+    with pytest.raises(EgressDenied):
+        egress(allow=["0.0.0.0/0"]).check_address("169.254.169.254")
 
 
 async def test_connections_are_judged_again() -> None:
-    with pytest.raises(Refused):
+    with pytest.raises(EgressDenied):
         await egress(allow=[]).connect("127.0.0.1", 80)
 
 
@@ -106,7 +106,7 @@ async def test_a_closed_port_is_an_error_of_the_system() -> None:
 def test_a_dns_server_that_a_definition_names_is_judged_like_any_other_host(resolver: str) -> None:
     line: dict[str, JsonValue] = {"target": {"host": "a.test"}, "options": {"resolver": resolver}}
 
-    with pytest.raises(Refused, match=r"option resolver: .* may not be contacted"):
+    with pytest.raises(EgressDenied, match=r"option resolver: .* may not be contacted"):
         parse_job("1", line, 60.0)
 
 
@@ -121,26 +121,26 @@ def test_a_dns_server_in_a_network_that_may_be_scanned_is_asked() -> None:
 async def test_excluded_names_addresses_and_ports_are_refused_at_every_door() -> None:
     def denying(*deny: str) -> Egress:
         host, _, port = dns.address.rpartition(":")
-        return Egress(Options(60.0, tuple(LOOPBACK), (host, int(port)), deny=deny))
+        return Egress(ProbeOptions(60.0, tuple(LOOPBACK), (host, int(port)), deny=deny))
 
     async with serve_dns(ZONE) as dns:
-        with pytest.raises(Refused, match=r"is excluded"):
+        with pytest.raises(EgressDenied, match=r"is excluded"):
             await denying(".test").resolve("Mixed.Test.")
-        with pytest.raises(Refused, match="is excluded"):
-            await denying("alias.test").address_of(target("alias.test", "127.0.0.5"))
+        with pytest.raises(EgressDenied, match="is excluded"):
+            await denying("alias.test").resolve_target(target("alias.test", "127.0.0.5"))
         assert await denying("127.0.0.5/32", "::1/128").resolve("mixed.test") == ("127.0.0.9",)
-        with pytest.raises(Refused):
+        with pytest.raises(EgressDenied):
             await denying("127.0.0.0/8").resolve("mapped.test")
-    with pytest.raises(Refused, match="may not be contacted"):
-        denying("127.0.0.0/8").permit("::ffff:127.0.0.1")
-    with pytest.raises(Refused, match="port 22 is excluded"):
+    with pytest.raises(EgressDenied, match="may not be contacted"):
+        denying("127.0.0.0/8").check_address("::ffff:127.0.0.1")
+    with pytest.raises(EgressDenied, match="port 22 is excluded"):
         await denying(":22").connect("127.0.0.1", 22)
 
 
 def test_resolver_that_is_excluded_is_not_asked() -> None:
     options: JsonValue = {"resolver": "127.0.0.1:5353", "allow": ["127.0.0.0/8"], "deny": ["127.0.0.1/32"]}
 
-    with pytest.raises(Refused):
+    with pytest.raises(EgressDenied):
         parse_job("1", {"target": {"host": "a.test"}, "options": options}, 60.0)
 
 

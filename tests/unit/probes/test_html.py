@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.probes.html import MAX_ATTRIBUTES, MAX_MARKUP, MAX_TEXT, Tag, read_page
+from runlane.probes.html import MAX_ATTRIBUTES, MAX_MARKUP, MAX_PAGE_LENGTH, Tag, read_page
 
 
 def tags(text: str) -> list[Tag]:
@@ -98,7 +98,7 @@ def test_a_hostile_page_is_read_in_time_linear_in_its_length(pattern: str) -> No
         return time.process_time() - started
 
     def growth() -> float:
-        return cost(MAX_TEXT) / max(cost(MAX_TEXT // 8), 0.001)
+        return cost(MAX_PAGE_LENGTH) / max(cost(MAX_PAGE_LENGTH // 8), 0.001)
 
     # 8 when linear, 64 when quadratic; a busy machine disturbs one measurement, not each of them
     assert any(growth() <= 24 for _ in range(5))

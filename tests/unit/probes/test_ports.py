@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from runlane.probes import portprobe
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, Refused
-from runlane.probes.resolver import NoVerdict
+from runlane.probes.job import BadInput, EgressDenied
+from runlane.probes.resolver import DnsLookupError
 from runlane.tools.portlists import DEFAULT_PORTS, MalformedPorts, format_ports, parse_ports
 from tests.support.scanner.probe_servers import (
     page,
@@ -113,8 +113,8 @@ async def test_silent_ports_are_tried_for_tls(tmp_path: Path) -> None:
 
 
 async def test_a_silent_port_without_tls_is_open_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(portprobe, "BANNER_S", 0.05)
-    monkeypatch.setattr(portprobe, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(portprobe, "BANNER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(portprobe, "HANDSHAKE_TIMEOUT_S", 0.05)
     async with greeting(b"") as port:
         records, _ = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=str(port))
 
@@ -142,7 +142,7 @@ async def test_names_are_resolved_and_a_missing_one_is_an_empty_result() -> None
         )
         missing = await run_job(portprobe.run_job, {"host": "gone.test"}, ports=[port], resolver=dns.address)
         dns.failing.add("broken.test")
-        with pytest.raises(NoVerdict):
+        with pytest.raises(DnsLookupError):
             await run_job(portprobe.run_job, {"host": "broken.test"}, ports=[port], resolver=dns.address)
 
     assert [record["address"] for record in records] == ["127.0.0.1"]
@@ -188,7 +188,7 @@ async def test_a_lack_of_descriptors_delays_a_port_and_does_not_close_it(
 
 
 async def test_an_address_that_may_not_be_contacted_is_refused() -> None:
-    with pytest.raises(Refused):
+    with pytest.raises(EgressDenied):
         await run_job(portprobe.run_job, {"host": "x.test", "address": "10.0.0.1"}, ports=[80])
-    with pytest.raises(Refused):
+    with pytest.raises(EgressDenied):
         await run_job(portprobe.run_job, {"host": "127.0.0.1"}, allow=[], ports=[80])

@@ -13,10 +13,10 @@ import pytest
 from runlane.probes import web, webprobe
 from runlane.probes.body import BoundedBody
 from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, DoneOutcome, Options, ProbeTarget, Refused
-from runlane.probes.web import NoAnswer, WebClient
+from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeOutcome, ProbeTarget
+from runlane.probes.web import NoHttpResponse, WebClient
 from runlane.tools import Category, parse_records
-from runlane.tools.http_probe import HttpRecord
+from runlane.tools.records import HttpRecord
 from runlane.tools.urls import parse_url
 from tests.support.scanner.probe_servers import (
     LOOPBACK,
@@ -36,7 +36,7 @@ MIB = 1024 * 1024
 
 def client(**addresses: str) -> WebClient:
     known = {host.replace("_", "."): address for host, address in addresses.items()}
-    return WebClient(Egress(Options(60.0, tuple(LOOPBACK))), known)
+    return WebClient(Egress(ProbeOptions(60.0, tuple(LOOPBACK))), known)
 
 
 def here(server: WebServer, path: str = "/", host: str = "app.test", scheme: str = "http") -> Any:
@@ -46,7 +46,7 @@ def here(server: WebServer, path: str = "/", host: str = "app.test", scheme: str
 async def probe(server: WebServer, *, tls: bool | None = False, **options: Any) -> HttpRecord:
     target = {"host": "app.test", "address": server.host, "port": server.port, "tls": tls}
     records, done = await run_job(webprobe.run_job, target, **options)
-    assert (done.outcome, done.reachable, done.complete) == (DoneOutcome.COMPLETED, True, True)
+    assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
     parsed = parse_records(Category.HTTP_PROBE, records)
     assert parsed.quarantined == 0, parsed.sample
     [record] = parsed.records
@@ -136,8 +136,8 @@ class TestClient:
             serve_dns({"in.test": {"A": ["127.0.0.1"]}}) as dns,
         ):
             address, _, port = dns.address.rpartition(":")
-            async with WebClient(Egress(Options(60.0, (), (address, int(port)))), {}) as http:
-                with pytest.raises(Refused):
+            async with WebClient(Egress(ProbeOptions(60.0, (), (address, int(port)))), {}) as http:
+                with pytest.raises(EgressDenied):
                     await http.get(here(server, host="in.test"))
 
         assert server.connections == 0
@@ -154,11 +154,11 @@ class TestClient:
     )
     async def test_what_is_not_http_is_no_answer(self, raw: bytes) -> None:
         async with serve_http(lambda _: raw) as server, client(app_test="127.0.0.1") as http:
-            with pytest.raises(NoAnswer):
+            with pytest.raises(NoHttpResponse):
                 await http.get(here(server))
 
     async def test_a_drip_is_cut_off_by_the_total_time(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(web, "REQUEST_S", 0.3)
+        monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 0.3)
 
         async def drip(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")
@@ -167,7 +167,7 @@ class TestClient:
                 await asyncio.sleep(0.02)
 
         async with serve_tcp(drip) as port, client(app_test="127.0.0.1") as http:
-            with pytest.raises(NoAnswer, match="TimeoutError"):
+            with pytest.raises(NoHttpResponse, match="TimeoutError"):
                 await http.get(parse_url(f"http://app.test:{port}/"))
 
     @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
@@ -180,7 +180,7 @@ class TestClient:
             answer = await http.get(here(server))
 
         assert len(answer.body) == MIB
-        assert answer.is_cut
+        assert answer.is_truncated
         assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 16 * 1024
 
     async def test_an_endless_body_is_cut(self) -> None:
@@ -195,7 +195,7 @@ class TestClient:
             answer = await http.get(parse_url(f"http://app.test:{port}/"), max_body=1_000)
 
         assert answer.body == b"x" * 1_000
-        assert answer.is_cut
+        assert answer.is_truncated
 
 
 class TestBody:
@@ -219,19 +219,19 @@ class TestBody:
             body.feed(data)
 
         assert body.value() == b"plain"
-        assert not body.is_cut
+        assert not body.is_truncated
 
     def test_a_body_of_exactly_the_limit_is_not_cut(self) -> None:
         body = BoundedBody(5, "gzip")
 
         assert body.feed(gzip.compress(b"plain"))
-        assert not body.is_cut
+        assert not body.is_truncated
 
     def test_a_broken_body_is_cut(self) -> None:
         body = BoundedBody(100, "gzip")
 
         assert not body.feed(b"not gzip")
-        assert body.is_cut
+        assert body.is_truncated
 
 
 class TestProbe:
@@ -333,17 +333,17 @@ class TestProbe:
             records, done = await run_job(webprobe.run_job, target)
 
         assert records == []
-        assert (done.outcome, done.reachable, done.complete) == (DoneOutcome.COMPLETED, True, True)
+        assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
 
     async def test_a_host_without_address_is_an_empty_result_that_says_nothing(self) -> None:
         async with serve_dns({}) as dns:
             target = {"host": "gone.test", "port": 80}
             records, done = await run_job(webprobe.run_job, target, resolver=dns.address)
 
-        assert (records, done.outcome, done.reachable) == ([], DoneOutcome.COMPLETED, False)
+        assert (records, done.outcome, done.reachable) == ([], ProbeOutcome.COMPLETED, False)
 
     async def test_a_target_that_may_not_be_contacted_is_refused(self) -> None:
-        with pytest.raises(Refused):
+        with pytest.raises(EgressDenied):
             await run_job(webprobe.run_job, {"host": "a.test", "address": "10.0.0.1", "port": 80})
 
 
@@ -387,6 +387,6 @@ def test_a_target_without_place_or_name_is_bad_input(target: ProbeTarget) -> Non
 )
 def test_text_is_decoded_by_known_charsets_only(content_type: str, body: bytes, text: str) -> None:
     url = parse_url("http://a.test/")
-    answer = web.Answer(url, 200, {"content-type": content_type}, (), body, False, 1, None)
+    answer = web.WebResponse(url, 200, {"content-type": content_type}, (), body, False, 1, None)
 
     assert answer.text == text

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from runlane.events import BusEvent, Envelope
 from runlane.statistics.model import EVENT_COUNTERS, CounterKey, count_events, find_affected
-from runlane.tools.vulnerabilities import Severity
+from runlane.tools.records import Severity
 
 EVENTS = st.builds(
     lambda number, name, workspace, hours, severity: BusEvent(

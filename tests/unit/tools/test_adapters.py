@@ -5,18 +5,7 @@ from typing import Any
 
 import pytest
 
-from runlane.tools import (
-    RECORD_PARSERS,
-    TOOLS,
-    Category,
-    MalformedRecord,
-    http_probe,
-    parse_records,
-    ports_scanner,
-    subdomains,
-    url_discovery,
-    vulnerabilities,
-)
+from runlane.tools import RECORD_PARSERS, TOOLS, Category, MalformedRecord, parse_records, records
 from runlane.tools.records import digest
 
 FINDING: dict[str, Any] = {
@@ -41,7 +30,7 @@ def test_every_category_has_a_reader_and_every_tool_a_category() -> None:
 
 
 def test_subdomain_record_is_sorted_without_repetition_and_unknown_types() -> None:
-    record = subdomains.parse_subdomain_record(
+    record = records.parse_subdomain_record(
         {
             "name": "App.Lab.test.",
             "records": {"A": ["127.7.0.3", "127.7.0.2", "127.7.0.3"], "HINFO": ["x"], "MX": []},
@@ -56,9 +45,7 @@ def test_subdomain_record_is_sorted_without_repetition_and_unknown_types() -> No
 def test_port_record_is_read() -> None:
     raw = {"port": 22, "protocol": "tcp", "address": "::ffff:127.7.0.3", "banner": "SSH-2.0-x", "tls": None}
 
-    assert ports_scanner.parse_port_record(raw) == ports_scanner.PortRecord(
-        22, "tcp", "127.7.0.3", "SSH-2.0-x", None
-    )
+    assert records.parse_port_record(raw) == records.PortRecord(22, "tcp", "127.7.0.3", "SSH-2.0-x", None)
 
 
 @pytest.mark.parametrize(
@@ -77,11 +64,11 @@ def test_port_record_with_a_wrong_field_is_malformed(change: dict[str, Any]) -> 
     raw = {"port": 22, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": None}
 
     with pytest.raises(MalformedRecord, match=next(iter(change))):
-        ports_scanner.parse_port_record(raw | change)
+        records.parse_port_record(raw | change)
 
 
 def test_http_record_takes_the_place_from_the_url_and_times_as_utc() -> None:
-    record = http_probe.parse_http_record(
+    record = records.parse_http_record(
         {
             "url": "https://App.lab.test:8443",
             "scheme": "http",
@@ -113,7 +100,7 @@ def test_http_record_takes_the_place_from_the_url_and_times_as_utc() -> None:
 
 
 def test_url_key_is_that_of_the_normalised_url() -> None:
-    record = url_discovery.parse_url_record(
+    record = records.parse_url_record(
         {"url": "HTTP://a.test:80/x#y", "status": None, "depth": 1, "source": "link"}
     )
 
@@ -122,21 +109,17 @@ def test_url_key_is_that_of_the_normalised_url() -> None:
 
 
 def test_finding_identity_includes_where_it_was() -> None:
-    first = vulnerabilities.parse_finding_record(FINDING)
+    first = records.parse_finding_record(FINDING)
 
     assert (first.host, first.port) == ("app.lab.test", 8080)
     assert first.evidence == "e" * 500
+    assert first.key == records.parse_finding_record(FINDING | {"evidence": "other", "severity": "low"}).key
     assert (
-        first.key
-        == vulnerabilities.parse_finding_record(FINDING | {"evidence": "other", "severity": "low"}).key
+        first.key != records.parse_finding_record(FINDING | {"url": "http://app.lab.test:8081/.git/HEAD"}).key
     )
     assert (
         first.key
-        != vulnerabilities.parse_finding_record(FINDING | {"url": "http://app.lab.test:8081/.git/HEAD"}).key
-    )
-    assert (
-        first.key
-        != vulnerabilities.parse_finding_record(FINDING | {"url": "http://app.lab.test:8080/x/.git/HEAD"}).key
+        != records.parse_finding_record(FINDING | {"url": "http://app.lab.test:8080/x/.git/HEAD"}).key
     )
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.probes.egress import Egress
-from runlane.probes.job import Options, Refused
+from runlane.probes.job import EgressDenied, ProbeOptions
 from runlane.tools.addresses import is_allowed
 from runlane.tools.cidrs import MAX_CIDRS, parse_cidrs
 from runlane.tools.target_files import FileFormat, read_targets
@@ -55,12 +55,12 @@ def test_bound_host_contacts_nothing_but_its_network() -> None:
 
 
 async def test_probe_on_a_bound_host_refuses_a_public_address() -> None:
-    bound = Egress(Options(60.0, tuple(SITE), is_bound=True))
+    bound = Egress(ProbeOptions(60.0, tuple(SITE), is_bound=True))
 
-    assert bound.permit("10.1.2.3") == "10.1.2.3"
-    with pytest.raises(Refused):
-        bound.permit("93.184.216.34")
-    with pytest.raises(Refused):
+    assert bound.check_address("10.1.2.3") == "10.1.2.3"
+    with pytest.raises(EgressDenied):
+        bound.check_address("93.184.216.34")
+    with pytest.raises(EgressDenied):
         await bound.connect("93.184.216.34", 80)
 
 

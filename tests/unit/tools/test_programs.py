@@ -14,8 +14,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import Refusal, pin
 from runlane.tools import TOOLS, ProcessMode
 from runlane.tools.adapters import ADAPTERS, config_errors
-from runlane.tools.adapters.adapter import PerJob, ToolJob
-from runlane.tools.adapters.jobs import BadTarget, read_job
+from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
 from tests.support.scanner.program_jobs import APP, SIX, first_command
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.tools import Category, parse_records, screenshot
+from runlane.tools import Category, parse_records, records
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfinder
 from runlane.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
@@ -260,18 +260,18 @@ def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
         base64.b64encode(b"GIF89a").decode(),
         base64.b64encode(PNG[:12]).decode(),
         base64.b64encode(PNG.replace(struct.pack(">I", 1280), struct.pack(">I", 2**31))).decode(),
-        "A" * (screenshot.MAX_PNG_BYTES * 2),
+        "A" * (records.MAX_PNG_BYTES * 2),
     ],
 )
 def test_screenshot_that_is_none_is_malformed(png: object) -> None:
     with pytest.raises(MalformedRecord, match=r"^png: "):
-        screenshot.parse_screenshot_record({"url": "http://app.lab.test/", "png": png})
+        records.parse_screenshot_record({"url": "http://app.lab.test/", "png": png})
 
 
 def test_large_screenshot_is_not_cut_on_its_way() -> None:
     png = PNG + b"x" * 300_000
 
-    record = screenshot.parse_screenshot_record(
+    record = records.parse_screenshot_record(
         {"url": "http://app.lab.test/", "png": base64.b64encode(png).decode()}
     )
 

@@ -1,0 +1,181 @@
+"""Derivation of a scenario's manifest, using the same functions as the lab's servers.
+
+A complete scan must find:
+
+- every name except wildcards, including aliases and zone apexes without an address, each as its own asset;
+- every open port of every asset;
+- each HTTP service's response to `GET /`, without following redirects, and its favicon hash;
+- every same-origin URL within `MAX_DEPTH` links of `/`, with any status, where redirects and the entries of
+  robots.txt and sitemap.xml count as one link;
+- a finding for each planted page, default login (if the scan tries them), bad certificate, and HTML root page
+  with status 200 that lacks a security header.
+"""
+
+import hashlib
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import dns.name
+
+from runlane.lab.content import ICON_PATH, Origin, linked_paths, render_response
+from runlane.lab.manifest import (
+    ExpectedAsset,
+    ExpectedFinding,
+    ExpectedService,
+    ExpectedUrl,
+    ExpectedWebService,
+    LabManifest,
+)
+from runlane.lab.model import (
+    APEX,
+    SECURITY_HEADERS,
+    WILDCARD,
+    Banner,
+    CertificateKind,
+    DnsName,
+    LinkSource,
+    Listener,
+    Scenario,
+    WebConfig,
+    Zone,
+)
+from runlane.lab.network import IPV6_HOST, BaseNetwork
+from runlane.lab.zonedata import ZoneData, build_zones, owner_name
+
+MAX_DEPTH = 3
+START = "start"
+_MISSING_HEADERS = "missing-security-headers"
+_DEFAULT_LOGIN = "default-login"
+_BAD_CERTIFICATES = {CertificateKind.EXPIRED: "tls-expired", CertificateKind.SELF_SIGNED: "tls-self-signed"}
+
+
+@dataclass(frozen=True, slots=True)
+class _Endpoint:
+    """A listener and one of the names that resolve to it."""
+
+    host: str
+    listener: Listener
+
+    @property
+    def origin(self) -> Origin:
+        scheme = "https" if self.listener.certificate is not None else "http"
+        return Origin(scheme, self.host, self.listener.port)
+
+
+def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
+    """Compute the results that a complete scan of `scenario` on `base` must produce."""
+    names = [(zone, name) for zone in scenario.zones for name in _names(zone)]
+    zones = {
+        zone.origin: data for zone, data in zip(scenario.zones, build_zones(scenario, base), strict=True)
+    }
+    endpoints = [
+        _Endpoint(owner_name(name.label, zone.origin), listener)
+        for zone, name in names
+        for listener in _listeners(scenario, _resolve_host(zone, name))
+    ]
+    web = [
+        (endpoint.origin, endpoint.listener.service)
+        for endpoint in endpoints
+        if isinstance(endpoint.listener.service, WebConfig)
+    ]
+    return LabManifest(
+        scenario=scenario.name,
+        target=scenario.target,
+        base=base.cidr,
+        networks=base.networks if _has_ipv6(scenario) else (base.cidr,),
+        ports=scenario.ports,
+        assets=tuple(_asset(zone, name, zones[zone.origin], base) for zone, name in names),
+        services=tuple(_service(endpoint) for endpoint in endpoints),
+        web=tuple(_web_service(origin, server) for origin, server in web),
+        urls=tuple(url for origin, server in web for url in _crawl(origin, server)),
+        findings=tuple(finding for endpoint in endpoints for finding in _findings(endpoint)),
+    )
+
+
+def _has_ipv6(scenario: Scenario) -> bool:
+    return any(machine.host == IPV6_HOST for machine in scenario.machines)
+
+
+def _names(zone: Zone) -> list[DnsName]:
+    """Return the zone's names without wildcards. The apex is included even if it has no address."""
+    bare = [] if any(name.label == APEX for name in zone.names) else [DnsName(APEX)]
+    return bare + [name for name in zone.names if name.label != WILDCARD]
+
+
+def _listeners(scenario: Scenario, host: int | None) -> tuple[Listener, ...]:
+    return () if host is None else scenario.machine(host).listeners
+
+
+def _resolve_host(zone: Zone, name: DnsName) -> int | None:
+    """Return a name's host number after following aliases, or None if it has no address."""
+    if name.alias is None:
+        return name.host
+    return _resolve_host(zone, next(other for other in zone.names if other.label == name.alias))
+
+
+def _asset(zone: Zone, name: DnsName, data: ZoneData, base: BaseNetwork) -> ExpectedAsset:
+    owner = owner_name(name.label, zone.origin)
+    sets = data.nodes[dns.name.from_text(owner)]
+    records = {kind.name: tuple(sorted(rdata.to_text() for rdata in rrset)) for kind, rrset in sets.items()}
+    host = _resolve_host(zone, name)
+    return ExpectedAsset(owner, None if host is None else base.address(host), records)
+
+
+def _service(endpoint: _Endpoint) -> ExpectedService:
+    service = endpoint.listener.service
+    banner = service.greeting if isinstance(service, Banner) else None
+    return ExpectedService(
+        endpoint.host, endpoint.listener.port, "tcp", endpoint.listener.certificate is not None, banner
+    )
+
+
+def _web_service(origin: Origin, web: WebConfig) -> ExpectedWebService:
+    root = render_response(web, origin, "/")
+    title = root.page.title if root.page.is_html else None
+    icon = render_response(web, origin, ICON_PATH)
+    has_icon = icon.status == 200 and not icon.page.is_html
+    return ExpectedWebService(
+        url=origin.url("/"),
+        status=root.status,
+        title=title,
+        server=root.headers["Server"],
+        location=root.headers.get("Location"),
+        favicon_sha256=hashlib.sha256(icon.body).hexdigest() if has_icon else None,
+    )
+
+
+def _crawl(origin: Origin, web: WebConfig) -> Iterator[ExpectedUrl]:
+    """Crawl breadth-first from `/`, so that each URL gets its minimum depth and first source."""
+    site = web.site_for(origin.host)
+    seeds = [("/", 0, START)]
+    seeds += [(path, 1, LinkSource.ROBOTS.value) for path in site.disallow]
+    seeds += [(path, 1, LinkSource.SITEMAP.value) for path in site.sitemap]
+    queue, seen = deque(seeds), set()
+    while queue:
+        path, depth, source = queue.popleft()
+        if path in seen or depth > MAX_DEPTH:
+            continue
+        seen.add(path)
+        reply = render_response(web, origin, path)
+        yield ExpectedUrl(origin.url(path), reply.status, depth, source)
+        links = linked_paths(origin, path, reply.page) if reply.page.is_html else []
+        queue.extend((link, depth + 1, via.value) for link, via in links)
+
+
+def _findings(endpoint: _Endpoint) -> Iterator[ExpectedFinding]:
+    web, certificate, origin = endpoint.listener.service, endpoint.listener.certificate, endpoint.origin
+    if not isinstance(web, WebConfig):
+        return
+    if certificate in _BAD_CERTIFICATES:
+        yield ExpectedFinding(_BAD_CERTIFICATES[certificate], origin.url("/"))
+    site = web.site_for(endpoint.host)
+    if site.login is not None:
+        yield ExpectedFinding(_DEFAULT_LOGIN, origin.url("/"))
+        return  # The other checks do not log in.
+    for page in site.pages:
+        if page.finding is not None:
+            yield ExpectedFinding(page.finding.value, origin.url(page.path))
+    root = render_response(web, origin, "/")
+    if root.status == 200 and root.page.is_html and not SECURITY_HEADERS.keys() <= root.headers.keys():
+        yield ExpectedFinding(_MISSING_HEADERS, origin.url("/"))
