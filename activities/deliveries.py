@@ -16,9 +16,9 @@ import structlog
 from httpx2 import AsyncClient
 from temporalio import activity
 
-from activities.failures import translated
-from activities.fair_semaphore import FairRoom
-from activities.heartbeats import beating
+from activities.failures import translate_errors
+from activities.fair_semaphore import FairSemaphore
+from activities.heartbeats import send_heartbeats
 from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
 from runlane.db.connection import Pool
@@ -91,7 +91,7 @@ class DeliveryActivities:
     ) -> None:
         self._pool = pool
         self._resources = resources
-        self._semaphore = FairRoom(concurrency)
+        self._semaphore = FairSemaphore(concurrency)
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
@@ -103,7 +103,7 @@ class DeliveryActivities:
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time
         owner = activity.info().priority.fairness_key or request.integration_id
-        async with beating(), translated(), self._semaphore.place(owner):
+        async with send_heartbeats(), translate_errors(), self._semaphore.acquire(owner):
             ends_at = clock() + TIME_BUDGET_S
             while clock() < ends_at and (batch := await self._claim(integration_id)):
                 await self._send(batch)

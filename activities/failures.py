@@ -1,11 +1,4 @@
-"""Errors as Temporal should see them: a stable code, and whether another try can help.
-
-Failures of activities, as the core worker reads them from Temporal.
-
-A batch activity runs on a host that is not trusted, and what it fails with ends up in the workflow's history.
-Details that cannot be decoded would fail the workflow's task, each time that it is tried, and nothing could
-end the run any more. Nobody here reads details, so such a failure is as good as any other.
-"""
+"""Conversion between Runlane errors and Temporal failures."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,10 +11,13 @@ from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.events import scrub_text
 
+DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
+MAX_TEXT_CHARS = 4_000
+
 
 @asynccontextmanager
-async def translated() -> AsyncIterator[None]:
-    """Turns errors of an activity into those of Temporal; a server that does not answer is tried again."""
+async def translate_errors() -> AsyncIterator[None]:
+    """Re-raise errors as `ApplicationError` with a stable code. Database outages are retryable."""
     try:
         yield
     except RunlaneError as error:
@@ -30,39 +26,32 @@ async def translated() -> AsyncIterator[None]:
         raise ApplicationError(str(error), type=Unavailable.default_code) from error
 
 
-DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, RuntimeError)
-"""What decoding a payload of unknown origin may raise."""
+class SafeFailureConverter(DefaultFailureConverter):
+    """A converter that redacts outgoing failures and tolerates malformed incoming ones.
 
-MAX_TEXT = 4_000
-"""Characters of a message or a trace; the rest is cut."""
-
-
-class BearingFailureConverter(DefaultFailureConverter):
-    """Reads any failure, whatever it carries, and writes none with a credential in it.
-
-    A message may quote what a server or a host said, and a history is read by many.
+    Messages can quote credentials, and workflow histories are widely readable. Failures also come from
+    untrusted scan hosts: undecodable details would fail every workflow task, so the run could never end.
     """
 
     def to_failure(
         self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure
     ) -> None:
-        """Writes the exception and its causes, each text scrubbed and bounded."""
+        """Encode an exception and its causes, redacting and truncating all text."""
         super().to_failure(exception, payload_converter, failure)
-        written = failure
+        current = failure
         while True:
-            written.message = scrub_text(written.message)[:MAX_TEXT]
-            written.stack_trace = scrub_text(written.stack_trace)[:MAX_TEXT]
-            if not written.HasField("cause"):
+            current.message = scrub_text(current.message)[:MAX_TEXT_CHARS]
+            current.stack_trace = scrub_text(current.stack_trace)[:MAX_TEXT_CHARS]
+            if not current.HasField("cause"):
                 return
-            written = written.cause
+            current = current.cause
 
     def from_failure(self, failure: Failure, payload_converter: PayloadConverter) -> BaseException:
-        """The failure as an exception; one whose details cannot be decoded comes without them."""
+        """Decode a failure, substituting a generic error if its details are malformed."""
         try:
             return super().from_failure(failure, payload_converter)
         except DECODE_ERRORS:
-            return ApplicationError("the failure cannot be read", type="unreadable")
+            return ApplicationError("The activity failure could not be decoded.", type="unreadable")
 
 
-DATA_CONVERTER = DataConverter(failure_converter_class=BearingFailureConverter)
-"""Of the client that serves workflows."""
+DATA_CONVERTER = DataConverter(failure_converter_class=SafeFailureConverter)

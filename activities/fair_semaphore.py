@@ -1,4 +1,4 @@
-"""Room for so much at once in one process, shared out among owners, of whom none can have all of it."""
+"""A semaphore that shares permits fairly between owners."""
 
 import asyncio
 from collections import Counter
@@ -6,30 +6,30 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class FairRoom:
-    """Places. An owner gets one more only while it has fewer than are free.
+class FairSemaphore:
+    """A semaphore that grants an owner a permit only while it holds fewer than are free.
 
-    So the first one gets half of all, the next one half of what is left, and who has none waits only when no
-    place at all is free. Among those that wait, whoever has the fewest is first, then whoever came first.
+    The first owner can take half of the permits, the next one half of the rest, and an owner without permits
+    waits only if none is free. Waiters are served by fewest permits held, then in arrival order.
     """
 
-    def __init__(self, places: int) -> None:
-        self._free = places
+    def __init__(self, permits: int) -> None:
+        self._free = permits
         self._held: Counter[str] = Counter()
         self._waiting: list[tuple[str, asyncio.Future[None]]] = []
 
     @asynccontextmanager
-    async def place(self, owner: str) -> AsyncIterator[None]:
-        """Holds a place for the length of the block, once there is one for this owner."""
-        await self._enter(owner)
+    async def acquire(self, owner: str) -> AsyncIterator[None]:
+        """Wait for a permit and hold it for the duration of the block."""
+        await self._wait_for_permit(owner)
         try:
             yield
         finally:
-            self._leave(owner)
+            self._release(owner)
 
-    async def _enter(self, owner: str) -> None:
-        if self._may_have(owner):
-            self._give(owner)
+    async def _wait_for_permit(self, owner: str) -> None:
+        if self._can_grant(owner):
+            self._grant(owner)
             return
         waiter = asyncio.get_running_loop().create_future()
         self._waiting.append((owner, waiter))
@@ -38,26 +38,26 @@ class FairRoom:
         except asyncio.CancelledError:
             if waiter.cancelled():
                 self._waiting.remove((owner, waiter))
-            else:  # it was given a place in the moment in which it gave up
-                self._leave(owner)
+            else:  # The permit was granted just as the task was cancelled.
+                self._release(owner)
             raise
 
-    def _may_have(self, owner: str) -> bool:
+    def _can_grant(self, owner: str) -> bool:
         return self._held[owner] < self._free
 
-    def _give(self, owner: str) -> None:
+    def _grant(self, owner: str) -> None:
         self._free -= 1
         self._held[owner] += 1
 
-    def _leave(self, owner: str) -> None:
+    def _release(self, owner: str) -> None:
         self._free += 1
         self._held[owner] -= 1
         if not self._held[owner]:
             del self._held[owner]
-        while self._free and (waiting := [each for each in self._waiting if not each[1].done()]):
-            first, waiter = min(waiting, key=lambda each: self._held[each[0]])
-            if not self._may_have(first):
+        while self._free and (waiting := [entry for entry in self._waiting if not entry[1].done()]):
+            first, waiter = min(waiting, key=lambda entry: self._held[entry[0]])
+            if not self._can_grant(first):
                 return
             self._waiting.remove((first, waiter))
-            self._give(first)
+            self._grant(first)
             waiter.set_result(None)

@@ -1,4 +1,4 @@
-"""Heartbeats of an activity that is at work for longer than a moment."""
+"""Heartbeats for long-running activities."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,20 +7,20 @@ from typing import Final
 
 from temporalio import activity
 
-BEAT_EVERY_S: Final = 2.0
+HEARTBEAT_INTERVAL_S: Final = 2.0
 
 
 @asynccontextmanager
-async def beating() -> AsyncIterator[None]:
-    """Beats every two seconds for the length of the block, as long as the event loop lives."""
-    beats = asyncio.create_task(_beat_forever())
+async def send_heartbeats() -> AsyncIterator[None]:
+    """Send activity heartbeats for the duration of the block, as long as the event loop is responsive."""
+    task = asyncio.create_task(_heartbeat_forever())
     try:
         yield
     finally:
-        beats.cancel()
+        task.cancel()
 
 
-async def _beat_forever() -> None:
+async def _heartbeat_forever() -> None:
     while True:
         activity.heartbeat()
-        await asyncio.sleep(BEAT_EVERY_S)
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Decisions of a settle as events. Pure."""
+"""Events for finalized job attempts. No I/O."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -15,56 +15,57 @@ from runlane.events.payloads.scanning import (
     JobRetried,
     JobSkipped,
 )
-from runlane.registry.jobs.finalization import Attempt, Decision
+from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
 
 _JOB = EVENT_CATALOG.job
 JobPayloadT = TypeVar("JobPayloadT", bound=JobPayload)
 
 
-def events_of(decisions: Sequence[Decision], now: datetime) -> list[Envelope]:
-    """One `job.*` event for each decision, in the same order; `now` only feeds the `due_at` that is shown."""
-    return [_event(decision, now) for decision in decisions]
+def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope]:
+    """Build one `job.*` event per decision, in order. `now` is used only to report a retry's `due_at`."""
+    return [_build_event(decision, now) for decision in decisions]
 
 
-def _event(decision: Decision, now: datetime) -> Envelope:
-    attempt, verdict = decision.attempt, decision.verdict
-    match verdict.verb:
+def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
+    attempt, transition = decision.attempt, decision.transition
+    match transition.verb:
         case JobVerb.COMPLETE:
-            summary = decision.summary
+            records, quarantined, new = (
+                _count(decision.summary, k) for k in ("records", "quarantined", "new")
+            )
             completed = JobCompleted(
-                **_about(attempt),
-                records=_count(summary, "records"),
-                quarantined=_count(summary, "quarantined"),
-                new=_count(summary, "new"),
+                **_job_fields(attempt), records=records, quarantined=quarantined, new=new
             )
-            return _of(_JOB.completed, completed, attempt)
+            return _build_envelope(_JOB.completed, completed, attempt)
         case JobVerb.FAIL:
-            failures = attempt.failures + verdict.charged
+            failures = attempt.failures + transition.charged
             failed = JobFailed(
-                **_about(attempt), reason=verdict.reason, error=decision.error, failures=failures
+                **_job_fields(attempt), reason=transition.reason, error=decision.error, failures=failures
             )
-            return _of(_JOB.failed, failed, attempt)
+            return _build_envelope(_JOB.failed, failed, attempt)
         case JobVerb.REFUSE:
-            return _of(_JOB.skipped, JobSkipped(**_about(attempt), reason=verdict.reason), attempt)
+            return _build_envelope(
+                _JOB.skipped, JobSkipped(**_job_fields(attempt), reason=transition.reason), attempt
+            )
         case JobVerb.RETRY:
-            due_at = (now + verdict.delay).astimezone(UTC).isoformat()
+            due_at = (now + transition.delay).astimezone(UTC).isoformat()
             retried = JobRetried(
-                **_about(attempt),
+                **_job_fields(attempt),
                 failures=attempt.failures + 1,
                 due_at=due_at,
                 error=decision.error,
                 retry_job_id=None,
             )
-            return _of(_JOB.retried, retried, attempt)
+            return _build_envelope(_JOB.retried, retried, attempt)
         case _:
             released = JobReleased(
-                **_about(attempt), outcome=decision.outcome, free_attempts=attempt.free_attempts + 1
+                **_job_fields(attempt), outcome=decision.outcome, free_attempts=attempt.free_attempts + 1
             )
-            return _of(_JOB.released, released, attempt)
+            return _build_envelope(_JOB.released, released, attempt)
 
 
-class _About(TypedDict):
+class _JobFields(TypedDict):
     job_id: UUID
     run_id: UUID
     step_id: str
@@ -72,7 +73,7 @@ class _About(TypedDict):
     attempt: int
 
 
-def _about(attempt: Attempt) -> _About:
+def _job_fields(attempt: OpenAttempt) -> _JobFields:
     return {
         "job_id": attempt.job_id,
         "run_id": attempt.run_id,
@@ -82,14 +83,9 @@ def _about(attempt: Attempt) -> _About:
     }
 
 
-def _of(leaf: Leaf[JobPayloadT], payload: JobPayloadT, attempt: Attempt) -> Envelope:
-    return envelope(
-        leaf,
-        payload,
-        workspace_id=attempt.workspace_id,
-        subject=names.job_subject(attempt.job_id),
-        ordinal=attempt.attempt,
-    )
+def _build_envelope(leaf: Leaf[JobPayloadT], payload: JobPayloadT, attempt: OpenAttempt) -> Envelope:
+    subject, ordinal = names.job_subject(attempt.job_id), attempt.attempt
+    return envelope(leaf, payload, workspace_id=attempt.workspace_id, subject=subject, ordinal=ordinal)
 
 
 def _count(summary: dict[str, object], name: str) -> int:

@@ -1,7 +1,7 @@
-"""The merge: settles batches that have ended. Runs on the queue `job-result`, in a process of its own.
+"""The activity that merges staged results and finalizes batches.
 
-Parsing never delays a workflow task, and one merge of a run (or shard) is in flight at a time: what ends
-meanwhile is the next group.
+It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each run or
+shard has one merge in flight; batches that end meanwhile form the next group.
 """
 
 from collections import defaultdict
@@ -16,12 +16,12 @@ import asyncpg
 import structlog
 from temporalio import activity
 
-from activities.failures import translated
-from activities.heartbeats import beating
-from activities.job_events import events_of
-from activities.screenshots import put_screenshots, unwanted
-from activities.staged_results import NOTHING, Found, fitting, read_bodies
+from activities.failures import translate_errors
+from activities.heartbeats import send_heartbeats
+from activities.job_events import build_job_events
+from activities.staged_results import NO_OUTPUT, AttemptOutput, read_bodies, take_within_budget
 from runlane.bus import outbox
+from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.events import Envelope, scrub_text
@@ -32,41 +32,42 @@ from runlane.registry.inventory import merge
 from runlane.registry.inventory.observations import MergeJob, MergeSummary
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
-from runlane.registry.jobs.finalization import Attempt, Decision, Ending
+from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.storage import Storage
 from runlane.tools import Category, ParsedRecords
+from runlane.tools.records import ScreenshotRecord
 
 log = structlog.get_logger(__name__)
 
 RETRY_MERGE_S: Final = 1.0
-"""Back-off before a failed merge is tried again; doubled each time."""
+"""Initial back-off after a failed merge. It doubles with each failure."""
 
 _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError, ValueError)
-"""Errors that the data of a result is to blame for."""
+"""Errors caused by the contents of a result."""
 
 
 @dataclass
 class EndedBatch:
-    """A batch whose activity has ended, or that nobody waits for any more."""
+    """A batch whose activity has ended or been abandoned."""
 
     dispatch_id: str
-    ending: str = Ending.ENDED
+    ending: str = BatchEnding.ENDED
 
 
 @dataclass
-class SettleInput:
-    """Batches to settle together: one transaction."""
+class FinalizeInput:
+    """The batches to finalize in one transaction."""
 
     batches: list[EndedBatch] = field(default_factory=list)
 
 
 @dataclass
-class SettleResult:
-    """Batches with members whose merge failed and is to be tried again after `delay_s`."""
+class FinalizeResult:
+    """The number of finalized jobs, and the batches to retry after `delay_s`."""
 
-    again: list[EndedBatch] = field(default_factory=list)
+    retry: list[EndedBatch] = field(default_factory=list)
     delay_s: float = 0.0
     jobs: int = 0
 
@@ -80,105 +81,123 @@ class ResultActivities:
         self._screenshots = storage.of_screenshots()
 
     @activity.defn
-    async def settle_batches(self, request: SettleInput) -> SettleResult:
-        """Merges what was staged for these batches, writes the verdicts and releases what was not staged.
+    async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:
+        """Merge the batches' staged results, record the outcomes and release jobs without a result.
 
-        Idempotent: only jobs still in progress at the attempt that was read are touched, so a second run
-        after a lost reply finds nothing to do. A server that does not answer is retried without limit and
-        counts nowhere; a merge that fails on its data counts on the attempt, three times at most.
+        Idempotent: only jobs still in progress at the expected attempt are changed. Server outages are
+        retried indefinitely and not counted. A job fails after three merges that fail on its data.
         """
-        async with beating(), translated():
-            return await self._settle(request)
+        async with send_heartbeats(), translate_errors():
+            return await self._finalize(request)
 
-    async def _settle(self, request: SettleInput) -> SettleResult:
+    async def _finalize(self, request: FinalizeInput) -> FinalizeResult:
         endings = _endings(request.batches)
         async with self._pool.acquire() as conn:
             attempts = [
                 attempt
-                for attempt in await finalization.attempts_of(conn, list(endings))
-                if attempt.staged is not None or endings[attempt.dispatch_id] is not Ending.RUNNING
+                for attempt in await finalization.list_open_attempts(conn, list(endings))
+                if attempt.staged is not None or endings[attempt.dispatch_id] is not BatchEnding.RUNNING
             ]
-            staged = await finalization.bodies_of(conn, attempts)
-        bodies = fitting(staged)
-        left = {body.result_id for body in staged[len(bodies) :]}
-        waiting = {attempt.dispatch_id for attempt in attempts if attempt.result_id in left}
-        attempts = [attempt for attempt in attempts if attempt.result_id not in left]
-        found, corrupt = await read_bodies(self._storage, bodies, attempts)
-        screenshots = await put_screenshots(self._screenshots, attempts, found)
+            staged = await finalization.list_staged_bodies(conn, attempts)
+        bodies = take_within_budget(staged)
+        deferred = {body.result_id for body in staged[len(bodies) :]}
+        waiting = {attempt.dispatch_id for attempt in attempts if attempt.result_id in deferred}
+        attempts = [attempt for attempt in attempts if attempt.result_id not in deferred]
+        outputs, corrupt = await read_bodies(self._storage, bodies, attempts)
+        screenshots = await _store_screenshots(self._screenshots, attempts, outputs)
         async with self._pool.acquire() as conn, conn.transaction():
-            locked = await finalization.lock(conn, attempts)
-            merge = _Merge(conn, found, corrupt)
+            locked = await finalization.lock_attempts(conn, attempts)
+            merge = _Merge(conn, outputs, corrupt)
             decisions = await merge.decide_all(locked, endings)
-            await finalization.write(conn, decisions)
-            await outbox.insert(conn, events_of(decisions, datetime.now(UTC)))
-            again = {attempt.dispatch_id for attempt in merge.failed}
-            late = waiting | _staged_late(attempts, locked) - again
-            over = {i: ending for i, ending in endings.items() if ending is not Ending.RUNNING}
+            await finalization.write_decisions(conn, decisions)
+            await outbox.insert(conn, build_job_events(decisions, datetime.now(UTC)))
+            retry = {attempt.dispatch_id for attempt in merge.failed}
+            late = waiting | _find_staged_late(attempts, locked) - retry
+            finished = {i: ending for i, ending in endings.items() if ending is not BatchEnding.RUNNING}
             for is_lost in (False, True):
-                ended = [i for i, ending in over.items() if (ending is Ending.LOST) is is_lost]
-                closed = [i for i in ended if i not in again | late]
+                ended = [i for i, ending in finished.items() if (ending is BatchEnding.LOST) is is_lost]
+                closed = [i for i in ended if i not in retry | late]
                 if closed:
-                    late |= await finalization.close(conn, closed, is_lost=is_lost)
-            await rate_limits.call_waiting(conn, list(endings))
+                    late |= await finalization.close_dispatches(conn, closed, is_lost=is_lost)
+            await rate_limits.nudge_waiting_runs(conn, list(endings))
             if decisions:
-                await concurrency.call_first_after(conn, list(endings))
-            else:  # they were cancelled, and what they held under limits is free
-                await concurrency.call_first(conn)
+                await concurrency.nudge_waiters_if_closed(conn, list(endings))
+            else:  # The jobs were cancelled, which freed their capacity under job limits.
+                await concurrency.nudge_first_waiters(conn)
             keys = await finalization.discard_results(
                 conn, [body.result_id for body in bodies], list(endings)
             )
         await _discard(self._storage, keys)
-        await _discard(self._screenshots, unwanted(screenshots, decisions))
-        return SettleResult(
-            again=[EndedBatch(str(i), endings[i]) for i in sorted(again | late)],
-            delay_s=_delay_s(merge.failed),
+        # Screenshots of undecided jobs stay, because a concurrent retry may have merged them.
+        out_of_scope = [
+            d.attempt.job_id for d in decisions if d.summary.get("outside", 0) == d.summary.get("records")
+        ]
+        await _discard(
+            self._screenshots, [screenshots[job_id] for job_id in out_of_scope if job_id in screenshots]
+        )
+        return FinalizeResult(
+            retry=[EndedBatch(str(i), endings[i]) for i in sorted(retry | late)],
+            delay_s=max((RETRY_MERGE_S * 2**a.merge_failures for a in merge.failed), default=0.0),
             jobs=len(decisions),
         )
 
 
+async def _store_screenshots(
+    storage: Storage, attempts: Sequence[OpenAttempt], outputs: Mapping[UUID, AttemptOutput]
+) -> dict[UUID, str]:
+    """Upload screenshots before any row refers to them, and return their keys by job id. Idempotent."""
+    keys: dict[UUID, str] = {}
+    for attempt in attempts:
+        first = next(iter(outputs.get(attempt.job_id, NO_OUTPUT).parsed.records), None)
+        if isinstance(first, ScreenshotRecord):
+            key = names.picture_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
+            await storage.put(key, first.png)
+            keys[attempt.job_id] = key
+    return keys
+
+
 async def _discard(storage: Storage, keys: list[str]) -> None:
-    """Deletes objects that nothing refers to. A second run would not know them: those left are orphans."""
+    """Delete unreferenced objects. A retry would not know the keys, so failures are left to the sweep."""
     try:
         await storage.discard(keys)
     except Unavailable as error:
-        log.warning("objects_left", objects=len(keys), detail=error.detail)
+        log.warning("object_delete_failed", objects=len(keys), detail=error.detail)
 
 
-def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, Ending]:
-    """How each batch ended: one that was running when it came into the group may have ended since."""
-    goes_on_first = sorted(batches, key=lambda batch: batch.ending != Ending.RUNNING)
-    return {UUID(batch.dispatch_id): Ending(batch.ending) for batch in goes_on_first}
+def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
+    """Map dispatch ids to endings. If a batch is listed as both running and ended, the ending wins."""
+    running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
+    return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
-def _staged_late(attempts: Sequence[Attempt], locked: Sequence[Attempt]) -> set[UUID]:
-    """Dispatches with a member that was staged or cancelled between read and lock: they are settled again."""
+def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
+    """Return the dispatches with a job that was staged or cancelled between the read and the lock."""
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}
 
 
-def _delay_s(failed: Sequence[Attempt]) -> float:
-    """Back-off before failed merges are tried again; none when nothing failed."""
-    return max((RETRY_MERGE_S * 2**attempt.merge_failures for attempt in failed), default=0.0)
-
-
-def _outcome_of(attempt: Attempt, endings: Mapping[UUID, Ending]) -> Outcome:
+def _get_unstaged_outcome(attempt: OpenAttempt, endings: Mapping[UUID, BatchEnding]) -> Outcome:
     return finalization.unstaged_outcome(endings[attempt.dispatch_id])
 
 
 class _Merge:
-    """One settle transaction: merges records category by category and decides each attempt."""
+    """One finalization transaction. If a category's merge fails, each job is retried in its own savepoint."""
 
-    def __init__(self, conn: Connection, found: Mapping[UUID, Found], corrupt: Mapping[UUID, str]) -> None:
+    def __init__(
+        self, conn: Connection, outputs: Mapping[UUID, AttemptOutput], corrupt: Mapping[UUID, str]
+    ) -> None:
         self._conn = conn
-        self._found = found
+        self._outputs = outputs
         self._corrupt = corrupt
-        self.failed: list[Attempt] = []
+        self.failed: list[OpenAttempt] = []
 
-    async def decide_all(self, attempts: Sequence[Attempt], endings: Mapping[UUID, Ending]) -> list[Decision]:
-        lost = [a for a in attempts if a.staged is None and _outcome_of(a, endings) is Outcome.LOST]
-        lives = await self._lives_lost(lost, endings)
-        decisions: list[Decision] = []
-        to_merge: dict[Category, list[Attempt]] = defaultdict(list)
+    async def decide_all(
+        self, attempts: Sequence[OpenAttempt], endings: Mapping[UUID, BatchEnding]
+    ) -> list[FinalizedAttempt]:
+        lost = [a for a in attempts if a.staged is None and _get_unstaged_outcome(a, endings) is Outcome.LOST]
+        losses = await self._record_losses(lost, endings)
+        decisions: list[FinalizedAttempt] = []
+        to_merge: dict[Category, list[OpenAttempt]] = defaultdict(list)
         for attempt in attempts:
             if attempt.staged is Outcome.COMPLETED:
                 to_merge[Category(attempt.category)].append(attempt)
@@ -186,85 +205,89 @@ class _Merge:
                 decision = finalization.decide(attempt, attempt.staged, attempt.error or attempt.staged)
                 decisions.append(self._with_partial(decision))
             else:
-                outcome = _outcome_of(attempt, endings)
-                lost_in = lives.get(attempt.job_id, 0)
-                decisions.append(finalization.decide(attempt, outcome, lives_lost=lost_in))
+                outcome = _get_unstaged_outcome(attempt, endings)
+                loss_count = losses.get(attempt.job_id, 0)
+                decisions.append(finalization.decide(attempt, outcome, lost_incarnations=loss_count))
         await lock_subjects(self._conn, to_merge)
         for category, members in sorted(to_merge.items()):
             decisions += await self._merge_category(category, members)
         return decisions
 
-    async def _lives_lost(
-        self, lost: Sequence[Attempt], endings: Mapping[UUID, Ending]
+    async def _record_losses(
+        self, lost: Sequence[OpenAttempt], endings: Mapping[UUID, BatchEnding]
     ) -> Mapping[UUID, int]:
-        gone = [attempt.worker_id for attempt in lost if endings[attempt.dispatch_id] is Ending.LOST]
-        await presence.note_losses(self._conn, gone)
-        return await presence.lives_lost(
+        gone = [attempt.worker_id for attempt in lost if endings[attempt.dispatch_id] is BatchEnding.LOST]
+        await presence.record_losses(self._conn, gone)
+        return await presence.count_lost_incarnations(
             self._conn, [attempt.job_id for attempt in lost if attempt.losses + 1 >= MAX_LOSSES]
         )
 
-    def _with_partial(self, decision: Decision) -> Decision:
-        return replace(decision, partial=self._of(decision.attempt).partial)
+    def _with_partial(self, decision: FinalizedAttempt) -> FinalizedAttempt:
+        return replace(decision, partial=self._get_output(decision.attempt).partial)
 
-    async def _merge_category(self, category: Category, attempts: Sequence[Attempt]) -> list[Decision]:
+    async def _merge_category(
+        self, category: Category, attempts: Sequence[OpenAttempt]
+    ) -> list[FinalizedAttempt]:
         good = [attempt for attempt in attempts if attempt.result_id not in self._corrupt]
         bad = {a.job_id: self._corrupt[a.result_id] for a in attempts if a.result_id and a not in good}
-        decisions: list[Decision] = []
+        decisions: list[FinalizedAttempt] = []
         try:
             decisions += await self._merge_together(category, good)
         except _UNMERGEABLE as error:
-            reason = str(error).partition("\n")[0]  # what follows is the row: records belong in no log
-            log.warning("merge_failed_together", category=category, jobs=len(good), error=reason[:200])
+            reason = str(error).partition("\n")[0]  # Later lines quote the row, which must not be logged.
+            log.warning("bulk_merge_failed", category=category, jobs=len(good), error=reason[:200])
             for attempt in good:
                 try:
                     decisions += await self._merge_together(category, [attempt])
-                except _UNMERGEABLE as alone:
-                    bad[attempt.job_id] = f"merge failed: {type(alone).__name__}"
+                except _UNMERGEABLE as job_error:
+                    bad[attempt.job_id] = f"The result could not be merged: {type(job_error).__name__}."
         failed = [attempt for attempt in attempts if attempt.job_id in bad]
         return decisions + await self._count_failures(failed, bad)
 
-    async def _merge_together(self, category: Category, attempts: Sequence[Attempt]) -> list[Decision]:
-        parsed = {attempt.job_id: self._of(attempt).parsed for attempt in attempts}
+    async def _merge_together(
+        self, category: Category, attempts: Sequence[OpenAttempt]
+    ) -> list[FinalizedAttempt]:
+        parsed = {attempt.job_id: self._get_output(attempt).parsed for attempt in attempts}
         if not attempts or category is Category.BENCH:
-            return [_completed(a, parsed[a.job_id], None) for a in attempts]
-        decisions: list[Decision] = []
+            return [_decide_completed(a, parsed[a.job_id], None) for a in attempts]
+        decisions: list[FinalizedAttempt] = []
         async with self._conn.transaction():
-            for finder, members in _by_finder(attempts).items():
-                jobs = [_merge_job(attempt, parsed[attempt.job_id]) for attempt in members]
+            for finder, members in _group_by_source(attempts).items():
+                jobs = [_to_merge_job(attempt, parsed[attempt.job_id]) for attempt in members]
                 announce = partial(self._announce, finder)
                 summaries = await merge.merge(self._conn, category, jobs, announce)
-                decisions += [_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
+                decisions += [_decide_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
         return decisions
 
     async def _announce(self, finder: DiscoverySource, envelopes: Sequence[Envelope]) -> None:
         await trigger_queue.queue_discovery_triggers(self._conn, finder, envelopes)
         await outbox.insert(self._conn, envelopes)
 
-    def _of(self, attempt: Attempt) -> Found:
-        return self._found.get(attempt.job_id, NOTHING)
+    def _get_output(self, attempt: OpenAttempt) -> AttemptOutput:
+        return self._outputs.get(attempt.job_id, NO_OUTPUT)
 
     async def _count_failures(
-        self, attempts: Sequence[Attempt], reasons: Mapping[UUID, str]
-    ) -> list[Decision]:
+        self, attempts: Sequence[OpenAttempt], reasons: Mapping[UUID, str]
+    ) -> list[FinalizedAttempt]:
         final = [a for a in attempts if a.merge_failures + 1 >= finalization.MAX_MERGE_FAILURES]
-        again = [a for a in attempts if a not in final]
+        retry = [a for a in attempts if a not in final]
         if attempts:
             await finalization.count_merge_failure(self._conn, attempts)
-        self.failed += again
+        self.failed += retry
         return [
             self._with_partial(finalization.decide(a, Outcome.MERGE_FAILED, reasons[a.job_id])) for a in final
         ]
 
 
-def _by_finder(attempts: Sequence[Attempt]) -> Mapping[DiscoverySource, list[Attempt]]:
-    """Attempts by run and tool: nearly always one, since a run's workflow settles its own batches."""
-    groups: dict[DiscoverySource, list[Attempt]] = defaultdict(list)
+def _group_by_source(attempts: Sequence[OpenAttempt]) -> Mapping[DiscoverySource, list[OpenAttempt]]:
+    """Group attempts by run and tool. There is usually one group, as each workflow finalizes its own."""
+    groups: dict[DiscoverySource, list[OpenAttempt]] = defaultdict(list)
     for attempt in attempts:
         groups[DiscoverySource(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
     return groups
 
 
-def _merge_job(attempt: Attempt, parsed: ParsedRecords) -> MergeJob:
+def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
     return MergeJob(
         job_id=attempt.job_id,
         attempt=attempt.attempt,
@@ -282,7 +305,9 @@ def _merge_job(attempt: Attempt, parsed: ParsedRecords) -> MergeJob:
     )
 
 
-def _completed(attempt: Attempt, parsed: ParsedRecords, counts: MergeSummary | None) -> Decision:
+def _decide_completed(
+    attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary | None
+) -> FinalizedAttempt:
     decision = finalization.decide(attempt, Outcome.COMPLETED)
     summary: dict[str, object] = {"records": len(parsed.records)}
     if attempt.error:
@@ -292,4 +317,4 @@ def _completed(attempt: Attempt, parsed: ParsedRecords, counts: MergeSummary | N
         summary |= {"quarantined": parsed.quarantined, "sample": sample}
     if counts is not None:
         summary |= {"new": counts.new, "updated": counts.updated, "outside": counts.outside}
-    return Decision(attempt, decision.outcome, decision.verdict, summary=summary)
+    return FinalizedAttempt(attempt, decision.outcome, decision.transition, summary=summary)

@@ -1,4 +1,4 @@
-"""The activity of a schedule's fire: one short transaction that decides it."""
+"""The activity that processes a schedule firing."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -6,14 +6,14 @@ from uuid import UUID
 
 from temporalio import activity
 
-from activities.failures import translated
+from activities.failures import translate_errors
 from runlane.db.connection import Pool
 from runlane.registry.automation import firings
 
 
 @dataclass
-class FireRequest:
-    """A schedule at one nominal time, and the workflow that asks."""
+class DecideFiringInput:
+    """A schedule's firing at one nominal time, and the workflow that handles it."""
 
     schedule_id: str
     due_at: datetime
@@ -21,25 +21,25 @@ class FireRequest:
 
 
 @dataclass
-class FireAnswer:
-    """What became of it. `outcome` empty: the schedule is gone."""
+class DecideFiringResult:
+    """The result of a firing. `outcome` is empty if the schedule has been deleted."""
 
     outcome: str = ""
     run_id: str = ""
     reason: str = ""
 
 
-class FireActivities:
-    """Activities of fires; the core worker has them."""
+class ScheduleActivities:
+    """Schedule activities of the core worker."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
 
     @activity.defn
-    async def decide_fire(self, request: FireRequest) -> FireAnswer:
-        """Decides a fire. Harmless to repeat: the ledger has one row for it, and that one is answered."""
-        asked = firings.DueFiring(UUID(request.schedule_id), request.due_at, request.workflow_id)
-        async with translated(), self._pool.acquire() as conn, conn.transaction():
-            fired = await firings.process_firing(conn, asked)
-        run_id = str(fired.run_id) if fired.run_id is not None else ""
-        return FireAnswer(str(fired.outcome or ""), run_id, fired.reason or "")
+    async def decide_firing(self, request: DecideFiringInput) -> DecideFiringResult:
+        """Decide whether a firing starts a run. Idempotent: a retry returns the recorded outcome."""
+        firing = firings.DueFiring(UUID(request.schedule_id), request.due_at, request.workflow_id)
+        async with translate_errors(), self._pool.acquire() as conn, conn.transaction():
+            result = await firings.process_firing(conn, firing)
+        run_id = str(result.run_id) if result.run_id is not None else ""
+        return DecideFiringResult(str(result.outcome or ""), run_id, result.reason or "")

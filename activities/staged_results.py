@@ -1,10 +1,8 @@
-"""Reads what hosts staged. Hosts are not trusted: a body says something about the attempts that refer to it
-and about no other, and neither its form nor its size can stop the merge.
+"""Parsing of staged result bodies.
 
-Records of a large result: read from its body portion by portion, whenever they are asked for.
-
-Three hundred thousand records as objects take ten times the memory of their text. A merge goes through them
-in portions, so only these become objects; reading them twice, to count and to merge, costs a few seconds.
+Scan hosts are untrusted: a body affects only the attempts that refer to it, and neither its format nor its
+size can stop the merge. Parsed records take ten times the memory of their text, so large results are parsed
+in chunks, once to count and once to merge. For 300,000 records the second pass costs a few seconds.
 """
 
 import asyncio
@@ -16,131 +14,119 @@ from uuid import UUID
 
 import orjson
 
-from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, Attempt, StagedBody
+from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
 from runlane.tools import MAX_SAMPLE_REASONS, Category, ParsedRecords, Record, parse_records
 from runlane.tools.staged import chunk_spans, line_spans
 
-
-@dataclass(frozen=True, slots=True)
-class LargeList:
-    """A JSON list as text. Reading it raises ValueError where it is no JSON."""
-
-    body: bytes
-    cuts: tuple[tuple[int, int], ...]
-
-    @classmethod
-    def of(cls, body: bytes, start: int, end: int) -> Self:
-        """The list without its brackets between two places of a body, which is not copied.
-
-        Raises:
-            ValueError: two of its objects have no comma between them.
-        """
-        return cls(body, tuple(chunk_spans(body, start, end)))
-
-    def portions(self) -> Iterator[list[object]]:
-        """Its values, so many at a time."""
-        for start, end in self.cuts:
-            values: list[object] = orjson.loads(b"[" + self.body[start:end] + b"]")
-            yield values
-
-
-@dataclass(frozen=True, slots=True)
-class LargeRecords(Collection[Record]):
-    """What can be read of a large list as records of a category."""
-
-    category: Category
-    values: LargeList
-    count: int
-
-    def __iter__(self) -> Iterator[Record]:
-        for portion in self.values.portions():
-            yield from parse_records(self.category, portion).records
-
-    def __len__(self) -> int:
-        return self.count
-
-    def __contains__(self, record: object) -> bool:
-        return any(each == record for each in self)
-
-
-def parse_large(category: Category, values: LargeList) -> ParsedRecords:
-    """Reads the records of a large result once, to count them; a malformed one is counted and left out.
-
-    Raises:
-        ValueError: the list is no JSON.
-    """
-    count = quarantined = 0
-    sample: tuple[str, ...] = ()
-    for portion in values.portions():
-        parsed = parse_records(category, portion)
-        count += len(parsed.records)
-        quarantined += parsed.quarantined
-        sample = (*sample, *parsed.sample)[:MAX_SAMPLE_REASONS]
-    return ParsedRecords(LargeRecords(category, values, count), quarantined, sample)
-
-
 LARGE_BODY_BYTES: Final = 256 * 1024
-"""A staged body above this is read in a thread, so that heartbeats go on."""
+"""Larger bodies are parsed in a thread, so that heartbeats continue."""
 
 LARGE_LINE_BYTES: Final = 256 * 1024
-"""Records of a longer line are not kept: they are read from the body again, portion by portion."""
+"""The records of longer lines are parsed lazily instead of being kept in memory."""
 
-SETTLE_BYTES: Final = 64 * 1024 * 1024
-"""Bodies of one settle; the rest is left to the next. A single body may be larger."""
+MAX_FINALIZE_BYTES: Final = 64 * 1024 * 1024
+"""Total body size per finalization. Only a single body may exceed it."""
 
 MAX_VALUES: Final = 8_000_000
-"""Values in one body, as far as its commas tell: small ones take thirty times their size in memory."""
+"""JSON values per body, estimated from its commas. Small values take 30 times their size in memory."""
 
 _PARTIAL_RECORDS: Final = 100
-
 _HEAD: Final = re.compile(rb'\{"job":"([0-9a-f-]{36})","attempt":(\d{1,9}),"records":\[')
 _TAIL: Final = re.compile(rb"\]\}\s*\Z")
 _TAIL_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """What an attempt found: its records if it completed, and the first of them as text for an error log."""
+class LargeList:
+    """A JSON list held as byte ranges of a body. Reading malformed JSON raises `ValueError`."""
+
+    body: bytes
+    ranges: tuple[tuple[int, int], ...]
+
+    @classmethod
+    def from_range(cls, body: bytes, start: int, end: int) -> Self:
+        """Index the list items in `body[start:end]` (without brackets), without copying them."""
+        return cls(body, tuple(chunk_spans(body, start, end)))
+
+    def chunks(self) -> Iterator[list[object]]:
+        for start, end in self.ranges:
+            values: list[object] = orjson.loads(b"[" + self.body[start:end] + b"]")
+            yield values
+
+
+@dataclass(frozen=True, slots=True)
+class LargeRecords(Collection[Record]):
+    """The valid records of a large list, parsed again on each iteration."""
+
+    category: Category
+    values: LargeList
+    count: int
+
+    def __iter__(self) -> Iterator[Record]:
+        for chunk in self.values.chunks():
+            yield from parse_records(self.category, chunk).records
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __contains__(self, record: object) -> bool:
+        return any(candidate == record for candidate in self)
+
+
+def parse_large(category: Category, values: LargeList) -> ParsedRecords:
+    """Count a large list's valid and malformed records. Raise `ValueError` if it is not JSON."""
+    count = quarantined = 0
+    sample: tuple[str, ...] = ()
+    for chunk in values.chunks():
+        parsed = parse_records(category, chunk)
+        count += len(parsed.records)
+        quarantined += parsed.quarantined
+        sample = (*sample, *parsed.sample)[:MAX_SAMPLE_REASONS]
+    return ParsedRecords(LargeRecords(category, values, count), quarantined, sample)
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptOutput:
+    """An attempt's records (only if it completed), and an excerpt of its output for the error log."""
 
     parsed: ParsedRecords
     partial: str | None
 
 
-NOTHING: Final = Found(ParsedRecords((), 0, ()), None)
-"""Of an attempt without records."""
+NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), 0, ()), None)
 
 
-def fitting(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """The bodies from the front that one settle may hold; at least one."""
+def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
+    """Return the leading bodies that fit into `MAX_FINALIZE_BYTES`, always including the first."""
     size = 0
     fits: list[StagedBody] = []
     for staged in bodies:
         size += staged.size_bytes
-        if fits and size > SETTLE_BYTES:
+        if fits and size > MAX_FINALIZE_BYTES:
             break
         fits.append(staged)
     return fits
 
 
 async def read_bodies(
-    storage: Storage, bodies: Sequence[StagedBody], attempts: Sequence[Attempt]
-) -> tuple[dict[UUID, Found], dict[UUID, str]]:
-    """Reads bodies; answers what was found by job, and why a result cannot be read by its id."""
-    found: dict[UUID, Found] = {}
+    storage: Storage, bodies: Sequence[StagedBody], attempts: Sequence[OpenAttempt]
+) -> tuple[dict[UUID, AttemptOutput], dict[UUID, str]]:
+    """Parse bodies. Return the output by job id, and an error message for each unreadable result id."""
+    outputs: dict[UUID, AttemptOutput] = {}
     corrupt: dict[UUID, str] = {}
     for staged in bodies:
         own = [attempt for attempt in attempts if attempt.result_id == staged.result_id]
         try:
             body = await _load(storage, staged)
             if len(body) > LARGE_BODY_BYTES:
-                found |= await asyncio.to_thread(_read, body, own)
+                outputs |= await asyncio.to_thread(_parse_body, body, own)
             else:
-                found |= _read(body, own)
+                outputs |= _parse_body(body, own)
         except (CorruptObject, ValueError) as error:
-            corrupt[staged.result_id] = f"staged result cannot be read: {error}"
-    return found, corrupt
+            corrupt[staged.result_id] = f"The staged result cannot be read: {error}"
+    return outputs, corrupt
 
 
 async def _load(storage: Storage, staged: StagedBody) -> bytes:
@@ -149,48 +135,50 @@ async def _load(storage: Storage, staged: StagedBody) -> bytes:
     return await storage.load(staged.object_key, size_bytes=staged.size_bytes, sha256=staged.sha256)
 
 
-def _read(body: bytes, attempts: Sequence[Attempt]) -> Mapping[UUID, Found]:
+def _parse_body(body: bytes, attempts: Sequence[OpenAttempt]) -> Mapping[UUID, AttemptOutput]:
     if body.count(b",") > MAX_VALUES:
-        raise ValueError(f"more than {MAX_VALUES} values")
-    found = dict(_line(body, start, end) for start, end in line_spans(body) if not body[start:end].isspace())
-    return {each.job_id: _found(each, found.get(each.body_of, [])) for each in attempts}
+        raise ValueError(f"It has more than {MAX_VALUES} values.")
+    outputs = dict(
+        _parse_line(body, start, end) for start, end in line_spans(body) if not body[start:end].isspace()
+    )
+    return {attempt.job_id: _build_output(attempt, outputs.get(attempt.body_key, [])) for attempt in attempts}
 
 
-def _line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], list[object] | LargeList]:
+def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], list[object] | LargeList]:
     if end - start > LARGE_LINE_BYTES:
-        return _large_line(body, start, end)
+        return _index_large_line(body, start, end)
     match orjson.loads(body[start:end]):
         case {"job": str(job), "attempt": int(attempt), "records": list(records)}:
             return (UUID(job), attempt), records
         case _:
-            raise ValueError("a line has a job, an attempt and a list of records")
+            raise ValueError("Each line must have `job`, `attempt` and a list of `records`.")
 
 
-def _large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
-    """In the form in which scan workers write it: a long line is never read as a whole."""
+def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
+    """Index a long line without parsing it, which requires the exact format that scan workers write."""
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
-        raise ValueError("a long line has a job, an attempt and a list of records, in this order")
-    return (UUID(head[1].decode()), int(head[2])), LargeList.of(body, head.end(), tail.start())
+        raise ValueError("A long line must have `job`, `attempt` and a list of `records`, in that order.")
+    return (UUID(head[1].decode()), int(head[2])), LargeList.from_range(body, head.end(), tail.start())
 
 
-def _found(attempt: Attempt, raws: list[object] | LargeList) -> Found:
-    first = raws if isinstance(raws, list) else next(raws.portions(), [])
+def _build_output(attempt: OpenAttempt, values: list[object] | LargeList) -> AttemptOutput:
+    first = values if isinstance(values, list) else next(values.chunks(), [])
     if not first:
-        return NOTHING
-    return Found(_parsed(attempt, raws), _partial(first))
+        return NO_OUTPUT
+    return AttemptOutput(_parse_values(attempt, values), _build_excerpt(first))
 
 
-def _parsed(attempt: Attempt, raws: list[object] | LargeList) -> ParsedRecords:
+def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> ParsedRecords:
     category = Category(attempt.category)
     if attempt.staged is not Outcome.COMPLETED:
-        return NOTHING.parsed
-    return parse_records(category, raws) if isinstance(raws, list) else parse_large(category, raws)
+        return NO_OUTPUT.parsed
+    return parse_records(category, values) if isinstance(values, list) else parse_large(category, values)
 
 
-def _partial(raws: list[object]) -> str:
-    """Room for what will be masked; where it is cut, no half of a text is left that may be a token."""
-    text = orjson.dumps(raws[:_PARTIAL_RECORDS])
+def _build_excerpt(values: list[object]) -> str:
+    """Build an excerpt with a margin for redaction, cut at a quote so that no partial token remains."""
+    text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:
         return text.decode()
     return text[: 4 * MAX_PARTIAL_CHARS].rpartition(b'"')[0].decode(errors="ignore")

@@ -17,9 +17,9 @@ from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from activities.failures import translated
-from activities.heartbeats import beating
-from activities.results import EndedBatch, ResultActivities, SettleInput
+from activities.failures import translate_errors
+from activities.heartbeats import send_heartbeats
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.bus.audit_log import ARCHIVE_EVENTS, archive_of
 from runlane.core import names
 from runlane.core.errors import RunlaneError, Unavailable
@@ -30,7 +30,7 @@ from runlane.maintenance import recovery, retention, workers
 from runlane.maintenance.model import Bounds, Part, Report
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
-from runlane.registry.jobs.finalization import Ending
+from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage, older, workspace_of_key
 from runlane.work import retention as work_retention
 
@@ -141,7 +141,7 @@ class SweepActivities:
         Idempotent: every change asks its condition again, so a second run after a lost reply finds what is
         left. Two at once are harmless too: the rows decide who changes what.
         """
-        async with beating(), translated():
+        async with send_heartbeats(), translate_errors():
             return await self._parts[Part(turn.part)](turn.cursor)
 
     async def _pages(self, find: Find, audit: Act[DoneT], cursor: str) -> SweepAnswer:
@@ -201,7 +201,7 @@ class SweepActivities:
     async def _settle_early(self, _cursor: str) -> SweepAnswer:
         """Has workflows settle what their slow batches have staged; the settle itself is theirs."""
         async with self._pool.acquire() as conn, conn.transaction():
-            asked = await finalization.nudge_slow(conn, PAGE)
+            asked = await finalization.nudge_slow_batches(conn, PAGE)
         return _answer(Report(asked, asked))
 
     async def _start_lost(self, cursor: str) -> SweepAnswer:
@@ -249,10 +249,10 @@ class SweepActivities:
         """What a workflow would have asked for, had one waited; then the runs are asked to advance."""
         async with self._pool.acquire() as conn:
             of_runs = await recovery.runs_of(conn, dispatch_ids)
-        batches = [EndedBatch(str(dispatch_id), Ending.RELEASED) for dispatch_id in dispatch_ids]
-        settled = await self._settling.settle_batches(SettleInput(batches))
+        batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]
+        settled = await self._settling.finalize_batches(FinalizeInput(batches))
         await self._in_transaction(of_runs, recovery.nudge)
-        left = len(settled.again)
+        left = len(settled.retry)
         return Report(len(batches), len(batches) - left, left)
 
     async def _advance_stalled(self, _cursor: str) -> SweepAnswer:
@@ -276,7 +276,7 @@ class SweepActivities:
         async with self._pool.acquire() as conn, conn.transaction():
             bound = await retention.days_ago(conn, self._keep.results_days)
             of = {key: owner for key in older(objects, bound) if (owner := workspace_of_key(key))}
-            orphans = await staging.unreferred(conn, list(of))
+            orphans = await staging.find_unreferenced_keys(conn, list(of))
             await retention.announce(conn, {key: of[key] for key in orphans})
         await self._storage.discard(orphans)
         report = Report(len(objects), len(orphans))
@@ -285,8 +285,8 @@ class SweepActivities:
     async def _remove_uploads(self, cursor: str) -> SweepAnswer:
         """Rows first, their objects after each commit: a crash in between leaves orphans of the bucket."""
         async with self._pool.acquire() as conn:
-            found = await staging.find_expired(conn, _after(cursor), PAGE)
-        keys, failed = await self._each(found, staging.forget)
+            found = await staging.find_expired_uploads(conn, _after(cursor), PAGE)
+        keys, failed = await self._each(found, staging.delete_expired_uploads)
         await self._storage.discard(keys)
         return _page(found, Report(len(found), len(found) - failed, failed))
 
@@ -295,7 +295,7 @@ class SweepActivities:
         objects = await self._screenshots.page(cursor, PAGE)
         async with self._pool.acquire() as conn:
             bound = await retention.days_ago(conn, self._keep.results_days)
-            orphans = await staging.unreferred(conn, older(objects, bound))
+            orphans = await staging.find_unreferenced_keys(conn, older(objects, bound))
         await self._screenshots.discard(orphans)
         return _answer(Report(len(objects), len(orphans)), objects[-1].key if len(objects) == PAGE else "")
 

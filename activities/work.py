@@ -7,8 +7,8 @@ from typing import Final
 
 from temporalio import activity
 
-from activities.failures import translated
-from activities.heartbeats import beating
+from activities.failures import translate_errors
+from activities.heartbeats import send_heartbeats
 from runlane.core.backoff import pause
 from runlane.work.runner.executor import Host
 
@@ -61,7 +61,7 @@ class WorkActivities:
         Idempotent: a second run claims what the first one has not. Its end ends no handler. A pump takes the
         place of the one before it, for which no workflow may wait any more.
         """
-        async with beating(), translated():
+        async with send_heartbeats(), translate_errors():
             pump = self._pumps[turn.lane] = object()
             self._host.bell.ring()
             try:

@@ -16,7 +16,7 @@ from runlane.core.errors import Unauthenticated
 from runlane.db.connection import Connection
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
-from runlane.registry.fleet.service import Presented, Worker
+from runlane.registry.fleet.service import TokenGeneration, Worker
 from runlane.workspaces import api_keys
 from runlane.workspaces.api_keys import Principal
 
@@ -96,7 +96,7 @@ async def _authenticate(path: str, presented: str, resources: Resources) -> Call
     is_of_worker = path.startswith(WORKER_ROOT)
     if not presented:
         raise _no_token() if is_of_worker else _no_key()
-    is_enrolment = path == _JOIN and not presented.startswith(fleet_service.TOKEN_START)
+    is_enrolment = path == _JOIN and not presented.startswith(fleet_service.TOKEN_PREFIX)
     async with resources.system_pool.acquire() as conn:
         if is_of_worker and not is_enrolment:
             return await _worker(conn, presented, path, resources.pepper)
@@ -106,8 +106,8 @@ async def _authenticate(path: str, presented: str, resources: Resources) -> Call
 async def _worker(conn: Connection, presented: str, path: str, pepper: bytes) -> Worker:
     worker = await fleet_service.authenticate(conn, presented, pepper)
     if path == _JOIN:
-        credentials.require_newest(worker)
-    if worker.presented is Presented.NEXT:
+        credentials.reject_replaced_token(worker)
+    if worker.token_generation is TokenGeneration.NEXT:
         async with conn.transaction():
             await credentials.replace_token(conn, worker, presented, pepper)
     return worker

@@ -20,7 +20,7 @@ from runlane.embedded.supervisor import Stack
 from runlane.maintenance import recovery, workers
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import finalization
-from runlane.registry.jobs.claims import ClaimRequest, claim
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 
 MOST: Final = 1.2
 """Buffers with finished rows in multiples of those without."""
@@ -224,13 +224,13 @@ async def buffers(pool: Pool, scene: Scene) -> Mapping[str, int]:
 def _calls(scene: Scene) -> Mapping[str, Call]:
     request = ClaimRequest(scene.dispatch_id, str(uuid4()), scene.worker_id, scene.incarnation, BATCH)
     return {
-        CLAIM: lambda conn: claim(conn, request),
+        CLAIM: lambda conn: claim_jobs(conn, request),
         "sweep silent_workers": lambda conn: workers.find_silent(conn, _START, _PAGE),
         "sweep missing_polls": lambda conn: workers.find_idle(conn, _START, _PAGE, 60),
         "sweep late_nudges": lambda conn: recovery.repeat_nudges(conn, _PAGE),
         "sweep lost_workflows": lambda conn: recovery.find_open_runs(conn, _START, _PAGE),
         "sweep orphaned_jobs": _orphans,
-        "sweep slow_batches": lambda conn: finalization.nudge_slow(conn, _PAGE),
+        "sweep slow_batches": lambda conn: finalization.nudge_slow_batches(conn, _PAGE),
         "sweep failed_merges": lambda conn: recovery.find_failed_merges(conn, _START, _PAGE),
         "sweep stalled_runs": recovery.find_stalled,
     }

@@ -28,7 +28,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.maintenance.invariants import check
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimRequest, claim
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.confinement import marked_processes
 
@@ -273,7 +273,7 @@ class _Watch:
         claimed: list[int] = []
 
         async def call(conn: Connection) -> None:
-            claimed.append(len((await claim(conn, request)).jobs))
+            claimed.append(len((await claim_jobs(conn, request)).jobs))
 
         touched = await growth.touched_by(self._pool, call)
         # a worker of the run may have been first: what is not there costs little

@@ -21,9 +21,9 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.seed import ensure_primary_assets
-from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim
-from runlane.registry.jobs.dispatch import NextBatches, next_batches
-from runlane.registry.jobs.staging import Delivery, ObjectRef, StagedMember, stage
+from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim_jobs
+from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
+from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
@@ -164,25 +164,27 @@ class _Host:
         definition = parse_definition({"name": "merging", "jobs": {"only": {"run": kind.tool}}})
         started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "merging"))
         await adopt_run(conn, started.run_id, _OWNER)
-        call = NextBatches(
+        call = DispatchRequest(
             run_id=started.run_id,
             workspace_id=workspace_id,
             workflow_id=names.run_workflow_id(started.run_id),
             workflow_run_id=_OWNER.workflow_run_id,
             owner=_OWNER.workflow_run_id,
             call_number=int(target_id) % 2**31,
-            rooms={"only": 1},
+            max_batches={"only": 1},
         )
         (dispatch,) = (await next_batches(conn, call)).dispatches
         await conn.execute(_BACK, self.worker_id)
         request = ClaimRequest(dispatch.dispatch_id, "bench", self.worker_id, self.incarnation, 1)
-        (job,) = (await claim(conn, request)).jobs
+        (job,) = (await claim_jobs(conn, request)).jobs
         ref = await self._upload(dispatch.dispatch_id, job, kind, records)
-        member = StagedMember(
+        member = JobOutcome(
             job.job_id, job.attempt, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
         )
-        delivery = Delivery(self.worker_id, self.incarnation, dispatch.dispatch_id, [member], object_ref=ref)
-        await stage(conn, delivery)
+        delivery = ResultSubmission(
+            self.worker_id, self.incarnation, dispatch.dispatch_id, [member], object_ref=ref
+        )
+        await stage_results(conn, delivery)
         return started.run_id, ref.size_bytes
 
     async def _upload(self, dispatch_id: UUID, job: ClaimedJob, kind: _Kind, records: int) -> ObjectRef:

@@ -16,7 +16,7 @@ from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
 from activities.runs import RunActivities
-from activities.schedules import FireActivities
+from activities.schedules import ScheduleActivities
 from activities.sweeps import Buckets, SweepActivities
 from runlane.core import names
 from runlane.core.backoff import Backoff
@@ -87,7 +87,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         client,
         task_queue=names.CORE_QUEUE,
         workflows=WORKFLOWS,
-        activities=[*activities.all(), FireActivities(pool).decide_fire],
+        activities=[*activities.all(), ScheduleActivities(pool).decide_firing],
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
@@ -123,7 +123,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
     worker = Worker(
         client,
         task_queue=names.RESULT_QUEUE,
-        activities=[ResultActivities(pool, Storage(StorageConfig(**settings.bucket))).settle_batches],
+        activities=[ResultActivities(pool, Storage(StorageConfig(**settings.bucket))).finalize_batches],
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=GRACE,
     )

@@ -16,10 +16,11 @@ from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_
 
 with workflow.unsafe.imports_passed_through():
     from activities.failures import DECODE_ERRORS
-    from activities.results import EndedBatch, ResultActivities, SettleInput, SettleResult
-    from activities.runs import BatchView, NextInput, NextResult, RunActivities, WorkView
+    from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
+    from activities.runs import BatchView, NextBatchesInput, NextBatchesResult, RunActivities
     from runlane.core import names
-    from runlane.registry.jobs.finalization import Ending
+    from runlane.registry.jobs.dispatch import StepBacklog
+    from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
@@ -98,23 +99,23 @@ class Dispatcher:
         """Whether no batch runs and none waits to be settled."""
         return not self._running and not self._ended and not self._finalizing
 
-    async def dispatch(self, step_ids: Sequence[str]) -> NextResult:
+    async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
         """Takes as many batches of these steps as there is room for, starts them, says what is left."""
         self.changed = False
         self._ended_since_dispatch = 0
         self._calls += 1
         info = workflow.info()
-        request = NextInput(
+        request = NextBatchesInput(
             run_id=self._run.run_id,
             workspace_id=self._run.workspace_id,
             workflow_id=info.workflow_id,
             workflow_run_id=info.run_id,
             owner=self._run.owner,
             call_number=self._calls,
-            rooms=self._capacity_by_step(step_ids),
-            least_batch=self._limits.min_batch_size,
+            max_batches=self._capacity_by_step(step_ids),
+            min_batch_size=self._limits.min_batch_size,
         )
-        result: NextResult = await workflow.execute_local_activity_method(
+        result: NextBatchesResult = await workflow.execute_local_activity_method(
             RunActivities.next_batches,
             request,
             summary=f"Select jobs for {', '.join(step_ids)}",
@@ -166,7 +167,7 @@ class Dispatcher:
         if self._backlogged_steps and (self._ended_since_dispatch >= enough or not self._running):
             self.changed = True
 
-    def abandon(self, dispatch_ids: Sequence[str], ending: Ending) -> None:
+    def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
         """Settles batches without waiting for their activities, which are told to stop."""
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)
@@ -177,7 +178,7 @@ class Dispatcher:
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
         """Has settled what running batches have staged so far; they go on."""
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
-        self._ended += [EndedBatch(dispatch_id, Ending.RUNNING) for dispatch_id in running]
+        self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
         """Drops every batch in hand without settling it: an adoption of the run starts from its rows."""
@@ -194,8 +195,8 @@ class Dispatcher:
             self._finalizing += len(group)
             result = await self._finalize(group)
             self._finalizing -= len(group)
-            if result.again:
-                self._finalizing += len(result.again)
+            if result.retry:
+                self._finalizing += len(result.retry)
                 asyncio.create_task(self._requeue(result))  # noqa: RUF006  # counted in _unsettled
             self.changed = True
 
@@ -207,11 +208,11 @@ class Dispatcher:
             jobs += self._sizes.pop(group[-1].dispatch_id, 1)
         return group
 
-    async def _finalize(self, group: list[EndedBatch]) -> SettleResult:
+    async def _finalize(self, group: list[EndedBatch]) -> FinalizeResult:
         try:
             return await workflow.execute_activity_method(
-                ResultActivities.settle_batches,
-                SettleInput(group),
+                ResultActivities.finalize_batches,
+                FinalizeInput(group),
                 task_queue=names.RESULT_QUEUE,
                 start_to_close_timeout=policies.FINALIZE_START_TO_CLOSE,
                 heartbeat_timeout=policies.FINALIZE_HEARTBEAT,
@@ -222,16 +223,16 @@ class Dispatcher:
             if is_cancelled_exception(error):
                 raise
             workflow.logger.error("settle_failed", exc_info=error)
-            return SettleResult(again=group, delay_s=policies.FINALIZE_REQUEUE_DELAY_S)
+            return FinalizeResult(retry=group, delay_s=policies.FINALIZE_REQUEUE_DELAY_S)
 
-    async def _requeue(self, result: SettleResult) -> None:
+    async def _requeue(self, result: FinalizeResult) -> None:
         if result.delay_s > 0:
             await workflow.sleep(result.delay_s, summary="before the next merge")
-        self._finalizing -= len(result.again)
-        self._ended += result.again
+        self._finalizing -= len(result.retry)
+        self._ended += result.retry
         self.changed = True
 
-    async def wait(self, work: Sequence[WorkView], summary: str) -> None:
+    async def wait(self, work: Sequence[StepBacklog], summary: str) -> None:
         """Waits until something changed or the next back-off of these steps is over."""
         delays = [item.next_due_s for item in work if item.next_due_s is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
@@ -265,28 +266,28 @@ def _cancel_and_detach(running: RunningBatch) -> None:
     running.handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
 
-def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> Ending:
+def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
     """How an ended activity ended. Rows decide what it means; this only colours what is missing there."""
     if handle.cancelled():
-        return Ending.CANCELLED
+        return BatchEnding.CANCELLED
     error = handle.exception()
     if error is None:
         return _parse_ending(handle.result())
     if is_cancelled_exception(error):
-        return Ending.CANCELLED
+        return BatchEnding.CANCELLED
     cause = error.cause if isinstance(error, ActivityError) else None
     if isinstance(cause, ApplicationError) and cause.type in _DRAINED:
-        return Ending.RELEASED
-    return Ending.LOST
+        return BatchEnding.RELEASED
+    return BatchEnding.LOST
 
 
-def _parse_ending(response: object) -> Ending:
+def _parse_ending(response: object) -> BatchEnding:
     """What a batch says of its own end. A host says it, so it may be anything: then the batch has ended."""
     if not isinstance(response, RawValue):
-        return Ending.ENDED
+        return BatchEnding.ENDED
     try:
         result = workflow.payload_converter().from_payload(response.payload, BatchResult)
-        reported = Ending(result.outcome)
+        reported = BatchEnding(result.outcome)
     except DECODE_ERRORS:
-        return Ending.ENDED
-    return Ending.ENDED if reported is Ending.RUNNING else reported
+        return BatchEnding.ENDED
+    return BatchEnding.ENDED if reported is BatchEnding.RUNNING else reported

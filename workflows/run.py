@@ -16,18 +16,18 @@ with workflow.unsafe.imports_passed_through():
     from activities.runs import (
         AdmittedChunk,
         AdoptInput,
-        CloseInput,
-        NextResult,
+        CloseRunInput,
+        NextBatchesResult,
         OpenShardsInput,
         RunActivities,
         RunRef,
         RunView,
         ShardRef,
-        SkipInput,
+        SkipStepsInput,
         StepRef,
     )
     from runlane.core import names
-    from runlane.registry.jobs.finalization import Ending
+    from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.states import RUNS, RunStatus, RunVerb, StepStatus
     from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
     from workflows.shard import ShardInput, StepShard
@@ -124,7 +124,7 @@ class RunWorkflow:
             RunActivities.load_run, adopt, summary="Load run state", **policies.TRANSACTION
         )
         self._apply_state(view)
-        self._dispatcher.abandon(view.orphans, Ending.RELEASED)
+        self._dispatcher.abandon(view.orphans, BatchEnding.RELEASED)
         tools = sorted({step.tool_id for step in view.steps})
         workflow.upsert_search_attributes([TOOLS.value_set(tools), RUN_STATUS.value_set(view.status)])
 
@@ -134,7 +134,7 @@ class RunWorkflow:
             RunActivities.resync_run, self._ref(), summary="Reload run state", **policies.TRANSACTION
         )
         self._apply_state(view)
-        self._dispatcher.abandon(view.orphans, Ending.LOST)
+        self._dispatcher.abandon(view.orphans, BatchEnding.LOST)
         self._dispatcher.finalize_partial(view.slow)
 
     def _apply_state(self, view: RunView) -> None:
@@ -189,7 +189,7 @@ class RunWorkflow:
             self._steps[step_id] = replace(step, is_admitted=step.is_admitted or ended.result().is_done)
         self._dispatcher.changed = True
 
-    async def _close_finished(self, work: NextResult) -> bool:
+    async def _close_finished(self, work: NextBatchesResult) -> bool:
         """Closes steps without live jobs and moves the graph on; says whether anything moved."""
         is_live = {item.step_id: item.is_live for item in work.steps}
         finished = [s for s in self._running() if self._steps[s].is_admitted and not is_live.get(s, True)]
@@ -226,7 +226,7 @@ class RunWorkflow:
     async def _skip(self, step_ids: list[str]) -> None:
         await workflow.execute_local_activity_method(
             RunActivities.skip_steps,
-            SkipInput(self._request.run_id, step_ids),
+            SkipStepsInput(self._request.run_id, step_ids),
             summary=f"Skip steps: {', '.join(step_ids)}",
             **policies.TRANSACTION,
         )
@@ -236,14 +236,14 @@ class RunWorkflow:
     async def _close(self, verb: RunVerb) -> None:
         self._status = await workflow.execute_local_activity_method(
             RunActivities.close_run,
-            CloseInput(self._request.run_id, verb),
+            CloseRunInput(self._request.run_id, verb),
             summary="Finish run",
             **policies.TRANSACTION,
         )
         # not while jobs of a cancelled step are left: whoever cancels them will nudge
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
-    async def _open_shards(self, work: NextResult) -> None:
+    async def _open_shards(self, work: NextBatchesResult) -> None:
         """Hands the rest of large steps to shards once this workflow's own budget is used up.
 
         Not before all of it is admitted: shards end when nothing is due, and would come and go.

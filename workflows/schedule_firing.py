@@ -13,7 +13,7 @@ from temporalio import workflow
 from temporalio.common import SearchAttributeKey
 
 with workflow.unsafe.imports_passed_through():
-    from activities.schedules import FireActivities, FireAnswer, FireRequest
+    from activities.schedules import DecideFiringInput, DecideFiringResult, ScheduleActivities
     from runlane.core import names
     from runlane.registry.automation.schedule_spec import FiringOutcome
 
@@ -45,14 +45,14 @@ class ScheduleFiringWorkflow:
         self._nudged = True
 
     @workflow.run
-    async def run(self, request: FiringInput) -> FireAnswer:
+    async def run(self, request: FiringInput) -> DecideFiringResult:
         """Answers what became of the fire, once that is final."""
         due_at = request.due_at or _scheduled_time()
-        firing = FireRequest(request.schedule_id, due_at, workflow.info().workflow_id)
+        firing = DecideFiringInput(request.schedule_id, due_at, workflow.info().workflow_id)
         while True:
             self._nudged = False
-            result: FireAnswer = await workflow.execute_local_activity_method(
-                FireActivities.decide_fire, firing, **TRANSACTION
+            result: DecideFiringResult = await workflow.execute_local_activity_method(
+                ScheduleActivities.decide_firing, firing, **TRANSACTION
             )
             workflow.set_current_details(result.outcome)
             if result.outcome != FiringOutcome.BUFFERED:

@@ -12,7 +12,7 @@ from temporalio import workflow
 with workflow.unsafe.imports_passed_through():
     from activities.runs import RunActivities, RunRef
     from runlane.core import names
-    from runlane.registry.jobs.finalization import Ending
+    from runlane.registry.jobs.finalization import BatchEnding
 
 # Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
@@ -84,5 +84,5 @@ class StepShard:
             RunActivities.resync_run, ref, summary="Reload run state", **policies.TRANSACTION
         )
         self._is_closed = view.is_closed
-        self._dispatcher.abandon(view.orphans, Ending.LOST)
+        self._dispatcher.abandon(view.orphans, BatchEnding.LOST)
         self._dispatcher.finalize_partial(view.slow)

@@ -5,51 +5,48 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.blackouts.schemas import NewWindow, Window, Windows
+from api.blackouts.schemas import Blackout, Blackouts, NewBlackout
 from api.dependencies import ReadRuns, WriteRuns
 from api.problems import problems
-from api.schemas import (
-    ReasonQuery,
-)
+from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.registry.policies import blackouts
-from runlane.registry.policies.blackout_windows import Once, Weekly
+from runlane.registry.policies.blackout_windows import OneOffPeriod, WeeklyPeriod
 
 router = APIRouter(tags=["blackouts"])
 
-WindowId = Annotated[UUID, Path(description="id of a window")]
+WindowId = Annotated[UUID, Path(description="The blackout window's id.")]
 
 
 @router.get("/blackouts")
-async def list_blackouts(access: ReadRuns) -> Windows:
-    """Lists the blackout windows of the workspace."""
-    found = await blackouts.list_windows(access.conn, access.workspace_id)
-    return Windows.model_validate({"items": found})
+async def list_blackouts(access: ReadRuns) -> Blackouts:
+    """List the workspace's blackout windows."""
+    rows = await blackouts.list_windows(access.conn, access.workspace_id)
+    return Blackouts.model_validate({"items": rows})
 
 
 @router.post("/blackouts", status_code=201, responses=problems(NotFound, Conflict))
-async def create_blackout(access: WriteRuns, body: NewWindow) -> Window:
-    """Adds a window. While it is open, jobs that it covers wait; what runs is finished or given back."""
-    about = (body.target_id, body.group, body.tag)
-    wanted = blackouts.NewWindow(access.workspace_id, _when(body), *about, body.policy, body.network)
-    row = await blackouts.add_window(access.conn, wanted, access.act(body.reason))
-    return Window.model_validate(row)
+async def create_blackout(access: WriteRuns, body: NewBlackout) -> Blackout:
+    """Create a blackout window. While it is open, the jobs that it covers do not start."""
+    scope = (body.target_id, body.group, body.tag)
+    request = blackouts.NewWindow(access.workspace_id, _parse_period(body), *scope, body.policy, body.network)
+    row = await blackouts.create_window(access.conn, request, access.act(body.reason))
+    return Blackout.model_validate(row)
 
 
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
-async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Window:
-    """Removes a window; jobs that it held go on at once."""
-    audit = access.act(reason)
-    row = await blackouts.remove_window(access.conn, access.workspace_id, window_id, audit)
-    return Window.model_validate(row)
+async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
+    """Delete a blackout window. The jobs that it deferred become due immediately."""
+    row = await blackouts.delete_window(access.conn, access.workspace_id, window_id, access.act(reason))
+    return Blackout.model_validate(row)
 
 
-def _when(body: NewWindow) -> Weekly | Once:
+def _parse_period(body: NewBlackout) -> WeeklyPeriod | OneOffPeriod:
     weekly, starts_at, ends_at = body.weekly, body.starts_at, body.ends_at
     if weekly is not None and starts_at is None and ends_at is None:
         begins, ends = weekly.begins.replace(tzinfo=None), weekly.ends.replace(tzinfo=None)
-        return Weekly(sorted(set(weekly.weekdays)), begins, ends, weekly.time_zone)
+        return WeeklyPeriod(sorted(set(weekly.weekdays)), begins, ends, weekly.time_zone)
     if weekly is None and starts_at is not None and ends_at is not None:
-        return Once(starts_at, ends_at)
-    detail = "give either starts_at and ends_at, or weekly"
-    raise Invalid(detail, code="blackout.when", fields={"starts_at": detail})
+        return OneOffPeriod(starts_at, ends_at)
+    detail = "Set either `weekly`, or both `starts_at` and `ends_at`."
+    raise Invalid(detail, code="blackout.period", fields={"starts_at": detail})

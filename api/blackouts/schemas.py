@@ -7,42 +7,42 @@ from uuid import UUID
 from pydantic import Field
 
 from api.schemas import Answer, GroupRef, Moment, NetworkRef, Printable, ReasonRequest, Request, TagName
-from runlane.registry.policies.blackout_windows import Policy
+from runlane.registry.policies.blackout_windows import BlackoutPolicy
 
 
 class WeeklyWindow(Request):
     """A window that opens every week."""
 
-    weekdays: list[int] = Field(max_length=7, description="days on which it opens; 1 is Monday")
-    begins: time = Field(description="time of day in its zone, such as 22:00")
-    ends: time = Field(description="when not later than `begins`: of the next day")
+    weekdays: list[int] = Field(max_length=7, description="The days on which the window opens. 1 is Monday.")
+    begins: time = Field(description="Local start time, such as 22:00.")
+    ends: time = Field(description="Local end time, on the next day if it is not after `begins`.")
     time_zone: Annotated[Printable, Field(max_length=64)] = "UTC"
 
 
-class NewWindow(ReasonRequest):
-    """A window: absolute or weekly."""
+class NewBlackout(ReasonRequest):
+    """A one-off or weekly window. It covers the whole workspace unless one scope is set."""
 
     starts_at: Moment | None = None
     ends_at: Moment | None = None
     weekly: WeeklyWindow | None = None
-    target_id: UUID | None = Field(default=None, description="only for jobs of this target")
-    group: GroupRef | None = Field(default=None, description="only for targets of this group: its name or id")
-    tag: TagName | None = Field(default=None, description="only for targets with this tag")
-    network: NetworkRef = Field(default=None, description="only in this internal network: its name or id")
-    policy: Policy = Field(
-        default=Policy.FINISH, description="of what runs when it opens; cancel: it runs again afterwards"
+    target_id: UUID | None = Field(default=None, description="Cover only this target.")
+    group: GroupRef | None = Field(default=None, description="Cover only this target group (name or id).")
+    tag: TagName | None = Field(default=None, description="Cover only targets with this tag.")
+    network: NetworkRef = Field(default=None, description="Cover only this internal network (name or id).")
+    policy: BlackoutPolicy = Field(
+        default=BlackoutPolicy.FINISH, description="Let running jobs finish, or rerun them later."
     )
 
 
-class Window(Answer):
-    """A window."""
+class Blackout(Answer):
+    """A period during which the covered jobs do not start."""
 
     id: UUID
     target_id: UUID | None
     group_id: UUID | None
     tag: str | None
     network_id: UUID | None
-    policy: Policy
+    policy: BlackoutPolicy
     starts_at: datetime | None
     ends_at: datetime | None
     weekdays: list[int] | None
@@ -54,7 +54,5 @@ class Window(Answer):
     created_at: datetime
 
 
-class Windows(Answer):
-    """Windows of the workspace."""
-
-    items: list[Window]
+class Blackouts(Answer):
+    items: list[Blackout]

@@ -13,34 +13,32 @@ Value = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 
 
 class NewPlatformExclusion(ReasonRequest):
-    """What no workspace may scan."""
+    """An exclusion for all workspaces."""
 
-    kind: ExclusionKind = Field(description="domain: the name and all below it; host: that name only")
+    kind: ExclusionKind = Field(description="`domain` includes subdomains; `host` matches only the name.")
     value: Value
 
 
 class NewExclusion(NewPlatformExclusion):
-    """What the workspace does not scan."""
+    """An exclusion for the workspace, or for one of its targets or internal networks."""
 
-    target_id: UUID | None = Field(default=None, description="only in jobs of this target")
-    network: NetworkRef = Field(
-        default=None, description="only in this internal network: its name or id; null: wherever it is"
-    )
+    target_id: UUID | None = Field(default=None, description="Apply only to this target.")
+    network: NetworkRef = Field(default=None, description="Apply only in this internal network (name or id).")
 
     @model_validator(mode="after")
-    def _is_about_one(self) -> Self:
+    def _check_single_scope(self) -> Self:
         if self.target_id and self.network:
-            raise ValueError("an exclusion is of one target, of one network, or of the workspace")
+            raise ValueError("Set at most one of `target_id` and `network`.")
         return self
 
 
 class Exclusion(Answer):
-    """An exclusion."""
+    """A domain, host, network or port that must not be scanned."""
 
     id: UUID
-    workspace_id: UUID | None = Field(description="null: of the platform, it counts in every workspace")
+    workspace_id: UUID | None = Field(description="Null for a platform exclusion.")
     target_id: UUID | None
-    network_id: UUID | None = Field(description="only in this internal network; null: wherever it is")
+    network_id: UUID | None = Field(description="The internal network that it is limited to, if any.")
     kind: ExclusionKind
     value: str
     reason: str | None
@@ -48,13 +46,11 @@ class Exclusion(Answer):
     created_at: datetime
 
 
-class ExclusionSet(Exclusion):
-    """An exclusion that was made, and how many jobs it ended; 0 if it had been there before."""
+class CreatedExclusion(Exclusion):
+    """An exclusion and the number of jobs that it skipped or cancelled (0 if it already existed)."""
 
     jobs: int
 
 
 class Exclusions(Answer):
-    """Exclusions that count."""
-
     items: list[Exclusion]

@@ -13,76 +13,74 @@ from runlane.registry.policies.concurrency import MAX_LIMIT
 Number = Annotated[int, Field(ge=1, le=MAX_LIMIT)]
 
 
-class NewNumbers(ReasonRequest):
-    """How much there may be. A number that is left out is not limited."""
+class JobLimitCaps(ReasonRequest):
+    """The caps of a job limit. An omitted value is unlimited."""
 
-    max_in_progress: Number | None = Field(default=None, description="jobs in progress at once")
-    per_minute: Number | None = Field(default=None, description="claims in any minute")
-
-
-class NewLimit(NewNumbers):
-    """A limit of the workspace, or of one tool set in it."""
-
-    toolset: StepName | None = Field(default=None, description="null: all tools of the workspace together")
+    max_in_progress: Number | None = Field(default=None, description="Maximum number of concurrent jobs.")
+    per_minute: Number | None = Field(default=None, description="Maximum jobs started in any 60 seconds.")
 
 
-class NewToolsetLimit(NewNumbers):
-    """A limit of a tool set in all workspaces together."""
+class NewJobLimit(JobLimitCaps):
+    """A job limit for the workspace or one of its toolsets."""
+
+    toolset: StepName | None = Field(default=None, description="Omit to limit all toolsets combined.")
+
+
+class NewPlatformJobLimit(JobLimitCaps):
+    """A toolset's combined job limit across all workspaces."""
 
     toolset: StepName
 
 
-class LimitSet(Answer):
-    """A limit."""
+class JobLimit(Answer):
+    """A cap on concurrent jobs, on jobs started per minute, or on both."""
 
     id: UUID
-    workspace_id: UUID | None = Field(description="null: of a tool set everywhere")
+    workspace_id: UUID | None = Field(description="Null for a platform limit.")
     toolset: str | None
     max_in_progress: int | None
     per_minute: int | None
     created_at: datetime
 
 
-class Limit(LimitSet):
-    """A limit, and how much of it is used up now."""
+class JobLimitWithUsage(JobLimit):
+    """A job limit and its current usage."""
 
     in_progress: int
-    last_minute: int = Field(description="claims of the last minute")
+    last_minute: int = Field(description="Jobs started in the last 60 seconds.")
 
 
-class Limits(Answer):
-    """Limits that count."""
-
-    items: list[Limit]
+class JobLimits(Answer):
+    items: list[JobLimitWithUsage]
 
 
-PerSecond = Annotated[int, Field(ge=1, le=MAX_RATE, description="packets or requests a second")]
+PerSecond = Annotated[int, Field(ge=1, le=MAX_RATE, description="Maximum packets or requests per second.")]
 
 
-class NewPlatformRate(ReasonRequest):
-    """What every single target is sent at most, in all workspaces."""
+class NewPlatformRateLimit(ReasonRequest):
+    """A rate limit that applies separately to each target in every workspace."""
 
     per_second: PerSecond
 
 
-class NewRate(NewPlatformRate):
-    """What is sent at most to a target, to a network, or by the whole workspace."""
+class NewRateLimit(NewPlatformRateLimit):
+    """A rate limit shared by all jobs of a target, of an internal network or of the workspace."""
 
-    target_id: UUID | None = Field(default=None, description="a target; all jobs about it together")
-    network_id: UUID | None = Field(default=None, description="an internal network; all jobs in it together")
+    target_id: UUID | None = Field(default=None, description="Limit only this target.")
+    network_id: UUID | None = Field(default=None, description="Limit only this internal network.")
 
     @model_validator(mode="after")
-    def _is_of_one(self) -> Self:
+    def _check_single_scope(self) -> Self:
         if self.target_id and self.network_id:
-            raise ValueError("a rate is of a target, of a network, or of the workspace")
+            raise ValueError("Set at most one of `target_id` and `network_id`.")
         return self
 
 
-class Rate(Answer):
-    """A rate."""
+class RateLimit(Answer):
+    """A cap on packets or requests per second."""
 
     id: UUID
-    workspace_id: UUID | None = Field(description="null: of each target everywhere")
+    workspace_id: UUID | None = Field(description="Null for the platform's per-target limit.")
     target_id: UUID | None
     network_id: UUID | None
     per_second: int
@@ -90,7 +88,5 @@ class Rate(Answer):
     created_at: datetime
 
 
-class Rates(Answer):
-    """Rates that count."""
-
-    items: list[Rate]
+class RateLimits(Answer):
+    items: list[RateLimit]

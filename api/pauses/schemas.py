@@ -9,16 +9,12 @@ from api.schemas import Answer, ReasonRequest, StepName
 from runlane.registry.lifecycle.pending_reason import PauseScope
 
 
-class PauseToolset(ReasonRequest):
-    """What of a workspace is paused."""
-
-    toolset: StepName | None = Field(
-        default=None, description="only the tools of this set; null: the whole workspace"
-    )
+class PauseRequest(ReasonRequest):
+    toolset: StepName | None = Field(default=None, description="Omit to pause the whole workspace.")
 
 
 class Pause(Answer):
-    """A pause."""
+    """A dispatch pause, which is active until `resumed_at` is set."""
 
     id: UUID
     scope: PauseScope
@@ -32,6 +28,4 @@ class Pause(Answer):
 
 
 class Pauses(Answer):
-    """The pauses that are in force."""
-
     items: list[Pause]

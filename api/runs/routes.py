@@ -30,7 +30,7 @@ from api.runs.schemas import (
 from api.schemas import PageOf, ReasonRequest, reason_of
 from runlane.bus.audit import StepRef
 from runlane.core.errors import Conflict, NotFound
-from runlane.registry.fleet.routing import routes_of
+from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
@@ -52,7 +52,7 @@ async def plan_run(access: Access, resources: Resources, request: RunRequest) ->
     # shared workers belong to no workspace, so only the system role sees how many there are
     async with resources.system_pool.acquire() as conn:
         routes = [
-            await routes_of(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
+            await load_routes(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
             for toolset in draft.toolsets
         ]
     return RunPlan.model_validate(build_plan(draft, routes), from_attributes=True)
@@ -134,7 +134,7 @@ async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> Pause:
     """Stops dispatch of a run until it is resumed; what runs is finished."""
     request = NewPause(access.workspace_id, run_id=run_id)
-    result = await pauses.pause(access.conn, request, access.act(reason_of(body)))
+    result = await pauses.create_pause(access.conn, request, access.act(reason_of(body)))
     return Pause.model_validate(result.row)
 
 

@@ -93,10 +93,10 @@ class TailHub:
         finally:
             self._leave(job_id, onlooker)
 
-    async def ask(self, job_id: UUID, looked: logs.Looked, *, is_new: bool) -> None:
+    async def ask(self, job_id: UUID, looked: logs.TailedJob, *, is_new: bool) -> None:
         """Asks the worker of a job for its lines."""
         async with self._pool.acquire() as conn:
-            await logs.ask(conn, job_id, looked, is_new=is_new)
+            await logs.request_tail(conn, job_id, looked, is_new=is_new)
 
     def begin_shutdown(self) -> None:
         """Sends every onlooker away. Idempotent."""

@@ -13,7 +13,7 @@ from api.dependencies import JobReader
 from api.streaming.tail_hub import Onlooker, Piece
 from runlane.core.errors import NotFound
 from runlane.registry.jobs import logs
-from runlane.registry.jobs.logs import Looked
+from runlane.registry.jobs.logs import TailedJob
 from runlane.registry.lifecycle.states import JOBS, JobStatus
 
 LOOK_S: Final = 2.0
@@ -35,7 +35,7 @@ class TailStream:
 
     reader: JobReader
     job_id: UUID
-    looked: Looked | None = None
+    looked: TailedJob | None = None
     asked_attempt: int = 0
     requested_at: float = 0.0
     shown_attempt: int = 0
@@ -43,10 +43,10 @@ class TailStream:
     is_sent_away: bool = False
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
-    async def look(self) -> Looked:
+    async def look(self) -> TailedJob:
         """Read the status and current attempt of the job."""
         async with self.reader.transaction() as conn:
-            looked = await logs.look(conn, self.reader.workspace_id, self.job_id)
+            looked = await logs.find_job(conn, self.reader.workspace_id, self.job_id)
         if looked is None:
             raise NotFound("no such job", code="job.not_found")
         return looked
@@ -73,7 +73,7 @@ class TailStream:
                 yield format_sse_event(comment="")
             yield encode_event("end", {"status": self.looked.status if self.looked else None})
 
-    async def _ask(self, looked: Looked) -> None:
+    async def _ask(self, looked: TailedJob) -> None:
         now = self.loop.time()
         is_new = looked.attempt != self.asked_attempt
         if is_new or now - self.requested_at >= ASK_S:

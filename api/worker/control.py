@@ -1,13 +1,11 @@
-"""The control hub: every open control stream of this replica, and the way of a message to the right one.
+"""The control streams of the workers connected to this API replica.
 
-Messages come by NOTIFY, so any process can reach a worker at any replica. They are hints: one that is lost
-is made up for by the worker's next heartbeat. Presence is a row: the hub keeps saying which workers it holds,
-and takes one off line when its stream broke and did not come back. The end of a replica is no worker's
-disconnect.
+Messages arrive by NOTIFY, so any process can reach a worker at any replica. A worker that misses one catches
+up at its next heartbeat. The hub also maintains worker presence; see `runlane.registry.fleet.presence`.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -27,13 +25,13 @@ from runlane.registry.fleet.service import Worker, stale_incarnation
 log = structlog.get_logger(__name__)
 
 PING_S: Final = 2.0
-"""Time between signs on a stream, and between updates of the presence rows."""
+"""Interval between stream pings, and between presence updates."""
 
 SILENT_S: Final = 8.0
-"""A stream that no replica has confirmed for this long is gone together with its replica."""
+"""A stream that no replica has confirmed for this long is considered lost."""
 
 _BACKLOG: Final = 256
-"""Messages that wait for one worker; one that reads slower is cut off, and catches up by heartbeat."""
+"""Queued messages per worker. A slower reader is disconnected and catches up by heartbeat."""
 
 _REMEMBERED_REJECTIONS: Final = 1000
 
@@ -42,7 +40,7 @@ Message = Mapping[str, object]
 
 @dataclass(eq=False, slots=True)
 class ControlStream:
-    """One open stream; `messages` gives what goes down it, with pings in between."""
+    """An open control stream to one worker."""
 
     worker_id: UUID
     incarnation: UUID
@@ -51,7 +49,7 @@ class ControlStream:
     _is_closed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def push(self, message: Message) -> None:
-        """Queues a message; a full queue closes the stream."""
+        """Queue a message, or close the stream if its queue is full."""
         try:
             self._queue.put_nowait(message)
         except asyncio.QueueFull:
@@ -59,13 +57,13 @@ class ControlStream:
             self.close()
 
     def close(self) -> None:
-        """Ends the stream after what is being sent. Idempotent."""
+        """End the stream after the current message. Idempotent."""
         self._is_closed.set()
         with suppress(asyncio.QueueFull):
-            self._queue.put_nowait({})  # wakes the reader
+            self._queue.put_nowait({})  # Wake the reader.
 
     async def messages(self) -> AsyncIterator[Message]:
-        """Messages until the stream is closed: a greeting, what was pushed, a ping every two seconds."""
+        """Yield a greeting, then queued messages and idle pings until the stream is closed."""
         yield {"hello": str(self.worker_id)}
         pings = 0
         while not self._is_closed.is_set():
@@ -80,47 +78,45 @@ class ControlStream:
 
 
 class ControlHub:
-    """Streams by worker. `start` before the first request, `close` after the last."""
+    """The registry of open streams. Call `start` before the first request and `close` after the last."""
 
     def __init__(self, pool: Pool, *, grace_s: float) -> None:
         self._pool = pool
         self._grace_s = grace_s
         self._replica = uuid4().hex
         self._streams: dict[UUID, set[ControlStream]] = {}
-        self._graces: dict[UUID, asyncio.Task[None]] = {}
+        self._grace_timers: dict[UUID, asyncio.Task[None]] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._rejected: dict[UUID, None] = {}
         self._is_closing = False
-        self._steady_since: float | None = None
-        """Since when the presence updates have gone through without a failure."""
+        self._healthy_since: float | None = None
+        """When the current series of successful presence updates began."""
 
     async def start(self) -> None:
-        """Starts listening and confirming."""
-        loops: list[Coroutine[None, None, None]] = [
-            listen_forever(self._pool, {names.CONTROL_CHANNEL: self._route}),
-            self._confirm_forever(),
+        self._loops = [
+            asyncio.create_task(listen_forever(self._pool, {names.CONTROL_CHANNEL: self._route})),
+            asyncio.create_task(self._confirm_forever()),
         ]
-        self._loops = [asyncio.create_task(loop) for loop in loops]
 
     def begin_shutdown(self) -> None:
-        """Ends all streams; their workers go to another replica, or come back when this one is up again."""
+        """Close all streams without taking their workers offline, so that they can reconnect."""
         self._is_closing = True
-        for stream in self._all():
+        for stream in self._list_streams():
             stream.close()
-        for grace in self._graces.values():
+        for grace in self._grace_timers.values():
             grace.cancel()
 
     async def close(self) -> None:
-        """Ends the streams and the hub's own work."""
+        """Close all streams and stop the background tasks."""
         self.begin_shutdown()
-        tasks = [*self._loops, *self._graces.values()]
+        tasks = [*self._loops, *self._grace_timers.values()]
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
     def is_first_rejection(self, incarnation: UUID) -> bool:
-        """Whether a refused newcomer is new here: it tries again and again, and one event is enough."""
+        """Record a rejection and return whether it is the first, so that retries publish no more events."""
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
         if len(self._rejected) > _REMEMBERED_REJECTIONS:
@@ -128,11 +124,11 @@ class ControlHub:
         return is_first
 
     @asynccontextmanager
-    async def attached(self, worker: Worker) -> AsyncIterator[ControlStream]:
-        """Holds the stream of a worker open, and ends one that it has opened before.
+    async def attach(self, worker: Worker) -> AsyncIterator[ControlStream]:
+        """Open a worker's control stream, closing any earlier one.
 
         Raises:
-            Conflict: `worker.stale_incarnation`, this life of the worker is over.
+            Conflict: `worker.stale_incarnation`.
         """
         incarnation = worker.require_incarnation()
         async with self._pool.acquire() as conn:
@@ -140,10 +136,10 @@ class ControlHub:
                 raise stale_incarnation()
         stream = ControlStream(worker.worker_id, incarnation, worker.workspace_id)
         streams = self._streams.setdefault(worker.worker_id, set())
-        for earlier in streams:  # one is enough; a host must not fill the API with them
+        for earlier in streams:  # A host must not exhaust the API with open streams.
             earlier.close()
         streams.add(stream)
-        if grace := self._graces.pop(worker.worker_id, None):
+        if grace := self._grace_timers.pop(worker.worker_id, None):
             grace.cancel()
         log.info("control_stream_open", worker_id=str(worker.worker_id))
         try:
@@ -155,18 +151,18 @@ class ControlHub:
         streams = self._streams[stream.worker_id]
         streams.discard(stream)
         if streams:
-            return  # the worker was faster: its new stream is open already
+            return  # The worker has already reconnected.
         del self._streams[stream.worker_id]
         if self._is_closing:
             return
         log.info("control_stream_closed", worker_id=str(stream.worker_id))
         grace = asyncio.create_task(self._disconnect_after_grace(stream))
-        self._graces[stream.worker_id] = grace
+        self._grace_timers[stream.worker_id] = grace
         grace.add_done_callback(lambda task: self._forget_grace(stream.worker_id, task))
 
     def _forget_grace(self, worker_id: UUID, task: asyncio.Task[None]) -> None:
-        if self._graces.get(worker_id) is task:
-            del self._graces[worker_id]
+        if self._grace_timers.get(worker_id) is task:
+            del self._grace_timers[worker_id]
 
     async def _disconnect_after_grace(self, stream: ControlStream) -> None:
         worker_id, incarnation = stream.worker_id, stream.incarnation
@@ -178,49 +174,48 @@ class ControlHub:
                 if await presence.disconnect_if_gone(conn, worker_id, incarnation):
                     log.warning("worker_disconnected", worker_id=str(worker_id))
         except DRIVER_ERRORS as error:
-            # Left to the confirming loop: it finds every stream that nobody confirms.
-            log.warning("worker_disconnect_unnoted", worker_id=str(worker_id), error=type(error).__name__)
+            # The presence loop will disconnect the worker, because no replica confirms its stream.
+            log.warning("worker_disconnect_failed", worker_id=str(worker_id), error=type(error).__name__)
 
     async def _confirm_forever(self) -> None:
         while True:
             try:
                 await self._confirm()
-            except Exception as error:  # noqa: BLE001  # without this loop no worker would ever be missed
-                self._steady_since = None
+            except Exception as error:  # noqa: BLE001  # The loop must survive to detect lost workers.
+                self._healthy_since = None
                 log.warning("presence_not_updated", error=repr(error))
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Confirms own streams, then looks for workers that no replica confirms.
+        """Confirm this replica's streams, then disconnect workers that no replica has confirmed.
 
-        Only after a while without a failure: when the database was away for all, each replica must have had
-        the time to confirm its own before anybody is counted as gone.
+        After a database outage, the second step waits until every replica has had time to confirm its own.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:
             await self._confirm_own(conn)
-            if self._steady_since is None:
-                self._steady_since = now
-            await note_replica(conn, self._replica, now - self._steady_since)
-            if now - self._steady_since > SILENT_S:
+            if self._healthy_since is None:
+                self._healthy_since = now
+            await note_replica(conn, self._replica, now - self._healthy_since)
+            if now - self._healthy_since > SILENT_S:
                 async with conn.transaction():
                     silent = await presence.disconnect_silent(conn, SILENT_S)
                 for worker_id in silent:
                     log.warning("worker_silent", worker_id=str(worker_id))
 
     async def _confirm_own(self, conn: Connection) -> None:
-        held = self._all()
-        if not held:
+        streams = self._list_streams()
+        if not streams:
             return
-        pairs = [(stream.worker_id, stream.incarnation) for stream in held]
+        pairs = [(stream.worker_id, stream.incarnation) for stream in streams]
         valid = await presence.touch_streams(conn, self._replica, pairs)
-        for stream in held:
+        for stream in streams:
             if stream.worker_id not in valid:
                 stream.close()
 
     async def _route(self, text: str) -> None:
-        notice: object = orjson.loads(text)
-        match notice:
+        message: object = orjson.loads(text)
+        match message:
             case {"kind": "cancel_run", "run": str(run)}:
                 await self._cancel_run(UUID(run))
             case {"kind": "cancel_jobs", "worker": str(worker), "jobs": list(jobs)}:
@@ -235,16 +230,16 @@ class ControlHub:
                 for stream in self._streams.get(UUID(worker), ()):
                     stream.close()
             case _:
-                log.warning("control_notice_unknown", size_bytes=len(text.encode()))
+                log.warning("control_message_unknown", size_bytes=len(text.encode()))
 
     async def _cancel_run(self, run_id: UUID) -> None:
-        """Goes to the workers that may have jobs of the run; others must not learn its id."""
-        held = self._all()
-        if not held:
+        """Notify only the workers that could have jobs of the run. Other tenants must not learn its id."""
+        streams = self._list_streams()
+        if not streams:
             return
         async with self._pool.acquire() as conn:
-            workspace_id = await presence.workspace_of_run(conn, run_id)
-        for stream in held:
+            workspace_id = await presence.find_run_workspace(conn, run_id)
+        for stream in streams:
             if stream.workspace_id in (None, workspace_id):
                 stream.push({"cancel_run": str(run_id)})
 
@@ -252,5 +247,5 @@ class ControlHub:
         for stream in self._streams.get(worker_id, ()):
             stream.push(message)
 
-    def _all(self) -> list[ControlStream]:
+    def _list_streams(self) -> list[ControlStream]:
         return [stream for streams in self._streams.values() for stream in streams]

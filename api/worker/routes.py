@@ -1,14 +1,12 @@
-"""What scan workers call: a private protocol between two of our programs, versioned by `WORKER_PROTOCOL`.
+"""The private API for scan workers, versioned by `WORKER_PROTOCOL`.
 
-Hosts are not trusted: what they send is checked against rows or cleaned. Every call but the first join
-carries the worker's token and its current incarnation. Bodies are read by hand: claims and results are the
-hot path.
+Hosts are untrusted, so their input is sanitized or checked against the database. Every request after the
+first join carries a token and an incarnation. Bodies bypass FastAPI's parsing because this is a hot path.
 """
 
 import binascii
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -21,22 +19,31 @@ from pydantic import BaseModel, ValidationError
 from api.authentication import Caller, caller_of, worker_of
 from api.dependencies import resources_of
 from api.resources import Resources
-from api.worker.control import ControlHub, ControlStream
-from api.worker.schemas import ClaimBody, HeartbeatBody, JoinBody, JoinHead, ResultsBody, TailBody, UploadBody
+from api.worker.control import ControlHub
+from api.worker.schemas import (
+    ClaimBody,
+    HeartbeatBody,
+    JoinBody,
+    JoinPreamble,
+    ResultsBody,
+    TailBody,
+    UploadBody,
+)
 from runlane.core import names
-from runlane.core.errors import Conflict, Forbidden, Invalid, NotFound, TooLarge, Unavailable
+from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unavailable
 from runlane.db.connection import Connection
+from runlane.db.crud import not_found
 from runlane.protocol import Skew, skew_of
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import DispatchContext, Worker
 from runlane.registry.jobs import claims, logs, staging
-from runlane.registry.jobs.claims import with_secrets
+from runlane.registry.jobs.claims import attach_secrets
 from runlane.storage import UPLOAD_EXPIRY, is_object_key, object_key
 from runlane.workspaces.api_keys import Principal, Scope
 
 HEARTBEAT_S: Final = 5.0
-"""Time between heartbeats of a worker: how late a lost cancel is made up for."""
+"""Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""
 
 router = APIRouter(prefix="/worker", tags=["worker"], include_in_schema=False)
 
@@ -45,61 +52,54 @@ BodyT = TypeVar("BodyT", bound=BaseModel)
 
 @router.post("/join")
 async def join(request: Request) -> Response:
-    """Enrols a host with an enrolment key, or begins a new life of one that has a token."""
+    """Enroll a host that has an enrollment key, or start a new incarnation of one that has a token."""
     resources, caller = resources_of(request), caller_of(request)
     if isinstance(caller, Principal):
         caller.require(Scope.WORKER_JOIN)
-    await _require_protocol(request, caller, await _read(request, JoinHead))
-    body = await _read(request, JoinBody)
+    await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
+    body = await _read_body(request, JoinBody)
     async with resources.system_pool.acquire() as conn:
         if isinstance(caller, Worker):
-            return _joined(request, await _rejoin(request, conn, caller, body.life), None)
+            return _build_join_response(request, await _rejoin(request, conn, caller, body.process), None)
         async with conn.transaction():
-            home = fleet_service.Home(caller.workspace_id, caller.network_id)
-            worker, token = await fleet_service.enrol(conn, home, body.life, resources.pepper)
-    return _joined(request, worker, token)
+            scope = fleet_service.WorkerScope(caller.workspace_id, caller.network_id)
+            worker, token = await fleet_service.enroll(conn, scope, body.process, resources.pepper)
+    return _build_join_response(request, worker, token)
 
 
-async def _require_protocol(request: Request, caller: Caller, head: JoinHead) -> None:
-    """Passes if the API and the worker understand each other; what else the worker says is read after that.
-
-    Raises:
-        Conflict: `worker.protocol`.
-    """
+async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble) -> None:
+    """Raise `Conflict` if the worker's protocol version is not supported."""
     skew = skew_of(head.protocol, names.WORKER_PROTOCOL)
     if skew in {Skew.NONE, Skew.BEHIND}:
         return
-    advice = "upgrade the worker" if skew is Skew.TOO_OLD else "upgrade the API first"
-    detail = f"this API speaks worker protocol {names.WORKER_PROTOCOL}, the worker {head.protocol}: {advice}"
+    advice = "Upgrade the worker." if skew is Skew.TOO_OLD else "Upgrade the API first."
+    detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
     if isinstance(caller, Worker):
         async with resources_of(request).system_pool.acquire() as conn:
-            await _note(request, conn, _Refusal(caller, head.incarnation, detail))
+            await _report_rejection(request, conn, caller, head.incarnation, detail)
     raise Conflict(detail, code="worker.protocol")
 
 
-async def _rejoin(request: Request, conn: Connection, known: Worker, life: fleet_service.Life) -> Worker:
+async def _rejoin(
+    request: Request, conn: Connection, worker: Worker, process: fleet_service.WorkerProcess
+) -> Worker:
     try:
         async with conn.transaction():
-            return await fleet_service.rejoin(conn, known, life)
+            return await fleet_service.rejoin(conn, worker, process)
     except Conflict as error:
-        await _note(request, conn, _Refusal(known, life.incarnation, error.detail))
+        await _report_rejection(request, conn, worker, process.incarnation, error.detail)
         raise
 
 
-@dataclass(frozen=True, slots=True)
-class _Refusal:
-    worker: Worker
-    incarnation: UUID
-    reason: str
+async def _report_rejection(
+    request: Request, conn: Connection, worker: Worker, incarnation: UUID, reason: str
+) -> None:
+    """Publish a rejection once per incarnation, however often the host retries."""
+    if resources_of(request).control.is_first_rejection(incarnation):
+        await fleet_service.publish_rejection(conn, worker, incarnation, reason)
 
 
-async def _note(request: Request, conn: Connection, refusal: _Refusal) -> None:
-    """Publishes that a host was refused: once for each of its lives, since it tries again and again."""
-    if resources_of(request).control.is_first_rejection(refusal.incarnation):
-        await fleet_service.reject(conn, refusal.worker, refusal.incarnation, refusal.reason)
-
-
-def _joined(request: Request, worker: Worker, token: str | None) -> Response:
+def _build_join_response(request: Request, worker: Worker, token: str | None) -> Response:
     settings = resources_of(request).settings
     queues = [
         {"toolset": toolset, "task_queue": queue, "slots": worker.slots[toolset]}
@@ -121,128 +121,109 @@ def _joined(request: Request, worker: Worker, token: str | None) -> Response:
 
 @router.post("/heartbeat")
 async def heartbeat(request: Request) -> Response:
-    """Notes that the worker lives; answers with the jobs that are not, or no longer, its own.
-
-    Says as well whether the worker is to ask for a new credential.
-    """
-    worker, resources = _worker(request), resources_of(request)
-    body = await _read(request, HeartbeatBody)
+    """Record a heartbeat. Return the jobs that the worker must cancel and whether to rotate its token."""
+    worker, resources = _require_worker(request), resources_of(request)
+    body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
+    max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        lost = await fleet_service.beat(conn, worker, running, is_draining=body.draining)
-        must_rotate = await credentials.is_rotation_due(conn, worker.worker_id, _most_days(resources))
+        lost = await fleet_service.record_heartbeat(conn, worker, running, is_draining=body.draining)
+        must_rotate = await credentials.is_rotation_due(conn, worker.worker_id, max_age_days)
     cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in lost]
     return _json({"cancel": cancel, "rotate": must_rotate})
 
 
 @router.post("/credential")
 async def credential(request: Request) -> Response:
-    """Gives the worker a new token. The first call that is made with it replaces the old one."""
-    worker, resources = _worker(request), resources_of(request)
+    """Issue a new token, which replaces the old one when it is first used."""
+    worker, resources = _require_worker(request), resources_of(request)
+    max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        token = await credentials.issue_token(conn, worker, resources.pepper, _most_days(resources))
+        token = await credentials.issue_token(conn, worker, resources.pepper, max_age_days)
     return _json({"token": token})
-
-
-def _most_days(resources: Resources) -> int:
-    return resources.settings.worker_credential_rotation_days
 
 
 @router.get("/stream")
 async def stream(request: Request) -> StreamingResponse:
-    """The control stream: NDJSON down, presence by being open."""
-    lines = _lines(resources_of(request).control, _worker(request))
+    """Stream control messages as NDJSON. The open connection also signals the worker's presence."""
+    lines = _stream_lines(resources_of(request).control, _require_worker(request))
     return StreamingResponse(lines, media_type="application/x-ndjson")
 
 
-async def _lines(hub: ControlHub, worker: Worker) -> AsyncIterator[bytes]:
+async def _stream_lines(hub: ControlHub, worker: Worker) -> AsyncIterator[bytes]:
     try:
-        async with hub.attached(worker) as control:
-            async for message in _messages(control):
-                yield message
+        async with hub.attach(worker) as control:
+            async for message in control.messages():
+                yield orjson.dumps(message) + b"\n"
     except Conflict:
-        return  # replaced since the check above; the next connect is told so
-
-
-async def _messages(control: ControlStream) -> AsyncIterator[bytes]:
-    async for message in control.messages():
-        yield orjson.dumps(message) + b"\n"
+        return  # The incarnation was just replaced. Its next connection attempt gets the error.
 
 
 @router.post("/claims")
 async def claim(request: Request) -> Response:
-    """Gives the worker up to `slots` jobs of a dispatch; a repeated key is answered alike."""
-    worker = _worker(request)
-    body = await _read(request, ClaimBody)
+    """Claim up to `slots` jobs of a dispatch. Idempotent per claim key."""
+    worker = _require_worker(request)
+    body = await _read_body(request, ClaimBody)
     async with resources_of(request).system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
         if dispatch is None:
             return _json({"jobs": []})
         try:
-            _require_class(worker, dispatch)
+            _require_queue(worker, dispatch)
         except Forbidden as error:
-            await _note(request, conn, _Refusal(worker, worker.require_incarnation(), error.detail))
+            await _report_rejection(request, conn, worker, worker.require_incarnation(), error.detail)
             raise
         if worker.status is fleet_service.WorkerStatus.OFFLINE:
-            raise Unavailable("open the control stream first", code="worker.offline")
+            raise Unavailable("The worker is offline. Open its control stream first.", code="worker.offline")
         async with conn.transaction():
-            asked = _claim_request(worker, body)
-            answer = await claims.claim(conn, asked)
-            answer = await with_secrets(conn, resources_of(request).keyring, asked, answer)
+            claim_request = claims.ClaimRequest(
+                body.dispatch_id, body.claim_key, worker.worker_id, worker.require_incarnation(), body.slots
+            )
+            result = await claims.claim_jobs(conn, claim_request)
+            result = await attach_secrets(conn, resources_of(request).keyring, claim_request, result)
     return _json(
         {
-            "tool_id": answer.tool_id,
-            "category": answer.category,
-            "run_id": answer.run_id,
-            "options": answer.options,
-            "connector": answer.connector,
-            "jobs": [{"job_id": j.job_id, "attempt": j.attempt, "spec": j.spec} for j in answer.jobs],
-            "secrets": answer.secrets,
+            "tool_id": result.tool_id,
+            "category": result.category,
+            "run_id": result.run_id,
+            "options": result.options,
+            "connector": result.connector,
+            "jobs": [{"job_id": j.job_id, "attempt": j.attempt, "spec": j.spec} for j in result.jobs],
+            "secrets": result.secrets,
         }
-    )
-
-
-def _claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
-    return claims.ClaimRequest(
-        dispatch_id=body.dispatch_id,
-        claim_key=body.claim_key,
-        worker_id=worker.worker_id,
-        incarnation=worker.require_incarnation(),
-        slots=body.slots,
     )
 
 
 @router.post("/uploads")
 async def upload(request: Request) -> Response:
-    """Gives a place in the bucket for one result, for a quarter of an hour from now."""
-    worker, resources = _worker(request), resources_of(request)
-    body = await _read(request, UploadBody)
+    """Return a presigned URL, valid for 15 minutes, for uploading one large result."""
+    worker, resources = _require_worker(request), resources_of(request)
+    body = await _read_body(request, UploadBody)
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
     if dispatch is None:
-        raise NotFound("no such dispatch", code="dispatch.not_found")
-    _require_class(worker, dispatch)
-    wanted = staging.Wanted(
+        raise not_found("dispatch", body.dispatch_id)
+    _require_queue(worker, dispatch)
+    upload_request = staging.UploadRequest(
         worker.worker_id, dispatch.workspace_id, dispatch.dispatch_id, body.size, bytes.fromhex(body.sha256)
     )
-    fresh = object_key(dispatch.workspace_id, dispatch.dispatch_id)
+    new_key = object_key(dispatch.workspace_id, dispatch.dispatch_id)
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        key = await staging.reserve(conn, wanted, fresh, UPLOAD_EXPIRY)
+        key = await staging.reserve_upload(conn, upload_request, new_key, UPLOAD_EXPIRY)
     return _json({"url": resources.storage.upload_url(key, body.size), "key": key})
 
 
 @router.post("/results")
 async def results(request: Request) -> Response:
-    """Stages outcomes at their attempts; a repeated delivery is answered like the first."""
-    worker = _worker(request)
-    body = await _read(request, ResultsBody)
-    inline = _inline(body, resources_of(request).settings.max_inline_result_bytes)
-    resources = resources_of(request)
+    """Stage the outcomes of job attempts. Idempotent."""
+    worker, resources = _require_worker(request), resources_of(request)
+    body = await _read_body(request, ResultsBody)
+    inline = _decode_inline(body, resources.settings.max_inline_result_bytes)
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
-    if dispatch is None:  # the run was deleted, and its jobs with it
+    if dispatch is None:  # The run and its jobs were deleted.
         return _json({"accepted": [], "stale": [member.job_id for member in body.members]})
-    delivery = staging.Delivery(
+    submission = staging.ResultSubmission(
         worker_id=worker.worker_id,
         incarnation=body.incarnation,
         dispatch_id=body.dispatch_id,
@@ -250,107 +231,109 @@ async def results(request: Request) -> Response:
         body=inline,
         object_ref=_object_ref(body, dispatch),
     )
-    if delivery.object_ref is not None:
+    if submission.object_ref is not None:
         async with resources.system_pool.acquire() as conn:
-            await _hold(conn, worker, delivery.object_ref)  # before anything is done to the object
-        await _require_object(resources, delivery.object_ref)
+            await _lock_upload(conn, worker, submission.object_ref)  # Check ownership first.
+        await _require_object(resources, submission.object_ref)
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        staged = await _stage(conn, worker, delivery)
+        staged = await _stage(conn, worker, submission)
     return _json({"accepted": staged.accepted, "stale": staged.stale})
 
 
-async def _stage(conn: Connection, worker: Worker, delivery: staging.Delivery) -> staging.Staged:
-    if delivery.object_ref is None:
-        return await staging.stage(conn, delivery)
-    await _hold(conn, worker, delivery.object_ref)
-    staged = await staging.stage(conn, delivery)
+async def _stage(
+    conn: Connection, worker: Worker, submission: staging.ResultSubmission
+) -> staging.StagingResult:
+    if submission.object_ref is None:
+        return await staging.stage_results(conn, submission)
+    await _lock_upload(conn, worker, submission.object_ref)
+    staged = await staging.stage_results(conn, submission)
     if staged.accepted:
-        await staging.note_staged(conn, delivery.object_ref)
+        await staging.mark_upload_staged(conn, submission.object_ref)
     return staged
 
 
 async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
-    """Passes if the object is there and as large as was announced; a larger one is removed at once."""
+    """Check that an uploaded object exists and has the declared size. Delete it if the size differs."""
     size_bytes = await resources.storage.size_of(ref.key)
     if size_bytes is None:
-        raise Unavailable("the object is not there: upload it again", code="result.object_missing")
+        raise Unavailable(f"Object '{ref.key}' is missing. Upload it again.", code="result.object_missing")
     if size_bytes != ref.size_bytes:
         await resources.storage.discard([ref.key])
-        raise Invalid("the object is not as large as was announced", code="result.object")
+        raise Invalid(f"The object has {size_bytes} bytes instead of {ref.size_bytes}.", code="result.object")
 
 
-async def _hold(conn: Connection, worker: Worker, ref: staging.ObjectRef) -> None:
-    if not await staging.hold(conn, worker.worker_id, ref):
-        raise Invalid("the object is not the one that was announced", code="result.object")
+async def _lock_upload(conn: Connection, worker: Worker, ref: staging.ObjectRef) -> None:
+    if not await staging.lock_upload(conn, worker.worker_id, ref):
+        raise Invalid(f"Object '{ref.key}' matches no upload of this worker.", code="result.object")
 
 
-def _inline(body: ResultsBody, most_bytes: int) -> bytes | None:
+def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:
     if body.body is None:
         return None
     try:
         inline = b64decode(body.body, validate=True)
     except binascii.Error as error:
-        raise Invalid("the body is not base64", code="result.body") from error
-    if len(inline) > most_bytes:
-        raise TooLarge(f"results over {most_bytes} bytes go through the bucket", code="result.inline")
+        raise Invalid("The result body must be valid base64.", code="result.body") from error
+    if len(inline) > max_bytes:
+        raise TooLarge(f"Upload results over {max_bytes} bytes to the bucket.", code="result.inline")
     return inline
 
 
 def _object_ref(body: ResultsBody, dispatch: DispatchContext) -> staging.ObjectRef | None:
     if body.category != dispatch.category:
-        raise Invalid(f"the dispatch is about {dispatch.category}", code="result.category")
+        raise Invalid(f"Expected {dispatch.category} results, not {body.category}.", code="result.category")
     if body.object is None:
         return None
-    # Any other key may be a result of somebody else, which would be deleted after the merge.
+    # Any other key could name another tenant's result, which the merge would then delete.
     if not is_object_key(body.object.key, dispatch.workspace_id, dispatch.dispatch_id):
-        raise Invalid("the object does not belong to the dispatch", code="result.object")
+        raise Invalid(f"The object is not an upload of dispatch '{body.dispatch_id}'.", code="result.object")
     return staging.ObjectRef(body.object.key, body.object.size, bytes.fromhex(body.object.sha256))
 
 
 @router.post("/tails")
 async def tail(request: Request) -> Response:
-    """Passes lines of a running job on to whoever looks at it now; nothing of them is kept."""
-    worker = _worker(request)
-    body = await _read(request, TailBody)
+    """Relay a running job's output to its current subscribers without storing it."""
+    worker = _require_worker(request)
+    body = await _read_body(request, TailBody)
     async with resources_of(request).system_pool.acquire() as conn:
-        of = logs.OfAttempt(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
-        await logs.publish(conn, of, body.first, body.shown)
+        source = logs.LogSource(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
+        await logs.publish_lines(conn, source, body.first, body.redacted_lines)
     return _json({})
 
 
 @router.post("/leave")
 async def leave(request: Request) -> Response:
-    """Ends this life of the worker, which has given back what it could not finish."""
-    worker = _worker(request)
+    """End the worker's incarnation after it has released its unfinished jobs."""
+    worker = _require_worker(request)
     async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
         await fleet_service.leave(conn, worker)
     return _json({})
 
 
-def _require_class(worker: Worker, dispatch: DispatchContext) -> None:
+def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
     if dispatch.task_queue not in worker.queues.values():
-        raise Forbidden("the dispatch is not for this worker's queues", code="worker.queue")
+        raise Forbidden(
+            f"Dispatch '{dispatch.dispatch_id}' is not on this worker's queues.", code="worker.queue"
+        )
 
 
-def _worker(request: Request) -> Worker:
-    """The worker that calls, in its current life: all that is to be known before its body is read."""
+def _require_worker(request: Request) -> Worker:
+    """Return the authenticated worker after checking its incarnation header, without reading the body."""
     worker = worker_of(request)
-    given = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
-    if given != str(worker.require_incarnation()):
+    incarnation = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
+    if incarnation != str(worker.require_incarnation()):
         raise fleet_service.stale_incarnation()
     return worker
 
 
-async def _read(request: Request, model: type[BodyT]) -> BodyT:
+async def _read_body(request: Request, model: type[BodyT]) -> BodyT:
     try:
         return model.model_validate_json(await request.body())
     except ValidationError as error:
-        faults = error.errors(include_url=False, include_context=False, include_input=False)
-        raise RequestValidationError(
-            [{**fault, "loc": ("body", *fault["loc"])} for fault in faults]
-        ) from error
+        errors = error.errors(include_url=False, include_context=False, include_input=False)
+        raise RequestValidationError([{**item, "loc": ("body", *item["loc"])} for item in errors]) from error
 
 
 def _json(content: Mapping[str, object]) -> Response:
-    # `str` is for the driver's own UUID class, which orjson does not take for one.
+    # orjson does not recognize asyncpg's UUID class, hence `default=str`.
     return Response(orjson.dumps(content, default=str), media_type="application/json")

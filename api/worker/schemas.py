@@ -1,6 +1,6 @@
-"""Bodies of the calls of scan workers. Unknown fields are refused: a worker is never ahead of the API.
+"""Request bodies of the worker API. Unknown fields are rejected, as a worker is never newer than the API.
 
-A field that comes with a protocol version has a default until the version before is not spoken any more.
+A field added in a protocol version needs a default for as long as the previous version is supported.
 """
 
 from typing import Annotated, Literal, Self
@@ -18,7 +18,6 @@ from runlane.tools import Category, Toolset
 
 MAX_TAIL_LINE = 2_000
 MAX_TAIL_LINES = 200
-"""Lines that a worker may send of one job at once."""
 
 Slots = Annotated[int, Field(ge=1, le=1000)]
 Attempt = Annotated[int, Field(ge=1, lt=2**31)]
@@ -30,8 +29,8 @@ class _Body(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class JoinHead(BaseModel):
-    """What every version of a join says. It is read first: a newer one may say what is not known here."""
+class JoinPreamble(BaseModel):
+    """The fields common to all protocol versions, parsed first so that a newer worker gets a clear error."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -40,8 +39,6 @@ class JoinHead(BaseModel):
 
 
 class JoinBody(_Body):
-    """Who joins."""
-
     name: ShortText
     toolsets: list[Toolset] = Field(min_length=1, max_length=20)
     slots: dict[Toolset, Slots]
@@ -53,43 +50,36 @@ class JoinBody(_Body):
     @model_validator(mode="after")
     def _has_slots_for_all(self) -> Self:
         if set(self.slots) != set(self.toolsets):
-            raise ValueError("slots must name exactly the tool sets")
+            raise ValueError("The keys of `slots` must match `toolsets`.")
         return self
 
     @property
-    def life(self) -> fleet_service.Life:
-        """As the database functions know it."""
+    def process(self) -> fleet_service.WorkerProcess:
         slots = {toolset.value: count for toolset, count in self.slots.items()}
-        return fleet_service.Life(
+        return fleet_service.WorkerProcess(
             self.name, sorted(slots), slots, self.version, self.protocol, self.incarnation, self.tools
         )
 
 
 class RunningJob(_Body):
-    """A job in the worker's hand."""
-
     job_id: UUID
     attempt: Attempt
 
 
 class HeartbeatBody(_Body):
-    """What runs on the worker now."""
-
-    slots_free: int = Field(ge=0, description="batches that it could take")
+    slots_free: int = Field(ge=0, description="How many more batches the worker can accept.")
     draining: bool
     running: list[RunningJob] = Field(max_length=20_000)
 
 
 class ClaimBody(_Body):
-    """Which dispatch, by which activity task, with how much room."""
-
     dispatch_id: UUID
     claim_key: Annotated[str, StringConstraints(max_length=300, pattern=r"^[\x21-\x7e]+$")]
     slots: int = Field(ge=1, le=MAX_CLAIM_SIZE)
 
 
 class UploadBody(_Body):
-    """A result that is too large for the call."""
+    """A request to upload a result that is too large to send inline."""
 
     dispatch_id: UUID
     size: int = Field(ge=1, le=MAX_OBJECT_BYTES)
@@ -97,15 +87,15 @@ class UploadBody(_Body):
 
 
 class ObjectBody(_Body):
-    """A result that was uploaded."""
+    """A reference to an uploaded result."""
 
     key: Annotated[str, StringConstraints(max_length=300)]
     size: int = Field(ge=1, le=MAX_OBJECT_BYTES)
     sha256: Sha256
 
 
-class MemberBody(_Body):
-    """How one job ended."""
+class JobOutcomeBody(_Body):
+    """The outcome of one job attempt."""
 
     job_id: UUID
     attempt: Attempt
@@ -118,10 +108,10 @@ class MemberBody(_Body):
     tool_version: ShortText | None
 
     @property
-    def staged(self) -> staging.StagedMember:
-        """As the database function knows it, with everything of outside origin cleaned."""
+    def staged(self) -> staging.JobOutcome:
+        """The sanitized outcome."""
         coverage = sanitize_json(self.coverage)
-        return staging.StagedMember(
+        return staging.JobOutcome(
             job_id=self.job_id,
             attempt=self.attempt,
             outcome=Outcome(self.outcome),
@@ -135,7 +125,7 @@ class MemberBody(_Body):
 
 
 class TailBody(_Body):
-    """Lines that a running job has written; the first of them has this number."""
+    """Output lines of a running job, numbered from `first`."""
 
     job_id: UUID
     attempt: Attempt
@@ -145,23 +135,22 @@ class TailBody(_Body):
     )
 
     @property
-    def shown(self) -> list[str]:
-        """The lines as anybody may see them."""
+    def redacted_lines(self) -> list[str]:
         return [scrub_text(clean_text(line)) for line in self.lines]
 
 
 class ResultsBody(_Body):
-    """Outcomes of jobs of one dispatch, and what they found: inline, uploaded, or nothing."""
+    """Job outcomes of one dispatch. Their records, if any, are inline (`body`) or uploaded (`object`)."""
 
     dispatch_id: UUID
-    incarnation: UUID = Field(description="the life that claimed the jobs: a later one may deliver for it")
+    incarnation: UUID = Field(description="The incarnation that claimed the jobs, which may have ended.")
     category: Category
-    members: list[MemberBody] = Field(min_length=1, max_length=MAX_CLAIM_SIZE)
+    members: list[JobOutcomeBody] = Field(min_length=1, max_length=MAX_CLAIM_SIZE)
     body: str | None = None
     object: ObjectBody | None = None
 
     @model_validator(mode="after")
     def _has_one_body(self) -> Self:
         if self.body is not None and self.object is not None:
-            raise ValueError("a result is either inline or uploaded")
+            raise ValueError("Set at most one of `body` and `object`.")
         return self

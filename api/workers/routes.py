@@ -8,104 +8,87 @@ from fastapi import APIRouter, Path
 from api.dependencies import Paging, ReadWorkers, ScopedWriteWorkers
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
-from api.workers.schemas import Worker, WorkerActed, WorkerDetail, WorkerRotation
+from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.fleet import service as fleet_service
-from runlane.registry.fleet.credentials import ask_rotation
+from runlane.registry.fleet.credentials import request_rotation
 from runlane.registry.runs import queries
 
 router = APIRouter(tags=["workers"])
 
-WorkerId = Annotated[UUID, Path(description="id of a worker")]
+WorkerId = Annotated[UUID, Path(description="The worker's id.")]
+_ERRORS = problems(NotFound, Conflict)
 
 
 @router.get("/workers")
 async def list_workers(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
-    """Lists the workspace's own scan workers; sorts by `joined_at` or `name`."""
+    """List the workspace's own scan workers, sorted by `joined_at` or `name`."""
     page = await queries.list_workers(access.conn, access.workspace_id, query.page)
     return PageOf[Worker].model_validate(page, from_attributes=True)
 
 
 @router.get("/workers/{worker_id}", responses=problems(NotFound))
 async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
-    """Shows one scan worker and how many jobs it has in progress. One that was deleted is shown as well."""
+    """Get a scan worker, even a deleted one, with its number of running jobs."""
     return WorkerDetail.model_validate(await queries.get_worker(access.conn, access.workspace_id, worker_id))
 
 
-@router.post(
-    "/workers/{worker_id}/rotate",
-    status_code=202,
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/workers/{worker_id}/rotate", status_code=202, responses=_ERRORS)
 @router.post(
     "/platform/workers/{worker_id}/rotate",
     name="rotate_platform_worker_token",
     status_code=202,
-    responses=problems(NotFound, Conflict),
+    responses=_ERRORS,
 )
 async def rotate_worker_token(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerRotation:
     """Request that a worker replace its token, now or when it reconnects. Idempotent."""
     audit = access.act(reason_of(body))
-    requested_at = await ask_rotation(access.conn, access.workspace_id, worker_id, audit)
+    requested_at = await request_rotation(access.conn, access.workspace_id, worker_id, audit)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
 
 
-@router.post("/workers/{worker_id}/drain", responses=problems(NotFound, Conflict))
-@router.post(
-    "/platform/workers/{worker_id}/drain",
-    name="drain_platform_worker",
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/workers/{worker_id}/drain", responses=_ERRORS)
+@router.post("/platform/workers/{worker_id}/drain", name="drain_platform_worker", responses=_ERRORS)
 async def drain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
-) -> WorkerActed:
+) -> WorkerActionResult:
     """Let a worker finish its running jobs without claiming new ones."""
     audit = access.act(reason_of(body))
     changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, audit)
-    return WorkerActed(worker_id=worker_id, changed=changed)
+    return WorkerActionResult(worker_id=worker_id, changed=changed)
 
 
-@router.post("/workers/{worker_id}/undrain", responses=problems(NotFound, Conflict))
-@router.post(
-    "/platform/workers/{worker_id}/undrain",
-    name="undrain_platform_worker",
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/workers/{worker_id}/undrain", responses=_ERRORS)
+@router.post("/platform/workers/{worker_id}/undrain", name="undrain_platform_worker", responses=_ERRORS)
 async def undrain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
-) -> WorkerActed:
+) -> WorkerActionResult:
     """Let a drained worker claim jobs again."""
     audit = access.act(reason_of(body))
     changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, audit)
-    return WorkerActed(worker_id=worker_id, changed=changed)
+    return WorkerActionResult(worker_id=worker_id, changed=changed)
 
 
-@router.post("/workers/{worker_id}/revoke", responses=problems(NotFound, Conflict))
-@router.post(
-    "/platform/workers/{worker_id}/revoke",
-    name="revoke_platform_worker",
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/workers/{worker_id}/revoke", responses=_ERRORS)
+@router.post("/platform/workers/{worker_id}/revoke", name="revoke_platform_worker", responses=_ERRORS)
 async def revoke_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
-) -> WorkerActed:
+) -> WorkerActionResult:
     """Permanently revoke a worker's token. Its jobs go to other workers."""
     audit = access.act(reason_of(body))
     changed = await fleet_service.revoke_worker(access.conn, access.workspace_id, worker_id, audit)
-    return WorkerActed(worker_id=worker_id, changed=changed)
+    return WorkerActionResult(worker_id=worker_id, changed=changed)
 
 
-@router.delete("/workers/{worker_id}", responses=problems(NotFound, Conflict))
-@router.delete(
-    "/platform/workers/{worker_id}", name="delete_platform_worker", responses=problems(NotFound, Conflict)
-)
+@router.delete("/workers/{worker_id}", responses=_ERRORS)
+@router.delete("/platform/workers/{worker_id}", name="delete_platform_worker", responses=_ERRORS)
 async def delete_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None
-) -> WorkerActed:
+) -> WorkerActionResult:
     """Delete an offline or revoked worker. Its past attempts still refer to it."""
     changed = await fleet_service.delete_worker(
         access.conn, access.workspace_id, worker_id, access.act(reason)
     )
-    return WorkerActed(worker_id=worker_id, changed=changed)
+    return WorkerActionResult(worker_id=worker_id, changed=changed)

@@ -14,39 +14,39 @@ class Worker(Answer):
     id: UUID
     name: str
     status: str
-    network_id: UUID | None = Field(description="internal network that it is bound to")
-    drained_at: datetime | None = Field(description="a person has it take nothing new since then")
+    network_id: UUID | None = Field(description="The internal network that the worker is bound to.")
+    drained_at: datetime | None = Field(description="When an operator stopped it from claiming jobs.")
     toolsets: list[str]
     slots: dict[str, int]
-    tools: dict[str, str] = Field(description="versions of the tools that are foreign programs")
+    tools: dict[str, str] = Field(description="Versions of the third-party tools on the host.")
     version: str | None
-    protocol: int | None = Field(description="version of what it and the API say to each other")
-    token_issued_at: datetime = Field(description="age of its credential")
-    rotation_requested_at: datetime | None = Field(description="it is to get a new credential since then")
+    protocol: int | None = Field(description="The worker protocol version.")
+    token_issued_at: datetime = Field(description="When its current token was issued.")
+    rotation_requested_at: datetime | None = Field(description="When a pending rotation was requested.")
     heartbeat_at: datetime | None
     stream_seen_at: datetime | None
     joined_at: datetime
     left_at: datetime | None
-    not_polling: list[str] = Field(description="tool sets for which it takes no work though some waits")
+    not_polling: list[str] = Field(description="Toolsets that it is not polling although jobs are waiting.")
     not_polling_since: datetime | None
 
 
 class WorkerDetail(Worker):
-    """A scan worker with what it does now."""
+    """A scan worker and its current load."""
 
-    jobs: int = Field(description="jobs that it has in progress")
-    deleted_at: datetime | None = Field(description="it is kept because attempts refer to it")
+    jobs: int = Field(description="The number of jobs in progress.")
+    deleted_at: datetime | None = Field(description="When it was deleted. Past attempts still refer to it.")
 
 
-class WorkerActed(Answer):
-    """What an act did to a worker; `changed`: it was not so before."""
+class WorkerActionResult(Answer):
+    """The result of an action on a worker. `changed` is false if it was already in that state."""
 
     worker_id: UUID
     changed: bool
 
 
 class WorkerRotation(Answer):
-    """A worker that is to get a new credential."""
+    """A pending token rotation."""
 
     worker_id: UUID
     rotation_requested_at: datetime

@@ -52,10 +52,10 @@ async def interrupt_all(pool: Pool) -> int:
         workspaces = await preemption.find_workspaces(conn)
     given_back = 0
     for workspace_id in workspaces:
-        jobs = preemption.CHUNK
-        while jobs >= preemption.CHUNK:
+        jobs = preemption.CHUNK_SIZE
+        while jobs >= preemption.CHUNK_SIZE:
             async with pool.acquire() as conn, conn.transaction():
-                jobs = await preemption.interrupt(conn, workspace_id)
+                jobs = await preemption.preempt_jobs(conn, workspace_id)
             given_back += jobs
     return given_back
 

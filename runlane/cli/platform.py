@@ -130,7 +130,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
     try:
         async with pool.acquire() as conn, conn.transaction():
             workspace_id = await _workspace(conn, options.allowed_networks)
-            last_join = await fleet_service.last_join(conn, workspace_id)
+            last_join = await fleet_service.get_last_join_time(conn, workspace_id)
         pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         seeder = _Seeder(pool, workspace_id, pepper)
         api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])

@@ -13,7 +13,7 @@ from uuid import uuid4
 import structlog
 
 from runlane.db.connection import Pool
-from runlane.registry.fleet.polls import Polled, note, note_gateway
+from runlane.registry.fleet.polls import WorkerPoll, record_gateway_health, record_polls
 
 log = structlog.get_logger(__name__)
 
@@ -29,13 +29,13 @@ class PollNotes:
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._replica = uuid4().hex
-        self._open: Counter[Polled] = Counter()
-        self._ended: set[Polled] = set()
+        self._open: Counter[WorkerPoll] = Counter()
+        self._ended: set[WorkerPoll] = set()
         self._steady_since_s: float | None = None
         """Since when notes have gone through without a failure."""
 
     @contextmanager
-    def holding(self, polled: Polled | None) -> Iterator[None]:
+    def holding(self, polled: WorkerPoll | None) -> Iterator[None]:
         """Counts a poll for as long as it lasts; None is a poll for something else than work."""
         if polled is None:
             yield
@@ -63,7 +63,7 @@ class PollNotes:
         now_s = asyncio.get_running_loop().time()
         polled, self._ended = self._ended | set(self._open), set()
         async with asyncio.timeout(_WRITE_S), self._pool.acquire() as conn:
-            await note(conn, polled)
+            await record_polls(conn, polled)
             if self._steady_since_s is None:
                 self._steady_since_s = now_s
-            await note_gateway(conn, self._replica, now_s - self._steady_since_s)
+            await record_gateway_health(conn, self._replica, now_s - self._steady_since_s)

@@ -17,8 +17,8 @@ from runlane.gateway.errors import Fault, denied, no_such_task, unauthenticated,
 from runlane.gateway.poll_recorder import PollNotes
 from runlane.gateway.task_tokens import Seal
 from runlane.gateway.worker_cache import Poll, Roster, fault_of
-from runlane.registry.fleet.polls import Polled
-from runlane.registry.fleet.queries import Standing
+from runlane.registry.fleet.polls import WorkerPoll
+from runlane.registry.fleet.queries import WorkerState
 
 log = structlog.get_logger(__name__)
 
@@ -51,17 +51,17 @@ class _Call:
     method: str
     rule: Rule
     caller: Caller
-    standing: Standing
+    standing: WorkerState
     request: bytes
     metadata: tuple[tuple[str, str], ...]
     time_s: float
 
     @property
-    def polled(self) -> Polled | None:
+    def polled(self) -> WorkerPoll | None:
         """Whose work it asks for; None if for none."""
         queue, worker = polled_queue(self.method, self.request), self.standing.worker
         toolset = next((toolset for toolset, each in worker.queues.items() if each == queue), None)
-        return Polled(worker.worker_id, self.caller.seal.incarnation, toolset) if toolset else None
+        return WorkerPoll(worker.worker_id, self.caller.seal.incarnation, toolset) if toolset else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class Gateway(grpc.GenericRpcHandler):
             raise
         return _Call(method, rule, caller, standing, inside, self._metadata(sent), _time_s(rule, context))
 
-    def _caller(self, standing: Standing, rule: Rule, incarnation: UUID | None) -> Caller:
+    def _caller(self, standing: WorkerState, rule: Rule, incarnation: UUID | None) -> Caller:
         worker = standing.worker
         if incarnation is None:
             raise unauthenticated("say which life of the worker calls")
@@ -182,7 +182,7 @@ class Gateway(grpc.GenericRpcHandler):
         said = tuple((key, str(sent[key])) for key in _CLIENT_KEYS if key in sent)
         return (*said, ("temporal-namespace", self._namespace))
 
-    def _tell(self, standing: Standing, method: str, fault: Fault) -> None:
+    def _tell(self, standing: WorkerState, method: str, fault: Fault) -> None:
         """Logs a refusal, the first of its kind: an SDK, and an attacker, tries again and again."""
         kind = (standing.worker.worker_id, method if method in RULES else None, fault.code)
         if kind in self._told:

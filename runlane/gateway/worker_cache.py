@@ -22,8 +22,8 @@ from runlane.db.listener import listen_forever
 from runlane.gateway.errors import Fault, too_many, unauthenticated, unavailable
 from runlane.gateway.rate_limiter import Bucket
 from runlane.registry.fleet import queries as fleet_queries
-from runlane.registry.fleet.queries import Standing
-from runlane.registry.fleet.service import worker_id_in
+from runlane.registry.fleet.queries import WorkerState
+from runlane.registry.fleet.service import parse_worker_id
 from runlane.workspaces.api_keys import hash_secret
 
 log = structlog.get_logger(__name__)
@@ -55,7 +55,7 @@ class Poll:
     fault: Fault | None = None
     """Why the gateway ended it."""
 
-    def judge(self, standing: Standing | None) -> None:
+    def judge(self, standing: WorkerState | None) -> None:
         """Ends it if the worker may not be given a task."""
         if fault := fault_of(standing, self.incarnation):
             self.end(fault)
@@ -74,7 +74,7 @@ class Poll:
 class _Known:
     """A worker that has called."""
 
-    standing: Standing | None
+    standing: WorkerState | None
     """None: there is no such worker any more."""
     read_at_s: float
     """When the newest reading of its row began."""
@@ -86,7 +86,7 @@ class _Known:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def learn(self, standing: Standing | None, began_s: float) -> None:
+    def learn(self, standing: WorkerState | None, began_s: float) -> None:
         """Takes what a reading says that began then, and acts on what is new."""
         if began_s < self.read_at_s:
             return  # a later one was faster
@@ -116,7 +116,7 @@ class Roster:
         self._pepper = pepper
         self._known: dict[UUID, _Known] = {}
 
-    async def find(self, token: str, incarnation: UUID | None) -> Standing:
+    async def find(self, token: str, incarnation: UUID | None) -> WorkerState:
         """Whose token it is, as the row has it now; counts a call of that worker.
 
         What is remembered of another life than the one that calls is read again: the worker may have begun
@@ -126,7 +126,7 @@ class Roster:
             Fault: UNAUTHENTICATED, it is nobody's; RESOURCE_EXHAUSTED, too many calls;
                 UNAVAILABLE, the rows cannot be read.
         """
-        worker_id = worker_id_in(token)
+        worker_id = parse_worker_id(token)
         known = await self._fresh(worker_id) if worker_id is not None else None
         given = hash_secret(token, self._pepper)
         if known is not None and worker_id is not None and not _opens(known.standing, given):
@@ -141,7 +141,7 @@ class Roster:
         return known.standing or standing
 
     @contextmanager
-    def polling(self, standing: Standing, incarnation: UUID) -> Iterator[Poll]:
+    def polling(self, standing: WorkerState, incarnation: UUID) -> Iterator[Poll]:
         """Counts a poll of a worker that was found, for as long as it lasts.
 
         Raises:
@@ -232,9 +232,9 @@ class Roster:
         else:
             known.learn(found.get(worker_id), began_s)
 
-    async def _read(self, worker_ids: list[UUID]) -> dict[UUID, Standing]:
+    async def _read(self, worker_ids: list[UUID]) -> dict[UUID, WorkerState]:
         async with asyncio.timeout(_READ_S), self._pool.acquire() as conn:
-            return await fleet_queries.look(conn, worker_ids)
+            return await fleet_queries.get_worker_states(conn, worker_ids)
 
     async def _look(self, worker_ids: Iterable[UUID]) -> None:
         looked_at = [worker_id for worker_id in worker_ids if worker_id in self._known]
@@ -262,7 +262,7 @@ class Roster:
                 del self._known[worker_id]
 
 
-def fault_of(standing: Standing | None, incarnation: UUID) -> Fault | None:
+def fault_of(standing: WorkerState | None, incarnation: UUID) -> Fault | None:
     """Why this life of a worker gets nothing any more; None if it does."""
     if standing is None:
         return unauthenticated("the worker was removed")
@@ -273,7 +273,7 @@ def fault_of(standing: Standing | None, incarnation: UUID) -> Fault | None:
     return None
 
 
-def _opens(standing: Standing | None, given: bytes) -> bool:
+def _opens(standing: WorkerState | None, given: bytes) -> bool:
     """Compared even when nothing was found: the time of the answer must not tell which workers exist."""
     digests = standing.digests if standing is not None else (bytes(32),)
     return any(hmac.compare_digest(given, each) for each in digests) and standing is not None

@@ -210,7 +210,7 @@ async def bring_back(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     held = [
         (row["workspace_id"], window.until)
         for row in await conn.fetch(_WORKSPACES, list(run_ids))
-        for window in await blackouts.open_windows(conn, row["workspace_id"])
+        for window in await blackouts.list_open_windows(conn, row["workspace_id"])
     ]
     windows = [workspace_id for workspace_id, _ in held], [until for _, until in held]
     found = [row["run_id"] for row in await conn.fetch(_RUNS, list(run_ids), *windows)]

@@ -19,8 +19,8 @@ import orjson
 
 from runlane.core import names
 from runlane.db.connection import Connection
-from runlane.registry.fleet.presence import time_out
-from runlane.registry.fleet.routing import CLASS_QUEUE
+from runlane.registry.fleet.presence import handle_lost_workers
+from runlane.registry.fleet.routing import WORKER_QUEUE_SQL
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
 GATEWAY_ALIVE_S: Final = 15
@@ -37,13 +37,13 @@ ARRAY(
                                WHERE p.worker_id = w.id AND p.toolset = t.toolset)) < {_LONG_AGO}
     AND EXISTS (
       SELECT FROM dispatches d
-      WHERE d.task_queue = {CLASS_QUEUE} AND d.closed_at IS NULL AND d.created_at < {_LONG_AGO}
+      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL AND d.created_at < {_LONG_AGO}
         AND EXISTS (SELECT FROM jobs j WHERE {_MEMBER} AND j.status = {PENDING}))
     AND coalesce((w.slots ->> t.toolset)::int, 1) > (
       SELECT count(DISTINCT d.id)
       FROM dispatches d
       JOIN jobs j ON {_MEMBER} AND j.status = {IN_PROGRESS} AND j.worker_id = w.id
-      WHERE d.task_queue = {CLASS_QUEUE} AND d.closed_at IS NULL)
+      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL)
   ORDER BY 1)
 """
 
@@ -89,7 +89,9 @@ async def tell_or_take_off(conn: Connection, worker_ids: Sequence[UUID], poll_s:
     Whoever was told before is told again: the word is a hint that may be lost.
     """
     suspected = [row["id"] for row in await conn.fetch(_SUSPECT, list(worker_ids), poll_s)]
-    gone = await time_out(conn, await conn.fetch(_TAKE_OFF, list(worker_ids), poll_s), "not_polling")
+    gone = await handle_lost_workers(
+        conn, await conn.fetch(_TAKE_OFF, list(worker_ids), poll_s), "not_polling"
+    )
     await conn.execute(
         _TELL, [_notice(row["id"], row["not_polling"]) for row in await conn.fetch(_SUSPECTED, worker_ids)]
     )
@@ -143,4 +145,4 @@ async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 async def take_off_line(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
     """Takes them off line, says so, and has their jobs looked after by the workflows that wait for them."""
-    return await time_out(conn, await conn.fetch(_TAKE_OFF_SILENT_WORKERS, worker_ids), "silent")
+    return await handle_lost_workers(conn, await conn.fetch(_TAKE_OFF_SILENT_WORKERS, worker_ids), "silent")

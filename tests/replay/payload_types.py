@@ -19,13 +19,13 @@ from temporalio import activity, workflow
 
 from activities.results import ResultActivities
 from activities.runs import RunActivities
-from activities.schedules import FireActivities
+from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities
 from runlane.scanner.activity import ScanActivities
 from workflows.registration import WORKFLOWS
 
 PROMISED: Final = Path(__file__).parent / "promised.json"
-ACTIVITIES: Final = (RunActivities, ResultActivities, SweepActivities, FireActivities, ScanActivities)
+ACTIVITIES: Final = (RunActivities, ResultActivities, SweepActivities, ScheduleActivities, ScanActivities)
 
 
 def travelling() -> dict[str, type]:

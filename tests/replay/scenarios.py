@@ -14,7 +14,7 @@ from temporalio.client import WorkflowFailureError, WorkflowHandle
 from temporalio.worker import Worker
 
 from activities.deliveries import DeliveryActivities, SenderResources
-from activities.schedules import FireActivities
+from activities.schedules import ScheduleActivities
 from activities.sweeps import Buckets, SweepActivities
 from activities.work import WorkActivities
 from runlane.core import names
@@ -78,7 +78,7 @@ async def _all_done(world: RunWorld) -> Played:
 async def _admitted_aside(world: RunWorld) -> Played:
     """The request admits one chunk, the workflow another, an activity of its own the rest."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admission, "CHUNK", 2)
+        patch.setattr(admission, "CHUNK_SIZE", 2)
         async with world.workers(), world.host(_completed):
             run_id = await world.start(graph(a=[]), count=7)
             status = await world.end_of(run_id)
@@ -244,7 +244,7 @@ async def _fired(world: RunWorld) -> Played:
         world.temporal,
         task_queue=names.CORE_QUEUE,
         workflows=[ScheduleFiringWorkflow],
-        activities=[FireActivities(world.pool).decide_fire],
+        activities=[ScheduleActivities(world.pool).decide_firing],
     )
     async with worker:
         start = partial(

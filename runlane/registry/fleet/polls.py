@@ -1,17 +1,23 @@
-"""When scan workers last asked for work, as the gateways see it: a row for each worker and tool set.
+"""The last task queue poll of each worker and toolset, recorded in batches by the gateways.
 
-A worker may beat while its line for work is dead. Polls tell it from one that has nothing to do: they are
-noted together every few seconds, never one by one. What follows is in `runlane.maintenance.workers`.
+A worker can send heartbeats while its polling connection is dead. `runlane.maintenance.workers` uses these
+records to distinguish it from an idle worker.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.db.connection import Connection
+from sqlalchemy import func, select
+from sqlalchemy.dialects.postgresql import insert
 
-_NOTE: Final = """
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import gateway_replicas, workers
+
+_RECORD_POLLS: Final = """
 INSERT INTO worker_polls (worker_id, toolset, polled_at)
 SELECT DISTINCT w.id, p.toolset, clock_timestamp()
 FROM unnest($1::uuid[], $2::uuid[], $3::text[]) AS p (worker_id, incarnation, toolset)
@@ -20,9 +26,8 @@ ORDER BY 1, 2
 ON CONFLICT (worker_id, toolset) DO UPDATE SET polled_at = excluded.polled_at
 """
 
-_SUSPECTED: Final = "SELECT id FROM workers WHERE id = ANY($1::uuid[]) AND not_polling <> '{}'"
 
-_CLEAR: Final = """
+_CLEAR_NOT_POLLING: Final = """
 UPDATE workers w SET not_polling = '{}', not_polling_since = NULL
 WHERE w.id = $1 AND w.not_polling <> '{}' AND NOT EXISTS (
   SELECT FROM unnest(w.not_polling) AS t (toolset)
@@ -31,42 +36,33 @@ WHERE w.id = $1 AND w.not_polling <> '{}' AND NOT EXISTS (
     WHERE p.worker_id = w.id AND p.toolset = t.toolset AND p.polled_at > w.not_polling_since))
 """
 
-_NOTE_REPLICA: Final = """
-INSERT INTO gateway_replicas (replica, healthy_since)
-VALUES ($1, clock_timestamp() - make_interval(secs => $2))
-ON CONFLICT (replica) DO UPDATE SET healthy_since = excluded.healthy_since, seen_at = clock_timestamp()
-"""
-
-_FORGET: Final = "DELETE FROM worker_polls WHERE worker_id = $1"
-
 
 @dataclass(frozen=True, slots=True)
-class Polled:
-    """A life of a worker that asked for work of a tool set."""
+class WorkerPoll:
+    """A poll by one worker incarnation for one toolset."""
 
     worker_id: UUID
     incarnation: UUID
     toolset: str
 
 
-async def note(conn: Connection, polled: Collection[Polled]) -> None:
-    """Notes polls that are open, or were a moment ago; who was suspected and polls again is so no more.
+async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
+    """Record open and recent polls, and clear `not_polling` for workers that have resumed polling.
 
-    Not in a transaction: each row is locked by itself, so that gateways never wait for each other in a ring.
+    Call this outside a transaction: worker rows are locked one at a time, so gateways cannot deadlock.
     """
-    if not polled:
+    if not polls:
         return
-    columns = zip(*((each.worker_id, each.incarnation, each.toolset) for each in polled), strict=True)
-    await conn.execute(_NOTE, *columns)
-    for row in await conn.fetch(_SUSPECTED, {each.worker_id for each in polled}):
-        await conn.execute(_CLEAR, row["id"])
+    worker_ids = [poll.worker_id for poll in polls]
+    await conn.execute(_RECORD_POLLS, worker_ids, [p.incarnation for p in polls], [p.toolset for p in polls])
+    flagged = select(workers.c.id).where(func.cardinality(workers.c.not_polling) > 0)
+    for worker_id in await query.fetch_values(conn, flagged.where(query.any_of(workers.c.id, worker_ids))):
+        await conn.execute(_CLEAR_NOT_POLLING, worker_id)
 
 
-async def note_gateway(conn: Connection, replica: str, steady_s: float) -> None:
-    """Notes that a gateway has noted polls for so long without a failure."""
-    await conn.execute(_NOTE_REPLICA, replica, steady_s)
-
-
-async def forget(conn: Connection, worker_id: UUID) -> None:
-    """Forgets the polls of the earlier lives of a worker."""
-    await conn.execute(_FORGET, worker_id)
+async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
+    """Store that a gateway has been recording polls for `healthy_s` seconds without a failure."""
+    now = query.clock_timestamp()
+    values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}
+    statement = insert(gateway_replicas).values(replica=replica, **values)
+    await query.execute(conn, statement.on_conflict_do_update(index_elements=["replica"], set_=values))

@@ -1,51 +1,51 @@
-"""What the gateway has to know of scan workers, in one statement for all that it serves."""
+"""The worker state that the gateway needs to authorize requests."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.db.connection import Connection, Record
+from sqlalchemy import and_
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.status_guards import status_in
+from runlane.db.tables import workers
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import Worker, WorkerStatus
 
-SILENT_S: Final = 15.0
-"""A worker that beat the API three times too few is frozen or cut off: its connections may still stand."""
+HEARTBEAT_TIMEOUT_S: Final = 15.0
+"""After three missed heartbeats a worker is frozen or unreachable, even if its connections are open."""
 
-_PRESENT = (WorkerStatus.ONLINE, WorkerStatus.DRAINING)
-
-_LOOK = """
-SELECT w.*, CASE WHEN w.previous_expires_at > clock_timestamp() THEN w.previous_digest END AS old_digest,
-  w.stream_seen_at IS NOT NULL AND w.status = ANY($2) AND w.drained_at IS NULL
-            AND w.heartbeat_at > clock_timestamp() - make_interval(secs => $3) AS is_present
-FROM workers w
-WHERE w.id = ANY($1) AND w.deleted_at IS NULL
-"""
+_IS_PRESENT: Final = and_(
+    workers.c.stream_seen_at.is_not(None),
+    status_in(workers, WorkerStatus.ONLINE, WorkerStatus.DRAINING),
+    workers.c.drained_at.is_(None),
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """A worker's row, as far as its calls depend on it."""
+class WorkerState:
+    """A worker with its valid tokens and its availability."""
 
     worker: Worker
     digests: tuple[bytes, ...] = field(repr=False)
-    """Of the tokens that are good: the current one, while it is being replaced also the next or the last."""
+    """Digest of the current token and, during a rotation, of the next or previous one."""
     is_present: bool
-    """Its control stream is open, it beats, and nobody has drained it: what it is given it will work on."""
+    """True if its control stream is open, its heartbeats are recent and it has not been drained."""
 
     @property
     def is_revoked(self) -> bool:
-        """Whether its credential is good for nothing any more."""
         return self.worker.status is WorkerStatus.REVOKED
 
 
-async def look(conn: Connection, worker_ids: Sequence[UUID]) -> dict[UUID, Standing]:
-    """The standing of these workers; one that was removed, or never was, is left out."""
-    rows = await conn.fetch(_LOOK, list(worker_ids), list(_PRESENT), SILENT_S)
-    return {
-        row["id"]: Standing(fleet_service.read_row(row), _digests(row), row["is_present"]) for row in rows
-    }
-
-
-def _digests(row: Record) -> tuple[bytes, ...]:
-    return tuple(filter(None, (row["token_digest"], row["next_digest"], row["old_digest"])))
+async def get_worker_states(conn: Connection, worker_ids: Sequence[UUID]) -> dict[UUID, WorkerState]:
+    """Return the state of each worker, omitting unknown and deleted ones."""
+    is_recent = workers.c.heartbeat_at > query.clock_timestamp() - timedelta(seconds=HEARTBEAT_TIMEOUT_S)
+    statement = fleet_service.SELECT_WITH_DIGESTS.add_columns((_IS_PRESENT & is_recent).label("is_present"))
+    states = {}
+    for row in await query.fetch_records(conn, statement.where(query.any_of(workers.c.id, worker_ids))):
+        digests = tuple(filter(None, (row["current_digest"], row["next_digest"], row["previous_digest"])))
+        states[row["id"]] = WorkerState(fleet_service.to_worker(row), digests, row["is_present"])
+    return states

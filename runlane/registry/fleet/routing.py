@@ -1,17 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Classes of workers that come to life or die, and the workflows that this concerns.
+"""Routing of jobs to task queues, and rerouting when workers come and go.
 
-A workflow whose jobs nobody serves sleeps: it is called when a worker comes on line. One whose batches lie on
-a queue that nobody polls any more is called, too: it takes them back and dispatches them where they are
-served.
+Each worker class has one queue per toolset. The classes are a workspace's own workers, the workers of each of
+its internal networks, and the shared workers. A class is live while one of its workers is online. Shared
+workers run in the platform's network, so they never receive jobs marked `workspace_workers_only`.
 
-Routes: which task queue serves the jobs of a step, and what to do when nobody serves it any more.
-
-A class is a workspace's own workers, those of one of its internal networks, or the shared ones. It is live
-while a worker of it is on line.
-Jobs at addresses inside (`jobs.workspace_workers_only`) are for own workers only: a shared
-one stands in the platform's network and could but refuse them. Jobs already on the queue of a dead class are
-taken back in their rows first; the activity is forgotten only then, when nothing of the batch is left in it.
+A workflow without a live class sleeps until a worker comes online. A workflow with batches on a dead queue is
+nudged to dispatch their jobs again, and abandons an activity only after its batch has been emptied.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -20,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import commands
+from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import describe_no_worker
@@ -39,19 +34,19 @@ UNION ALL
 SELECT r.workflow_id FROM run_shards r JOIN blocked b ON b.id = r.run_id WHERE r.closed_at IS NULL
 """
 
-CLASS_QUEUE: Final = f"""CASE w.scope
+WORKER_QUEUE_SQL: Final = f"""CASE w.scope
   WHEN 'shared' THEN '{names.SHARED_QUEUE_PREFIX}' || t.toolset
   ELSE '{names.SCAN_QUEUE_PREFIX}' || w.workspace_id || coalesce('{names.NETWORK_PART}' || w.network_id, '')
        || '.' || t.toolset END"""
-"""Task queue of a worker `w` for a tool set `t`."""
+"""SQL for the task queue of worker `w` and toolset `t`."""
 
-# A workflow with jobs in progress on a worker that has left is about to read how they ended: one that looks
-# before would take for lost what was given back.
+# Skip workflows with jobs in progress on a worker that left: they are about to receive its activity results,
+# and an earlier resync would count released jobs as lost.
 _STRANDED = f"""
 SELECT DISTINCT d.workflow_id
 FROM workers w
 CROSS JOIN unnest(w.toolsets) AS t (toolset)
-JOIN dispatches d ON d.closed_at IS NULL AND d.task_queue = {CLASS_QUEUE}
+JOIN dispatches d ON d.closed_at IS NULL AND d.task_queue = {WORKER_QUEUE_SQL}
 WHERE w.id = ANY($1::uuid[])
   AND NOT EXISTS (
     SELECT FROM workers o
@@ -73,21 +68,20 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 """
 
 
-async def call_blocked(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Asks the workflows of blocked runs to look that these workers, now on line, may serve."""
+async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
+    """Nudge the blocked workflows that these newly online workers could serve."""
     return await _nudge(conn, _BLOCKED, worker_ids)
 
 
-async def call_stranded(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Asks the workflows to look whose batches wait on queues that only these workers served."""
+async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
+    """Nudge the workflows with batches on queues that only these workers polled."""
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
-async def look_after(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """The same, and asks those that have a job in progress on these workers, which are lost or revoked.
+async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
+    """Nudge the workflows with running jobs or stranded batches on these lost or revoked workers.
 
-    All in one call: each locks the rows of runs in their order, and two calls of one transaction would lock
-    them in an order of their own, which is how it and another one wait for each other.
+    This must be a single nudge: each one locks run rows in order, so two in one transaction could deadlock.
     """
     return await _nudge(conn, _LOST, worker_ids)
 
@@ -100,14 +94,14 @@ async def _nudge(conn: Connection, statement: str, worker_ids: Sequence[UUID]) -
 
 
 NO_NETWORK: Final = UUID(int=0)
-"""Stands for the network of ordinary targets where a list has to name it."""
+"""The zone of jobs that are in no internal network and may run on shared workers."""
 
-OWN_ONLY: Final = UUID(int=1)
-"""Stands in such a list for targets in no network that shared workers may not contact."""
+WORKSPACE_ONLY: Final = UUID(int=1)
+"""The zone of jobs that are in no internal network but need the workspace's own workers."""
 
-PLACE: Final = f"""coalesce(network_id, CASE WHEN workspace_workers_only THEN '{OWN_ONLY}' ELSE
+ZONE_SQL: Final = f"""coalesce(network_id, CASE WHEN workspace_workers_only THEN '{WORKSPACE_ONLY}' ELSE
   '{NO_NETWORK}' END::uuid)"""
-"""Where a job's target is, as such a list names it: a network, or one of the two above."""
+"""SQL for a job's routing zone: the id of its internal network, or one of the two constants above."""
 
 _SLOTS = """
 SELECT scope, network_id, sum(coalesce((slots ->> $2)::int, 1))::int AS slots
@@ -117,8 +111,8 @@ WHERE status = 'online' AND deleted_at IS NULL AND $2 = ANY(toolsets)
 GROUP BY scope, network_id
 """
 
-# A row that somebody holds is being claimed or cancelled: it is not stranded.
-_TAKE_BACK = f"""
+# A locked job is being claimed or cancelled, so it is not stranded.
+_RECALL_JOBS = f"""
 UPDATE jobs SET dispatch_id = NULL
 WHERE (id, workspace_id) IN (
   SELECT j.id, j.workspace_id
@@ -130,9 +124,9 @@ WHERE (id, workspace_id) IN (
 )
 """
 
-_DEAD = f"""
+_UNSERVED_ZONES = f"""
 SELECT place, n.name
-FROM (SELECT DISTINCT {PLACE} AS place FROM jobs
+FROM (SELECT DISTINCT {ZONE_SQL} AS place FROM jobs
       WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}) AS waiting
 LEFT JOIN internal_networks n ON n.id = place
 WHERE place <> ALL($3::uuid[])
@@ -141,7 +135,7 @@ WHERE place <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """Where jobs of a step go. `slots`: of live workers that the workspace allows, by scope and network."""
+    """The available routes for one toolset. `slots` counts usable live slots by (scope, network id)."""
 
     workspace_id: UUID
     toolset: str
@@ -149,14 +143,14 @@ class Routes:
 
     @property
     def is_served(self) -> bool:
-        """Whether any class that the step's jobs may be in is live."""
+        """Whether any usable worker class is live."""
         return sum(self.slots.values()) > 0
 
     @property
-    def live_places(self) -> list[UUID]:
-        """Places whose jobs a live worker may take."""
+    def live_zones(self) -> list[UUID]:
+        """The zones that have a live worker."""
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
-        return sorted(live | {OWN_ONLY} if self.slots.get(("workspace", None)) else live)
+        return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
 
     @property
     def live_queues(self) -> set[str]:
@@ -169,27 +163,22 @@ class Routes:
             if slots
         }
 
-    def queue_of(self, place: UUID) -> str:
-        """Own workers first; shared ones for ordinary targets only, and only if live."""
-        return self.route_of(place)[0]
-
-    def route_of(self, place: UUID) -> tuple[str, int]:
-        """The queue of a place, and the slots of live workers that poll it."""
-        network_id = None if place in (NO_NETWORK, OWN_ONLY) else place
+    def get_route(self, zone: UUID) -> tuple[str, int]:
+        """Return a zone's task queue and its live slots, preferring the workspace's own workers."""
+        network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
-        shared = self.slots.get(("shared", None), 0) if place == NO_NETWORK else 0
+        shared = self.slots.get(("shared", None), 0) if zone == NO_NETWORK else 0
         if own == 0 and shared > 0:
             return names.shared_scan_queue(self.toolset), shared
         return names.scan_queue(self.workspace_id, self.toolset, network_id), own
 
-    def nobody(self, place: UUID, network: str | None) -> str:
-        """The words for a place that no live worker serves; `network` is its name."""
-        is_own_only = place == OWN_ONLY and NO_NETWORK in self.live_places
+    def describe_unserved(self, zone: UUID, network: str | None) -> str:
+        """Describe a zone without a live worker. `network` is the name of its internal network, if any."""
+        is_own_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
         return describe_no_worker(self.toolset, network, is_own_only=is_own_only)
 
 
-async def routes_of(conn: Connection, workspace_id: UUID, toolset: str, *, allow_shared: bool) -> Routes:
-    """Reads which classes are live."""
+async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, allow_shared: bool) -> Routes:
     rows = await conn.fetch(_SLOTS, workspace_id, toolset)
     slots = {(row["scope"], row["network_id"]): row["slots"] for row in rows}
     if not allow_shared:
@@ -197,29 +186,21 @@ async def routes_of(conn: Connection, workspace_id: UUID, toolset: str, *, allow
     return Routes(workspace_id, toolset, slots)
 
 
-@dataclass(frozen=True, slots=True)
-class Owned:
-    """A step, and the workflow whose batches of it are meant."""
+async def recall_stranded_jobs(
+    conn: Connection, run_id: UUID, step_id: str, workflow_id: str, routes: Routes, queues: Collection[str]
+) -> None:
+    """Remove a workflow's pending jobs from dead queues so that they can be dispatched to a live one.
 
-    run_id: UUID
-    step_id: str
-    workflow_id: str
-
-
-async def take_back(conn: Connection, owned: Owned, routes: Routes, queues: Collection[str]) -> None:
-    """Takes jobs back from the queues of dead classes, if one is live; they are dispatched anew at once.
-
-    The workflow is asked to look: it finds the batches empty and stops waiting for them.
+    The workflow is nudged, finds the batches empty and stops waiting for them.
     """
     dead = set(queues) - routes.live_queues
     if not dead or not routes.is_served:
         return
-    taken = await conn.execute(_TAKE_BACK, owned.run_id, owned.step_id, owned.workflow_id, sorted(dead))
-    if taken != "UPDATE 0":
-        await commands.nudge_unheld(conn, [owned.workflow_id])
+    if await query.execute(conn, _RECALL_JOBS, run_id, step_id, workflow_id, sorted(dead)):
+        await commands.nudge_unheld(conn, [workflow_id])
 
 
-async def dead_classes(conn: Connection, run_id: UUID, step_id: str, routes: Routes) -> list[str]:
-    """Says of each class that jobs of the step wait for and nobody serves that it is so."""
-    rows = await conn.fetch(_DEAD, run_id, step_id, routes.live_places)
-    return sorted({routes.nobody(row["place"], row["name"]) for row in rows})
+async def describe_unserved_zones(conn: Connection, run_id: UUID, step_id: str, routes: Routes) -> list[str]:
+    """Describe each zone that has pending jobs of the step but no live worker."""
+    rows = await conn.fetch(_UNSERVED_ZONES, run_id, step_id, routes.live_zones)
+    return sorted({routes.describe_unserved(row["place"], row["name"]) for row in rows})

@@ -1,101 +1,93 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Drain: a person has a scan worker finish what it has and take nothing new, until it is undone.
+"""Scan worker enrollment, authentication, heartbeats and administration.
 
-It is a mark on the worker's row, not on one life of its process: a host that is started again meanwhile
-still takes nothing. Its control stream stays open, and the gateway holds its polls.
+A row represents a host, and its `incarnation` one start of the worker process. A second process with the same
+token is rejected while the first is alive. Every request names its incarnation, so a replaced process cannot
+act. A `workspace_id` of None means a shared worker, whose events are not published.
 
-The end of a scan worker: its credential is good for nothing any more, and then its row is put away.
-
-Scan workers: enrolment, incarnations, presence. A row is the truth of who is there.
-
-One row is one host; `incarnation` is one life of its process. A newcomer with a host's token is refused while
-the old life shows itself; every later call names its incarnation, so a life that was replaced cannot act.
-Functions never commit: the caller's transaction decides. Jobs are not touched here: the workflows that
-dispatched them are nudged, and release them. What control streams say of presence is in
-`runlane.registry.fleet.presence`.
+The caller owns the transaction. Jobs are never changed here: their workflows are nudged to release them.
 """
 
 import hmac
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from datetime import datetime
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
 import orjson
+from sqlalchemy import Update, bindparam, case, delete, func, or_, select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bus.outbox import publish_quietly
 from runlane.core import names
-from runlane.core.errors import Conflict, NotFound, Unauthenticated
+from runlane.core.errors import Conflict, Unauthenticated
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.db.status_guards import status_in
+from runlane.db.tables import worker_polls, workers
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.catalog import Leaf, PayloadT
 from runlane.events.payloads.scanning import WorkerJoined, WorkerLeft, WorkerNetworkConnected, WorkerRejected
-from runlane.registry.fleet import polls, routing
-from runlane.registry.fleet.routing import call_blocked, call_stranded, look_after
+from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.targets.networks import pin_network_by_id
 from runlane.workspaces.api_keys import hash_secret
 
 ALIVE_S: Final = 10.0
-"""A life that was heard of within this keeps newcomers out."""
+"""An incarnation seen within this interval cannot be replaced."""
 
-TOKEN_START: Final = "rlw_"  # noqa: S105  # the public part
-"""How a worker token begins; API keys begin otherwise."""
+TOKEN_PREFIX: Final = "rlw_"  # noqa: S105  # Not a secret.
 
-_TOKEN: Final = re.compile(rf"{TOKEN_START}([0-9a-f]{{32}})_[A-Za-z0-9_-]{{43}}\Z")
+_TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[A-Za-z0-9_-]{{43}}\Z")
 
 
-class Presented(StrEnum):
+class TokenGeneration(StrEnum):
     """Which of a worker's tokens was presented; see `runlane.registry.fleet.credentials`."""
 
     CURRENT = "current"
-    NEXT = "next"  # issued and used for the first time
-    PREVIOUS = "previous"  # replaced a moment ago
+    NEXT = "next"  # Newly issued and used for the first time.
+    PREVIOUS = "previous"  # Recently replaced.
 
 
 class WorkerStatus(StrEnum):
-    """Presence of a scan worker, as in `workers.status`."""
+    """The values of `workers.status`."""
 
-    OFFLINE = "offline"  # nobody sees its control stream, or it has left
+    OFFLINE = "offline"  # It has left, or its control stream is gone.
     ONLINE = "online"
-    DRAINING = "draining"  # takes no more jobs; set by its own heartbeat
-    REVOKED = "revoked"  # set by a person; its token is good for nothing any more
+    DRAINING = "draining"  # It finishes its jobs and claims no more.
+    REVOKED = "revoked"  # An operator has invalidated its token.
 
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A scan worker as its row has it now."""
+    """An enrolled scan worker."""
 
     worker_id: UUID
     workspace_id: UUID | None
-    """None for a worker that all willing workspaces share."""
     network_id: UUID | None
     name: str
     toolsets: Sequence[str]
     slots: Mapping[str, int]
     incarnation: UUID | None
     status: WorkerStatus
-    presented: Presented = Presented.CURRENT
+    token_generation: TokenGeneration = TokenGeneration.CURRENT
 
     def require_incarnation(self) -> UUID:
-        """Its life of the moment.
-
-        Raises:
-            Conflict: `worker.stale_incarnation`, it has left and has none.
-        """
+        """Return the current incarnation, or raise `Conflict` if the worker has left."""
         if self.incarnation is None:
             raise stale_incarnation()
         return self.incarnation
 
     @property
     def queues(self) -> dict[str, str]:
-        """Task queue of each tool set: the classes of jobs that this worker may serve."""
+        """The task queue that the worker may poll for each of its toolsets."""
         if self.workspace_id is None:
             return {toolset: names.shared_scan_queue(toolset) for toolset in self.toolsets}
         return {
@@ -103,25 +95,18 @@ class Worker:
             for toolset in self.toolsets
         }
 
-    @property
-    def subject(self) -> str:
-        """CloudEvents subject of the worker."""
-        return names.worker_subject(self.worker_id)
-
 
 @dataclass(frozen=True, slots=True)
-class Home:
-    """Where a new worker belongs, as the key says that it is enrolled with."""
+class WorkerScope:
+    """The workspace and internal network that an enrollment key permanently assigns to a worker."""
 
     workspace_id: UUID | None
-    """None: all willing workspaces share it."""
     network_id: UUID | None = None
-    """The internal network that it is bound to, for good."""
 
 
 @dataclass(frozen=True, slots=True)
-class Life:
-    """What a joining process says of itself."""
+class WorkerProcess:
+    """The properties that a worker process reports when it joins."""
 
     name: str
     toolsets: Sequence[str]
@@ -130,12 +115,12 @@ class Life:
     protocol: int
     incarnation: UUID
     tools: Mapping[str, str] = field(default_factory=dict)
-    """Versions of the tools that are foreign programs."""
+    """Versions of the third-party tools on the host."""
 
 
 @dataclass(frozen=True, slots=True)
 class DispatchContext:
-    """The dispatch that a worker speaks of."""
+    """The properties of a dispatch that a worker's request is checked against."""
 
     dispatch_id: UUID
     workspace_id: UUID
@@ -143,14 +128,20 @@ class DispatchContext:
     category: str
 
 
-_LAST_JOIN = "SELECT max(joined_at) FROM workers WHERE workspace_id = $1"
+_NOW: Final = query.clock_timestamp()
+_NO_STREAM: Final[Mapping[str, object]] = {"stream_seen_at": None, "stream_replica": None}
+_NO_MISSED_POLLS: Final[Mapping[str, object]] = {"not_polling": [], "not_polling_since": None}
 
-_FIND_WORKERS = """
-SELECT id, workspace_id, network_id, name, toolsets, slots, incarnation, status, token_digest, next_digest,
-  CASE WHEN previous_expires_at > clock_timestamp() THEN previous_digest END AS previous_digest
-FROM workers
-WHERE id = $1 AND deleted_at IS NULL
-"""
+CONNECTED_STATUS: Final = case((workers.c.drained_at.is_(None), "online"), else_="draining")
+
+SELECT_WITH_DIGESTS: Final = select(
+    *workers.c["id", "workspace_id", "network_id", "name", "toolsets", "slots", "incarnation", "status"],
+    workers.c.token_digest.label("current_digest"),
+    workers.c.next_digest,
+    case((workers.c.previous_expires_at > _NOW, workers.c.previous_digest)).label("previous_digest"),
+).where(workers.c.deleted_at.is_(None))
+
+_FIND_WORKER: Final = SELECT_WITH_DIGESTS.where(workers.c.id == bindparam("worker_id"))
 
 _FIND_DISPATCH = """
 SELECT d.id, d.workspace_id, d.task_queue, t.category
@@ -160,33 +151,14 @@ JOIN tools t ON t.id = s.tool_id
 WHERE d.id = $1
 """
 
-_ENROL = """
-INSERT INTO workers (id, scope, workspace_id, name, token_digest, incarnation, status, toolsets, slots,
-                     version, protocol, tools, heartbeat_at, network_id)
-VALUES ($1, $2, $3, $4, $5, $6, 'online', $7, $8, $9, $10, $11, clock_timestamp(), $12)
-RETURNING *
-"""
-
-_REJOIN = """
-UPDATE workers
-SET incarnation = $2, status = CASE WHEN drained_at IS NULL THEN 'online' ELSE 'draining' END,
-    name = $4, toolsets = $5, slots = $6, version = $7, protocol = $8,
-    tools = $9, joined_at = clock_timestamp(), left_at = NULL, heartbeat_at = clock_timestamp(),
-    stream_seen_at = NULL, stream_replica = NULL, not_polling = '{}', not_polling_since = NULL
-WHERE id = $1 AND deleted_at IS NULL AND status <> 'revoked'
-  AND (incarnation IS NULL OR incarnation = $2 OR status = 'offline' OR stream_seen_at IS NULL
-       OR greatest(stream_seen_at, heartbeat_at) < clock_timestamp() - make_interval(secs => $3))
-RETURNING *
-"""
-
-_BEAT = """
+_RECORD_HEARTBEAT = """
 UPDATE workers
 SET heartbeat_at = clock_timestamp(),
     status = CASE WHEN $3 AND status = 'online' THEN 'draining' ELSE status END
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
 
-_NOT_ITS = f"""
+_FIND_STALE_JOBS = f"""
 SELECT r.job_id, r.attempt
 FROM unnest($2::uuid[], $3::int[]) AS r (job_id, attempt)
 LEFT JOIN jobs j
@@ -194,193 +166,178 @@ LEFT JOIN jobs j
 WHERE j.id IS NULL
 """
 
-_LEAVE = """
-UPDATE workers SET status = 'offline', incarnation = NULL, stream_seen_at = NULL, stream_replica = NULL,
-  left_at = clock_timestamp(), not_polling = '{}', not_polling_since = NULL
-WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
-RETURNING *
-"""
 
-
-async def last_join(conn: Connection, workspace_id: UUID) -> datetime | None:
-    """When a worker of a workspace last began a life; None if none ever did."""
-    joined_at: datetime | None = await conn.fetchval(_LAST_JOIN, workspace_id)
+async def get_last_join_time(conn: Connection, workspace_id: UUID) -> datetime | None:
+    """Return when a worker of the workspace last joined, or None if none ever has."""
+    statement = select(func.max(workers.c.joined_at)).where(workers.c.workspace_id == workspace_id)
+    joined_at: datetime | None = await query.fetch_value(conn, statement)
     return joined_at
 
 
-async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Worker:
-    """Finds the owner of a worker token.
+async def authenticate(conn: Connection, token: str, pepper: bytes) -> Worker:
+    """Return the worker that a token belongs to.
 
     Raises:
-        Unauthenticated: `worker.token`, whatever is wrong with it; `worker.revoked`, it was good once.
+        Unauthenticated: `worker.token` for any invalid token; `worker.revoked`.
     """
-    row = await conn.fetchrow(_FIND_WORKERS, worker_id_in(presented))
-    return _checked(row, presented, pepper)
+    row = await conn.fetchrow(*query.to_sql(_FIND_WORKER, worker_id=parse_worker_id(token)))
+    actual = hash_secret(token, pepper)
+    # Compare even without a row, so that the response time does not reveal which workers exist.
+    stored = {kind: (row[f"{kind}_digest"] if row else None) or bytes(32) for kind in TokenGeneration}
+    matches = [kind for kind, expected in stored.items() if hmac.compare_digest(actual, expected)]
+    if row is None or not matches:
+        raise Unauthenticated("Invalid worker token. Enroll the host again.", code=names.WORKER_TOKEN_CODE)
+    if row["status"] == WorkerStatus.REVOKED:
+        raise Unauthenticated("This worker was revoked. Enroll the host again.", code="worker.revoked")
+    return replace(to_worker(row), token_generation=matches[0])
 
 
 async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext | None:
-    """The dispatch that a worker speaks of; None if there is none, or its run was deleted."""
+    """Return a dispatch, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
 
 
-async def enrol(conn: Connection, home: Home, life: Life, pepper: bytes) -> tuple[Worker, str]:
-    """Makes a worker and its token, which exists nowhere else. Where it belongs is no choice of the host.
+async def enroll(
+    conn: Connection, scope: WorkerScope, process: WorkerProcess, pepper: bytes
+) -> tuple[Worker, str]:
+    """Create a worker and return it with its token, of which only a digest is stored.
 
-    A repeated call makes another worker; the first one never shows itself and is offline by the next sweep.
+    Not idempotent: a retry creates a second worker, and the next sweep takes the unused one offline.
 
     Raises:
-        NotFound: `network.not_found`, the network was deleted since the key was found valid.
+        NotFound: `network.not_found`, if the network was deleted after the key was validated.
     """
     network = (
-        None if home.network_id is None else await pin_network_by_id(conn, home.workspace_id, home.network_id)
+        None
+        if scope.network_id is None
+        else await pin_network_by_id(conn, scope.workspace_id, scope.network_id)
     )
-    worker_id: UUID = await conn.fetchval("SELECT uuidv7()")
+    worker_id: UUID = await query.fetch_value(conn, select(func.uuidv7()))
     token = new_token(worker_id)
-    (row,) = await conn.fetch(
-        _ENROL,
-        worker_id,
-        "shared" if home.workspace_id is None else "workspace",
-        home.workspace_id,
-        life.name,
-        hash_secret(token, pepper),
-        life.incarnation,
-        list(life.toolsets),
-        dict(life.slots),
-        life.version,
-        life.protocol,
-        dict(life.tools),
-        home.network_id,
+    statement = (
+        insert(workers)
+        .values(id=worker_id, token_digest=hash_secret(token, pepper), status="online", heartbeat_at=_NOW)
+        .values(
+            scope="shared" if scope.workspace_id is None else "workspace", **asdict(scope), **asdict(process)
+        )
     )
-    worker = read_row(row)
+    (row,) = await query.fetch_records(conn, statement.returning(workers))
+    worker = to_worker(row)
     await _publish_joined(conn, worker)
-    if home.network_id is not None and network is not None:
-        await _publish_connected(conn, worker, home.network_id, network)
+    if scope.network_id is not None and network is not None:
+        payload = WorkerNetworkConnected(
+            worker_id=worker_id, name=worker.name, network_id=scope.network_id, network=network
+        )
+        events = build_worker_events(
+            worker, EVENT_CATALOG.worker.network.connected, payload, str(scope.network_id)
+        )
+        await outbox.insert(conn, events)
     return worker, token
 
 
-async def rejoin(conn: Connection, worker: Worker, life: Life) -> Worker:
-    """Begins a new life of a known worker; jobs of the old one are looked after. Idempotent per incarnation.
+async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Worker:
+    """Start a new incarnation and recover the jobs of the previous one. Idempotent per incarnation.
 
     Raises:
-        Conflict: `worker.identity_conflict`, the old life was heard of a moment ago.
+        Conflict: `worker.identity_conflict`, if the previous incarnation is still alive.
     """
-    row = await conn.fetchrow(
-        _REJOIN,
-        worker.worker_id,
-        life.incarnation,
-        ALIVE_S,
-        life.name,
-        list(life.toolsets),
-        dict(life.slots),
-        life.version,
-        life.protocol,
-        dict(life.tools),
+    is_replaceable = or_(
+        workers.c.incarnation.is_(None),
+        workers.c.incarnation == process.incarnation,
+        workers.c.status == WorkerStatus.OFFLINE,
+        workers.c.stream_seen_at.is_(None),
+        func.greatest(workers.c.stream_seen_at, workers.c.heartbeat_at) < _NOW - timedelta(seconds=ALIVE_S),
     )
-    if row is None:
-        detail = "another process with this worker's credential is alive"
+    statement = (
+        update_worker(worker.workspace_id, worker.worker_id)
+        .where(is_replaceable)
+        .values(status=CONNECTED_STATUS, joined_at=_NOW, heartbeat_at=_NOW, left_at=None)
+        .values(**asdict(process), **_NO_STREAM, **_NO_MISSED_POLLS)
+    )
+    if not (rows := await query.fetch_records(conn, statement.returning(workers))):
+        detail = "Another process is using this worker's token. Stop it, or enroll this host separately."
         raise Conflict(detail, code=names.IDENTITY_CONFLICT_CODE)
-    joined = read_row(row)
-    if worker.incarnation != life.incarnation:
-        await polls.forget(conn, worker.worker_id)
-        await routing.look_after(conn, [worker.worker_id])
+    joined = to_worker(rows[0])
+    if worker.incarnation != process.incarnation:
+        await query.execute(conn, delete(worker_polls).filter_by(worker_id=worker.worker_id))
+        await routing.recover_jobs(conn, [worker.worker_id])
         await _publish_joined(conn, joined)
     return joined
 
 
-async def reject(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
-    """Publishes that a host with this worker's token was refused; once per incarnation of that host.
-
-    Quietly: whoever is refused is to hear that, and not that its event could not be written.
-    """
+async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
+    """Publish `worker.rejected` once per incarnation. Best effort, so a failure cannot mask the rejection."""
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
-    await publish_quietly(conn, event_of(worker, EVENT_CATALOG.worker.rejected, payload, str(incarnation)))
+    await publish_quietly(
+        conn, build_worker_events(worker, EVENT_CATALOG.worker.rejected, payload, str(incarnation))
+    )
 
 
-async def beat(
+async def record_heartbeat(
     conn: Connection, worker: Worker, running: Sequence[tuple[UUID, int]], *, is_draining: bool
 ) -> list[tuple[UUID, int]]:
-    """Notes a heartbeat; returns those of the running jobs, with attempts, that are not this worker's."""
-    await conn.execute(_BEAT, worker.worker_id, worker.incarnation, is_draining)
+    """Record a heartbeat and return the `running` (job id, attempt) pairs that the worker no longer owns."""
+    await conn.execute(_RECORD_HEARTBEAT, worker.worker_id, worker.incarnation, is_draining)
     if not running:
         return []
     ids, attempts = [job_id for job_id, _ in running], [attempt for _, attempt in running]
-    rows = await conn.fetch(_NOT_ITS, worker.worker_id, ids, attempts)
+    rows = await conn.fetch(_FIND_STALE_JOBS, worker.worker_id, ids, attempts)
     return [(row["job_id"], row["attempt"]) for row in rows]
 
 
 async def leave(conn: Connection, worker: Worker) -> None:
-    """Ends a life: the worker is offline at once.
+    """End the current incarnation and take the worker offline.
 
-    Workflows that wait for its answers are not nudged: it has answered for every batch, and a workflow that
-    looks before it has read that would take for lost what was given back.
+    Workflows awaiting its activity results are not nudged: an early resync would count released jobs as lost.
     """
-    row = await conn.fetchrow(_LEAVE, worker.worker_id, worker.incarnation)
-    if row is None:
+    statement = (
+        update(workers)
+        .where(workers.c.id == worker.worker_id, workers.c.incarnation == bindparam("current"))
+        .where(workers.c.status != WorkerStatus.REVOKED)
+        .values(status=WorkerStatus.OFFLINE, incarnation=None, left_at=_NOW, **_NO_STREAM, **_NO_MISSED_POLLS)
+    )
+    if not await query.execute(conn, statement, current=worker.incarnation):
         return
     payload = WorkerLeft(worker_id=worker.worker_id, name=worker.name)
-    await outbox.insert(conn, event_of(worker, EVENT_CATALOG.worker.left, payload, str(worker.incarnation)))
-    await routing.call_stranded(conn, [worker.worker_id])
+    await outbox.insert(
+        conn, build_worker_events(worker, EVENT_CATALOG.worker.left, payload, str(worker.incarnation))
+    )
+    await routing.nudge_stranded_workflows(conn, [worker.worker_id])
 
 
 async def _publish_joined(conn: Connection, worker: Worker) -> None:
     payload = WorkerJoined(worker_id=worker.worker_id, name=worker.name, toolsets=tuple(worker.toolsets))
-    await outbox.insert(conn, event_of(worker, EVENT_CATALOG.worker.joined, payload, str(worker.incarnation)))
-
-
-async def _publish_connected(conn: Connection, worker: Worker, network_id: UUID, network: str) -> None:
-    payload = WorkerNetworkConnected(
-        worker_id=worker.worker_id, name=worker.name, network_id=network_id, network=network
-    )
     await outbox.insert(
-        conn, event_of(worker, EVENT_CATALOG.worker.network.connected, payload, str(network_id))
+        conn, build_worker_events(worker, EVENT_CATALOG.worker.joined, payload, str(worker.incarnation))
     )
 
 
-def event_of(worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str) -> list[Envelope]:
-    """An event of a worker; none of a shared one: what belongs to no workspace is not on the bus."""
+def build_worker_events(
+    worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
+) -> list[Envelope]:
+    """Build a list with one event, or an empty list for a shared worker."""
     if worker.workspace_id is None:
         return []
-    return [
-        envelope(leaf, payload, workspace_id=worker.workspace_id, subject=worker.subject, ordinal=ordinal)
-    ]
+    subject = names.worker_subject(worker.worker_id)
+    return [envelope(leaf, payload, workspace_id=worker.workspace_id, subject=subject, ordinal=ordinal)]
 
 
 def stale_incarnation() -> Conflict:
-    """What a process is told whose life as this worker is over."""
-    return Conflict("this life of the worker is over", code="worker.stale_incarnation")
+    return Conflict("This worker incarnation has ended. Join again.", code="worker.stale_incarnation")
 
 
 def new_token(worker_id: UUID) -> str:
-    """A token of a worker; it exists nowhere else."""
-    return f"{TOKEN_START}{worker_id.hex}_{secrets.token_urlsafe(32)}"
+    return f"{TOKEN_PREFIX}{worker_id.hex}_{secrets.token_urlsafe(32)}"
 
 
-def worker_id_in(presented: str) -> UUID | None:
-    """Whom a worker token claims to be of; None if it is none."""
-    form = _TOKEN.match(presented)
-    return UUID(form[1]) if form else None
+def parse_worker_id(token: str) -> UUID | None:
+    """Extract the worker id from a token without verifying it. Return None if the token is malformed."""
+    match = _TOKEN.match(token)
+    return UUID(match[1]) if match else None
 
 
-def _checked(row: Record | None, presented: str, pepper: bytes) -> Worker:
-    given = hash_secret(presented, pepper)
-    # Compared even when nothing was found: the time of the answer must not tell which workers exist.
-    found = [kind for kind in Presented if hmac.compare_digest(given, _stored(row, kind))]
-    if row is None or not found:
-        raise Unauthenticated("the worker token is not valid", code=names.WORKER_TOKEN_CODE)
-    if row["status"] == WorkerStatus.REVOKED:
-        raise Unauthenticated("the worker was revoked", code="worker.revoked")
-    return replace(read_row(row), presented=found[0])
-
-
-def _stored(row: Record | None, kind: Presented) -> bytes:
-    column = "token_digest" if kind is Presented.CURRENT else f"{kind}_digest"
-    stored: bytes | None = row[column] if row is not None else None
-    return stored or bytes(32)
-
-
-def read_row(row: Record) -> Worker:
-    """A worker from the columns of its row."""
+def to_worker(row: Record) -> Worker:
     return Worker(
         worker_id=row["id"],
         workspace_id=row["workspace_id"],
@@ -393,167 +350,120 @@ def read_row(row: Record) -> Worker:
     )
 
 
-_REVOKE: Final = """
-UPDATE workers SET status = 'revoked', stream_seen_at = NULL
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND status <> 'revoked' AND deleted_at IS NULL
-RETURNING id
-"""
-
-_DELETE: Final = """
-UPDATE workers SET deleted_at = clock_timestamp()
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND status IN ('offline', 'revoked')
-  AND deleted_at IS NULL
-RETURNING id
-"""
-
-_FIND: Final = """
-SELECT status, deleted_at FROM workers WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2
-"""
-
-
 async def revoke_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Revokes a worker, ends its control stream and its polls, and has its jobs looked after.
-
-    Those in its hands, and those that wait on queues that only it served.
-
-    False if it was revoked before: then nothing happens. Call it inside a transaction.
+    """Revoke a worker, close its stream and polls, and recover its jobs. Return False if already revoked.
 
     Raises:
         NotFound: `worker.not_found`.
     """
-    if await conn.fetchval(_REVOKE, worker_id, workspace_id) is None:
-        row = await conn.fetchrow(_FIND, worker_id, workspace_id)
-        if row is None or row["deleted_at"] is not None:
-            raise _not_found()
+    statement = update_worker(workspace_id, worker_id).values(status="revoked", stream_seen_at=None)
+    if not await query.execute(conn, statement):
+        await _get_status(conn, workspace_id, worker_id)
         return False
-    notice = orjson.dumps({"kind": "revoked", "worker": str(worker_id)}).decode()
-    await conn.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, notice)
-    await conn.execute("SELECT pg_notify($1, $2)", names.WORKERS_CHANNEL, str(worker_id))
-    await look_after(conn, [worker_id])
-    await _say(conn, AuditAction.WORKER_REVOKE, workspace_id, worker_id, audit)
+    message = orjson.dumps({"kind": "revoked", "worker": str(worker_id)}).decode()
+    await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, message)))
+    await notify_gateways(conn, worker_id)
+    await routing.recover_jobs(conn, [worker_id])
+    await audit_change(conn, AuditAction.WORKER_REVOKE, workspace_id, worker_id, audit)
     return True
 
 
 async def delete_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Puts the row of a worker away that is off line or revoked; attempts go on to refer to it.
-
-    Its token is good for nothing any more. False if it was deleted before: then nothing happens.
+    """Soft-delete an offline or revoked worker, invalidating its token. Return False if already deleted.
 
     Raises:
         NotFound: `worker.not_found`.
-        Conflict: `worker.present`, it is on line: revoke it, or stop it, first.
+        Conflict: `worker.present`, if it is still connected.
     """
-    if await conn.fetchval(_DELETE, worker_id, workspace_id) is None:
-        row = await conn.fetchrow(_FIND, worker_id, workspace_id)
-        if row is None:
-            raise _not_found()
-        if row["deleted_at"] is None:
-            raise Conflict("the worker is on line: revoke it, or stop it, first", code="worker.present")
+    is_worker = (workers.c.id == worker_id) & (workers.c.workspace_id == workspace_id)
+    is_gone = status_in(workers, WorkerStatus.OFFLINE, WorkerStatus.REVOKED)
+    statement = update(workers).where(is_worker, is_gone, workers.c.deleted_at.is_(None))
+    if not await query.execute(conn, statement.values(deleted_at=_NOW)):
+        is_deleted = await query.fetch_value(conn, select(workers.c.deleted_at.is_not(None)).where(is_worker))
+        if not require_found(is_deleted, "worker", worker_id):
+            raise Conflict(f"Worker '{worker_id}' is online. Stop or revoke it first.", code="worker.present")
         return False
-    await conn.execute("SELECT pg_notify($1, $2)", names.WORKERS_CHANNEL, str(worker_id))
-    await look_after(conn, [worker_id])
-    await _say(conn, AuditAction.WORKER_DELETE, workspace_id, worker_id, audit)
+    await notify_gateways(conn, worker_id)
+    await routing.recover_jobs(conn, [worker_id])
+    await audit_change(conn, AuditAction.WORKER_DELETE, workspace_id, worker_id, audit)
     return True
-
-
-async def require_known(conn: Connection, workspace_id: UUID | None, worker_id: UUID) -> None:
-    """Passes if there is such a worker that may still do something.
-
-    Raises:
-        NotFound: `worker.not_found`.
-        Conflict: `worker.revoked`.
-    """
-    row = await conn.fetchrow(_FIND, worker_id, workspace_id)
-    if row is None or row["deleted_at"] is not None:
-        raise _not_found()
-    if row["status"] == WorkerStatus.REVOKED:
-        raise Conflict("the worker was revoked", code="worker.revoked")
-
-
-async def _say(
-    conn: Connection, action: AuditAction, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
-) -> None:
-    if workspace_id is not None:  # what belongs to no workspace is not on the bus
-        deed = AuditEntry(action, workspace_id, names.worker_subject(worker_id))
-        await record_audit(conn, audit, deed)
-
-
-def _not_found() -> NotFound:
-    return NotFound("no such worker", code="worker.not_found")
-
-
-_DRAIN: Final = """
-UPDATE workers
-SET drained_at = clock_timestamp(), status = CASE WHEN status = 'online' THEN 'draining' ELSE status END
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND deleted_at IS NULL AND status <> 'revoked'
-  AND drained_at IS NULL
-RETURNING clock_timestamp() AS moment
-"""
-
-# A process that is about to end says so again with its next heartbeat.
-_UNDRAIN: Final = """
-UPDATE workers
-SET drained_at = NULL, status = CASE WHEN status = 'draining' THEN 'online' ELSE status END
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND deleted_at IS NULL AND status <> 'revoked'
-  AND drained_at IS NOT NULL
-RETURNING clock_timestamp() AS moment
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class _Change:
-    """One of the two: its statement, what it is in the trail, and whom it concerns."""
-
-    statement: str
-    action: AuditAction
-    call: Callable[[Connection, Sequence[UUID]], Awaitable[int]]
-
-
-_DRAINING: Final = _Change(_DRAIN, AuditAction.WORKER_DRAIN, call_stranded)
-_UNDRAINING: Final = _Change(_UNDRAIN, AuditAction.WORKER_UNDRAIN, call_blocked)
 
 
 async def drain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Drains a worker of a workspace (None: a shared one); False if it was drained before.
+    """Stop a worker from claiming jobs, even after a restart. Return False if it is already drained.
 
-    Workflows whose batches wait on queues that only it served are asked to look.
-
-    Raises:
-        NotFound: `worker.not_found`.
-        Conflict: `worker.revoked`.
+    Its control stream stays open, and the gateway holds its polls. Raises like `require_active`.
     """
-    return await _make(conn, _DRAINING, workspace_id, worker_id, audit)
+    return await _set_drained(conn, workspace_id, worker_id, audit, drained=True)
 
 
 async def undrain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Has a drained worker take jobs again; False if it was not drained. Runs that wait are asked to look.
-
-    Raises:
-        NotFound: `worker.not_found`.
-        Conflict: `worker.revoked`.
-    """
-    return await _make(conn, _UNDRAINING, workspace_id, worker_id, audit)
+    """Let a worker claim jobs again. Return False if it was not drained. Raises like `require_active`."""
+    # A process that is shutting down sets its status back to draining with its next heartbeat.
+    return await _set_drained(conn, workspace_id, worker_id, audit, drained=False)
 
 
-async def _make(
-    conn: Connection, change: _Change, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
+async def require_active(conn: Connection, workspace_id: UUID | None, worker_id: UUID) -> None:
+    """Raise `NotFound` if the worker is unknown or deleted, and `Conflict` if it is revoked."""
+    if await _get_status(conn, workspace_id, worker_id) is WorkerStatus.REVOKED:
+        raise Conflict(f"Worker '{worker_id}' was revoked. Enroll the host again.", code="worker.revoked")
+
+
+def update_worker(workspace_id: UUID | None, worker_id: UUID) -> Update:
+    """Build an UPDATE that matches the worker unless it is deleted or revoked."""
+    statement = update(workers).filter_by(id=worker_id, workspace_id=workspace_id, deleted_at=None)
+    return statement.where(workers.c.status != WorkerStatus.REVOKED)
+
+
+async def notify_gateways(conn: Connection, worker_id: UUID) -> None:
+    """Make the gateways reload a worker when the transaction commits."""
+    await query.execute(conn, select(func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))))
+
+
+async def audit_change(
+    conn: Connection,
+    action: AuditAction,
+    workspace_id: UUID | None,
+    worker_id: UUID,
+    audit: AuditContext,
+    ordinal: str = "",
+) -> None:
+    """Audit an operator's action on a worker, unless the worker is shared."""
+    if workspace_id is not None:
+        entry = AuditEntry(action, workspace_id, names.worker_subject(worker_id), ordinal)
+        await record_audit(conn, audit, entry)
+
+
+async def _get_status(conn: Connection, workspace_id: UUID | None, worker_id: UUID) -> WorkerStatus:
+    statement = select(workers.c.status).filter_by(id=worker_id, workspace_id=workspace_id, deleted_at=None)
+    return WorkerStatus(require_found(await query.fetch_value(conn, statement), "worker", worker_id))
+
+
+async def _set_drained(
+    conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext, *, drained: bool
 ) -> bool:
-    moment = await conn.fetchval(change.statement, worker_id, workspace_id)
-    if moment is None:
-        await require_known(conn, workspace_id, worker_id)
+    before, after = ("online", "draining") if drained else ("draining", "online")
+    statement = (
+        update_worker(workspace_id, worker_id)
+        .where(workers.c.drained_at.is_(None) if drained else workers.c.drained_at.is_not(None))
+        .values(drained_at=_NOW if drained else None)
+        .values(status=case((workers.c.status == before, after), else_=workers.c.status))
+    )
+    changed_at = await query.fetch_value(conn, statement.returning(_NOW))
+    if changed_at is None:
+        await require_active(conn, workspace_id, worker_id)
         return False
-    await conn.execute("SELECT pg_notify($1, $2)", names.WORKERS_CHANNEL, str(worker_id))
-    await change.call(conn, [worker_id])
-    if workspace_id is not None:  # what belongs to no workspace is not on the bus
-        subject = names.worker_subject(worker_id)
-        deed = AuditEntry(change.action, workspace_id, subject, ordinal=moment.isoformat())
-        await record_audit(conn, audit, deed)
+    await notify_gateways(conn, worker_id)
+    nudge = routing.nudge_stranded_workflows if drained else routing.nudge_blocked_workflows
+    await nudge(conn, [worker_id])
+    action = AuditAction.WORKER_DRAIN if drained else AuditAction.WORKER_UNDRAIN
+    await audit_change(conn, action, workspace_id, worker_id, audit, changed_at.isoformat())
     return True

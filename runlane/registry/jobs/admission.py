@@ -1,19 +1,15 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Admit: one pending job per subject in the scope of a step.
+"""Job admission: one pending job for each subject in a step's scope.
 
-The scope is frozen when the step opens (`scope_as_of`), a cursor on the step's row remembers how far admit
-has come, and the unique key of `jobs` makes a repeated chunk write nothing twice. Every chunk holds the run's
-row `FOR SHARE`: a cancelled run admits no more. The assets that targets have by themselves are made before a
-step over assets or services is admitted. An excluded subject has a job as well, skipped at once: an operator
-sees what was left out.
+The scope is frozen when the step opens (`scope_as_of`). A cursor on the step tracks progress, and the unique
+key of `jobs` makes a repeated chunk harmless. Each chunk locks the run `FOR SHARE`, so a cancelled run admits
+nothing more. Excluded subjects get a skipped job, so that operators can see them.
 
-Preparing: the assets that the targets of a run have by themselves, before any scan.
-
-A run of few targets is prepared when it is written. Of a large one the rest is done chunk by chunk when its
-jobs are admitted, so that neither a request nor a transaction grows with the selection.
+Targets are first prepared by creating their primary assets. A small run does this when it is created; a large
+one continues chunk by chunk during admission, which keeps requests and transactions bounded.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -35,18 +31,18 @@ from runlane.tools import FanOut
 from runlane.tools.addresses import is_internal_only
 from runlane.tools.targets import TargetKind
 
-CHUNK: Final = 1_000
-"""Targets of one transaction."""
+CHUNK_SIZE: Final = 1_000
+"""Targets prepared, or jobs admitted, per transaction."""
 
 
-def is_unprepared(run: str) -> str:
-    """SQL: whether targets of a run (an expression) are still to be prepared. Index: `run_targets_new`."""
+def is_unprepared_sql(run: str) -> str:
+    """Build a SQL condition for whether a run has unprepared targets. Uses `run_targets_new`."""
     return f"EXISTS (SELECT FROM run_targets p WHERE p.run_id = {run} AND p.is_new)"
 
 
-def _take(which: str) -> str:
+def _mark_prepared_sql(selection: str) -> str:
     return f"""
-WITH chosen AS MATERIALIZED ({which})
+WITH chosen AS MATERIALIZED ({selection})
 UPDATE run_targets r SET is_new = false
 FROM chosen
 WHERE r.run_id = $1 AND r.target_id = chosen.target_id AND r.is_new
@@ -54,40 +50,35 @@ RETURNING r.target_id, r.workspace_id
 """
 
 
-_TAKE_SOME: Final = _take(
+_PREPARE_CHUNK: Final = _mark_prepared_sql(
     "SELECT target_id FROM run_targets WHERE run_id = $1 AND is_new ORDER BY target_id LIMIT $2 FOR UPDATE"
 )
-_TAKE_THESE: Final = _take("SELECT unnest($2::uuid[]) AS target_id")
+_PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_id")
 
 
-async def prepare_some(conn: Connection, run_id: UUID) -> int:
-    """Prepares up to 1,000 targets of a run, with an event for each new asset; answers how many."""
-    return await _prepare(conn, run_id, _TAKE_SOME, CHUNK)
+async def prepare_targets(conn: Connection, run_id: UUID) -> int:
+    """Prepare one chunk of a run's targets, publishing an event per new asset. Return the target count."""
+    return await _prepare(conn, run_id, _PREPARE_CHUNK, CHUNK_SIZE)
 
 
-async def prepare_these(conn: Connection, run_id: UUID, target_ids: Sequence[UUID]) -> int:
-    """Prepares those of these targets that are not yet; answers how many."""
-    return await _prepare(conn, run_id, _TAKE_THESE, list(target_ids))
-
-
-async def _prepare(conn: Connection, run_id: UUID, statement: str, which: object) -> int:
-    rows = await conn.fetch(statement, run_id, which)
+async def _prepare(conn: Connection, run_id: UUID, statement: str, selection: object) -> int:
+    rows = await conn.fetch(statement, run_id, selection)
     if rows:
         targets = sorted(row["target_id"] for row in rows)
         workspace_id = rows[0]["workspace_id"]
-        found = await ensure_primary_assets(conn, workspace_id, targets, run_id=run_id)
-        await outbox.insert(conn, found)
-        await trigger_queue.queue_discovery_triggers(conn, DiscoverySource(workspace_id, run_id), found)
+        events = await ensure_primary_assets(conn, workspace_id, targets, run_id=run_id)
+        await outbox.insert(conn, events)
+        await trigger_queue.queue_discovery_triggers(conn, DiscoverySource(workspace_id, run_id), events)
     return len(rows)
 
 
 @dataclass(frozen=True, slots=True)
-class Admitted:
-    """What one chunk did."""
+class AdmissionResult:
+    """The result of admitting one chunk."""
 
     jobs: int
     is_done: bool
-    """Nothing is left to admit: the scope is used up, or the run or step is closed."""
+    """True if the scope is exhausted, or the run or step is closed."""
 
 
 _OPEN = f"""
@@ -98,15 +89,14 @@ WHERE run_id = $1 AND step_id = $2 AND {step_may(StepVerb.OPEN)}
 """
 
 HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"
-"""Whether options refer to secrets. Such jobs are for workers of the workspace itself: a host that several
-workspaces share is given none of their credentials."""
+"""Jobs whose options refer to secrets need the workspace's own workers: shared hosts never get secrets."""
 
 _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
        t.fans_out, t.toolset, t.category, t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS is_own_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
-       {exclusions.any_in("s.workspace_id")} AS has_exclusions,
-       {is_unprepared("s.run_id")} AS is_unprepared
+       {exclusions.exists_sql("s.workspace_id")} AS has_exclusions,
+       {is_unprepared_sql("s.run_id")} AS is_unprepared
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -130,11 +120,11 @@ _SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service
        jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port,
                           'address', coalesce(host(s.address), host(a.addresses[1])))"""
 
-_FIRST: Final = UUID(int=0)
-"""Before every id: with a condition of its own for no cursor, a prepared plan would not start behind one."""
+_START_CURSOR: Final = UUID(int=0)
+"""Sorts before every id. An `IS NULL OR` condition would stop a generic plan from seeking to the cursor."""
 
 _SUBJECTS: Final = {
-    # Target by target behind the cursor: a planner that joins first reads the whole selection for each chunk.
+    # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
     FanOut.TARGETS: """
 SELECT t.id AS subject_id, t.id AS target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, t.network_id,
        jsonb_build_object('host', t.value, 'kind', t.kind,
@@ -187,48 +177,50 @@ WHERE run_id = $1 AND step_id = $2
 async def open_step(
     conn: Connection, run_id: UUID, step_id: str, scope_as_of: datetime | None = None
 ) -> None:
-    """Opens a waiting step and freezes its scope as of then, or now; another one stays as it is."""
+    """Open a step if it is waiting, and freeze its scope at `scope_as_of` (default: now)."""
     await conn.execute(_OPEN, run_id, step_id, scope_as_of)
 
 
-async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admitted:
-    """Admits the next chunk of an open step, with a `job.created` for each job.
+async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> AdmissionResult:
+    """Admit the next chunk of an open step in the caller's transaction, publishing `job.created` events.
 
-    One transaction of the caller. Harmless when repeated: it goes on behind the cursor. Steps of one run take
-    turns.
+    Safe to retry, because it resumes from the step's cursor.
     """
     # Admit one step at a time: overlapping shared locks on the run's row would starve a cancel.
     await locks.lock(conn, f"admit/{run_id}")
     step = await conn.fetchrow(_STEP, run_id, step_id)
     if step is None or step["status"] != StepStatus.RUNNING or step["admitted_at"] is not None:
-        return Admitted(0, is_done=True)
+        return AdmissionResult(0, is_done=True)
     is_over_targets = step["fans_out"] == FanOut.TARGETS
     if step["is_unprepared"] and not is_over_targets:
-        await prepare_some(conn, run_id)
-        return Admitted(0, is_done=False)
+        await prepare_targets(conn, run_id)
+        return AdmissionResult(0, is_done=False)
     subjects = await conn.fetch(
-        _SUBJECTS[step["fans_out"]], run_id, step["scope_as_of"], step["admit_cursor"] or _FIRST, CHUNK
+        _SUBJECTS[step["fans_out"]],
+        run_id,
+        step["scope_as_of"],
+        step["admit_cursor"] or _START_CURSOR,
+        CHUNK_SIZE,
     )
     if step["is_unprepared"]:
-        await prepare_these(conn, run_id, [subject["target_id"] for subject in subjects])
+        await _prepare(conn, run_id, _PREPARE_BY_ID, [subject["target_id"] for subject in subjects])
     created = await _insert(conn, step, subjects) if subjects else []
-    await outbox.insert(conn, [_created(step, row) for row in created])
+    await outbox.insert(conn, [_build_created_event(step, row) for row in created])
     if step["has_exclusions"]:
         await exclusions.skip_excluded(conn, [row["id"] for row in created])
-    is_done = len(subjects) < CHUNK
+    is_done = len(subjects) < CHUNK_SIZE
     cursor = subjects[-1]["subject_id"] if subjects else None
     await conn.execute(_ADVANCE, run_id, step_id, cursor, is_done, len(created))
-    return Admitted(len(created), is_done)
+    return AdmissionResult(len(created), is_done)
 
 
-def _is_own_only(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
-    """Whether only the workspace's own workers may contact what the job is about: shared ones are outside.
+def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
+    """Return whether the job's address is internal, and therefore unreachable for shared workers.
 
-    Judged is what is written down: the address that the job is given, or a target that is one. A name whose
-    address nobody knows yet may turn out to lead inside; then a shared worker refuses it.
+    Only known addresses are checked. A shared worker rejects a name that later resolves to an internal one.
     """
-    place = spec["address"] or (None if spec["kind"] == TargetKind.DOMAIN else spec["host"])
-    return bool(allowed and place) and is_internal_only(str(place), allowed)
+    address = spec["address"] or (None if spec["kind"] == TargetKind.DOMAIN else spec["host"])
+    return bool(allowed and address) and is_internal_only(str(address), allowed)
 
 
 async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> list[Record]:
@@ -244,11 +236,11 @@ async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> lis
         step["category"],
         step["priority"],
         *([subject[column] for subject in subjects] for column in columns),
-        [step["is_own_only"] or _is_own_only(subject["spec"], allowed) for subject in subjects],
+        [step["is_own_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
     )
 
 
-def _created(step: Record, row: Record) -> Envelope:
+def _build_created_event(step: Record, row: Record) -> Envelope:
     return envelope(
         EVENT_CATALOG.job.created,
         JobCreated(

@@ -1,15 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Dispatch: groups due jobs of a run into batches and writes one dispatch row for each.
+"""Job dispatch: grouping a run's due jobs into batches, each with a row in `dispatches`.
 
-`jobs.dispatch_id` is the fence: rows are taken `WHERE dispatch_id IS NULL` under `FOR UPDATE SKIP LOCKED`, so
-the run's workflow, its shards and a repeated call never take a row twice. A call is keyed by the workflow's
-run and the call's number: repeated after a lost reply, it answers what it answered.
-
-Taking: which due jobs of one step go into batches now, and what is left of it.
-
-What may not go is decided in the statements that take rows, so that it never stands before what may: jobs of
-a class that no live worker serves, those that a limit or the share of shared workers has no room for, and all
-but one of the jobs that may be what ends workers.
+`jobs.dispatch_id` is the fence. Jobs are selected `WHERE dispatch_id IS NULL ... FOR UPDATE SKIP LOCKED`, so
+a workflow, its shards and a retry never select the same job. Jobs held back by a missing worker, a limit or
+fair sharing are filtered in the same statement, so they never block the jobs behind them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,88 +16,97 @@ from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.registry.fleet.routing import (
     NO_NETWORK,
-    OWN_ONLY,
-    PLACE,
-    Owned,
+    WORKSPACE_ONLY,
+    ZONE_SQL,
     Routes,
-    dead_classes,
-    routes_of,
-    take_back,
+    describe_unserved_zones,
+    load_routes,
+    recall_stranded_jobs,
 )
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, BatchLimits, batch_size
 from runlane.registry.policies import concurrency, rate_limits
-from runlane.registry.policies.blackouts import hold_step
-from runlane.registry.policies.concurrency import Asker, Room, leave_line, room_to_dispatch, wait_in_line
-from runlane.registry.policies.fair_share import SHARE_LOOK_S, Sharer, use_of
-from runlane.registry.policies.pauses import is_paused
-from runlane.registry.policies.rate_limits import HEADS, wait_for_rates
+from runlane.registry.policies.blackouts import defer_step_jobs
+from runlane.registry.policies.concurrency import (
+    JobCapacity,
+    LimitWaiter,
+    add_waiter,
+    lock_dispatch_capacity,
+    remove_waiter,
+)
+from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
+from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.policies.rate_limits import HEAD_JOBS, wait_for_rates
 from runlane.tools.workloads import runs_sequentially
 
-COUNTED: Final = 10_000
-"""Due jobs are counted up to here at each call. With more of them batches are as large as they may be,
-however many slots there are: the end of a step is spread evenly, its beginning need not be."""
+MAX_DUE_COUNT: Final = 10_000
+"""With more due jobs than this, batches have their maximum size. Only the end of a step is spread evenly."""
 
-SUSPECT_LOOK_S: Final = 60.0
-"""A suspect waits until no other one of its class is out; that may be another run's."""
+SUSPECT_RECHECK_S: Final = 60.0
+"""Recheck interval while a suspect job waits for another one, which may belong to a different run."""
 
-DEAD_LOOK_S: Final = 600.0
-"""Jobs of a class that nobody serves are looked at again after this, should nobody call when one comes."""
+NO_WORKER_RECHECK_S: Final = 600.0
+"""Recheck interval for jobs without a live worker, in case the nudge from a joining worker is lost."""
+
+PAUSED_RECHECK_S: Final = 21_600.0
+"""Recheck interval for a paused step or disabled tool, in case the nudge is lost. It is long because each
+check adds about six history events and a pause can last for weeks."""
 
 SUSPECT: Final = "losses >= 2"
-"""A job that was lost with its worker twice. Such jobs are dispatched one after the other, so that the one
-that ends workers is alone with its deed and the others finish. As in the partial index `jobs_suspect`."""
+"""SQL for a possible poison job, matching the partial index `jobs_suspect`. Suspects are dispatched one at a
+time, so that the job that crashes workers is identified and the others finish.
+"""
 
-_OPEN: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING} AND dispatch_id IS NULL
-    AND ($3 OR {PLACE} = ANY($4::uuid[]))
+_ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING} AND dispatch_id IS NULL
+    AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
     AND (target_id = ANY($5::uuid[]) OR network_id = ANY($5)) IS NOT TRUE"""
 
-_DUE = f"""
+_COUNT_DUE = f"""
 SELECT count(*) FROM (
   SELECT 1 FROM jobs
-  WHERE {_OPEN} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
+  WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
   LIMIT $6
 ) due
 """
 
-_TAKE = f"""
-SELECT id, priority, {PLACE} AS place, isolated, target_id, network_id FROM jobs
-WHERE {_OPEN} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
+_SELECT_DUE = f"""
+SELECT id, priority, {ZONE_SQL} AS place, isolated, target_id, network_id FROM jobs
+WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT $6
 FOR UPDATE SKIP LOCKED
 """
 
-# What the first jobs wait for among what rates have closed ($6).
-_HEADS = f"""
+# Which of the exhausted rate limits ($6) block the step's first jobs.
+_BLOCKING_RATES = f"""
 SELECT DISTINCT k.key FROM (
   SELECT target_id, network_id FROM jobs
-  WHERE {_OPEN} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
+  WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
   ORDER BY priority, created_at, id
-  LIMIT {HEADS}
+  LIMIT {HEAD_JOBS}
 ) head
 CROSS JOIN LATERAL (VALUES (head.target_id), (head.network_id), ($7::uuid)) AS k (key)
 WHERE k.key = ANY($6::uuid[])
 """
 
-_IS_SUSPECT_OUT = f"""
+_IS_SUSPECT_DISPATCHED = f"""
 SELECT EXISTS (SELECT 1 FROM jobs o
                WHERE o.workspace_id = $1 AND o.toolset = $2 AND o.{LIVE_JOB} AND o.{SUSPECT}
                  AND o.dispatch_id IS NOT NULL)
 """
 
-_TAKE_SUSPECT = f"""
-SELECT id, priority, {PLACE} AS place, isolated FROM jobs
-WHERE {_OPEN} AND {SUSPECT} AND due_at <= clock_timestamp()
+_SELECT_SUSPECT = f"""
+SELECT id, priority, {ZONE_SQL} AS place, isolated FROM jobs
+WHERE {_ELIGIBLE} AND {SUSPECT} AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT 1
 FOR UPDATE SKIP LOCKED
 """
 
-# In the order of jobs_live. For EXISTS the planner reads the table from its start when a step is large: it
-# expects a live job soon, and they are behind all that have ended.
-_LIVE = f"""
+# Ordered to use `jobs_live`. With EXISTS, the planner expects an early match in a large step and scans the
+# table, although live jobs come after all finished ones.
+_HAS_LIVE_JOBS = f"""
 SELECT $2::text IS NOT DISTINCT FROM (
   SELECT step_id FROM jobs WHERE run_id = $1 AND step_id >= $2 AND {LIVE_JOB} ORDER BY step_id LIMIT 1)
 """
@@ -112,255 +115,311 @@ _NEXT_DUE = f"""
 SELECT extract(epoch FROM min(due_at) FILTER (WHERE NOT ({SUSPECT})) - clock_timestamp())::float8 AS plain,
        extract(epoch FROM min(due_at) FILTER (WHERE {SUSPECT}) - clock_timestamp())::float8 AS suspect
 FROM jobs
-WHERE {_OPEN}
+WHERE {_ELIGIBLE}
 """
 
 
 @dataclass(frozen=True, slots=True)
-class StepWork:
-    """What is left of a step after the call."""
+class StepBacklog:
+    """The remaining work of a step after a dispatch call."""
 
     step_id: str
     is_live: bool
     """A job is pending or in progress."""
     has_more: bool = False
-    """Due jobs were left for want of room."""
+    """Due jobs remain that did not fit into the requested batches."""
     next_due_s: float | None = None
-    """Seconds until the next back-off ends, when nothing due is left that may go."""
+    """Seconds until the next back-off ends, if no job can be dispatched now."""
 
 
 @dataclass(frozen=True, slots=True)
-class StepCall:
-    """The step that is asked about, and who asks."""
+class DispatchRequest:
+    """A workflow's request for batches. `workflow_run_id` and `call_number` are its idempotency key."""
 
     run_id: UUID
     workspace_id: UUID
-    step_id: str
     workflow_id: str
-    least_batch: int
+    workflow_run_id: str
+    owner: str
+    """Temporal run id of the workflow that drives the run: the caller, or the parent of a shard."""
+    call_number: int
+    max_batches: Mapping[str, int]
+    """Maximum number of batches by step id. With 0, only the step's backlog is reported."""
+    min_batch_size: int = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
-    """Jobs of one batch, and the queue of their class."""
+class Dispatch:
+    """A batch that is ready to start. `dispatch_id` becomes its activity id."""
+
+    dispatch_id: UUID
+    step_id: str
+    tool_id: str
+    task_queue: str
+    priority: int
+    size: int
+    timeout_s: float
+    """Timeout per job."""
+    parallelism: int
+    """How many jobs of the batch run concurrently."""
+
+    @property
+    def is_shared(self) -> bool:
+        return self.task_queue.startswith(names.SHARED_QUEUE_PREFIX)
+
+
+@dataclass(frozen=True, slots=True)
+class DispatchResult:
+    """The new batches and the backlog of each requested step."""
+
+    is_closed: bool
+    is_superseded: bool = False
+    """Another workflow has adopted the run, so the caller gets no more batches."""
+    dispatches: list[Dispatch] = field(default_factory=list)
+    steps: list[StepBacklog] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class RoutedBatch:
+    """The jobs of one batch and their task queue."""
 
     rows: Sequence[Record]
     task_queue: str
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    """Jobs that go, as batches. `due` counts those that were due; more than that change nothing."""
+class SelectedBatches:
+    """The batches selected from one step. `due` is a capped count of its due jobs."""
 
-    groups: Sequence[Group] = ()
+    groups: Sequence[RoutedBatch] = ()
     due: int = 0
-    look_s: float | None = None
-    """Due jobs were left that have to wait for room: look again after this."""
-    waits_for: Sequence[str] = ()
-    """What holds such jobs back, in words."""
+    recheck_s: float | None = None
+    """When to check again, if due jobs are waiting for capacity."""
+    wait_reasons: Sequence[str] = ()
 
     @property
     def jobs(self) -> int:
-        """How many go."""
         return sum(len(group.rows) for group in self.groups)
 
 
 @dataclass(slots=True)
-class _Gate:
-    """Which open rows may go: of any place, or of these."""
+class _JobFilter:
+    """The filter on a step's pending jobs, and the reasons why it holds some back."""
 
-    is_open_to_all: bool
-    places: list[UUID]
-    closed: list[UUID] = field(default_factory=list)
-    """Targets and networks to which nothing may go now."""
-    look_s: float | None = None
-    waits_for: list[str] = field(default_factory=list)
+    any_zone: bool
+    zones: list[UUID]
+    exhausted: list[UUID] = field(default_factory=list)
+    """Targets, networks or the workspace whose rate limit is exhausted."""
+    recheck_s: float | None = None
+    wait_reasons: list[str] = field(default_factory=list)
 
-    def hold(self, look_s: float, why: str) -> None:
-        self.look_s = look_s
-        self.waits_for.append(why)
+    def hold(self, recheck_s: float, reason: str) -> None:
+        self.recheck_s = recheck_s
+        self.wait_reasons.append(reason)
 
 
 async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    """Whether a job of the step is pending or in progress. Uses `jobs_live`."""
-    return bool(await conn.fetchval(_LIVE, run_id, step_id))
+    """Return whether the step has a pending or in-progress job. Uses `jobs_live`."""
+    return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
 
 
-class StepTaker:
-    """Takes the due jobs of one step, whose row is `step`."""
+class BatchSelector:
+    """Selection of batches from the due jobs of one step."""
 
-    def __init__(self, conn: Connection, call: StepCall, step: Record) -> None:
+    def __init__(self, conn: Connection, call: DispatchRequest, step_id: str, step: Record) -> None:
         self._conn = conn
         self._call = call
+        self._step_id = step_id
         self._step = step
-        self._most = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
-        self._gate = _Gate(is_open_to_all=True, places=[])
+        self._max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
+        self._filter = _JobFilter(any_zone=True, zones=[])
         self._routes = Routes(call.workspace_id, step["toolset"], {})
 
-    async def take(self, room: int) -> Taken:
-        """Locks the jobs of up to `room` batches; the caller writes their dispatch."""
+    async def select(self, capacity: int) -> SelectedBatches:
+        """Lock the jobs of up to `capacity` batches. The caller creates the dispatches."""
         toolset, workspace_id = self._step["toolset"], self._call.workspace_id
         allow_shared = self._step["allow_shared"]
-        self._routes = routes = await routes_of(self._conn, workspace_id, toolset, allow_shared=allow_shared)
-        owned = Owned(self._call.run_id, self._call.step_id, self._call.workflow_id)
-        await take_back(self._conn, owned, routes, self._step["queues"])
-        self._gate = _Gate(not routes.is_served, routes.live_places)
-        shared_room = await self._shared_room()
-        rated = await self._rated()
-        limit = await self._limit(room)
-        if rated is not None:
-            await self._wait_for_turn()
-        if room <= 0 or limit.jobs == 0 or workspace_id in self._gate.closed:
-            return self._taken([], 0)
-        return await self._take(room, limit, shared_room, rated)
+        self._routes = routes = await load_routes(
+            self._conn, workspace_id, toolset, allow_shared=allow_shared
+        )
+        run_id, workflow_id = self._call.run_id, self._call.workflow_id
+        await recall_stranded_jobs(
+            self._conn, run_id, self._step_id, workflow_id, routes, self._step["queues"]
+        )
+        self._filter = _JobFilter(not routes.is_served, routes.live_zones)
+        shared_capacity = await self._apply_fair_share()
+        rates = await self._apply_rate_limits()
+        limit = await self._apply_job_limits(capacity)
+        if rates is not None:
+            await self._register_rate_waiter()
+        if capacity <= 0 or limit.jobs == 0 or workspace_id in self._filter.exhausted:
+            return self._build_selection([], 0)
+        return await self._select(capacity, limit, shared_capacity, rates)
 
-    async def _wait_for_turn(self) -> None:
-        """Puts the step in line for the rates that hold back what it would take first."""
-        call, closed = self._call, self._gate.closed
-        step = (call.run_id, call.step_id)
-        heads = await self._conn.fetch(_HEADS, *self._unrated, closed, call.workspace_id) if closed else []
+    async def _register_rate_waiter(self) -> None:
+        """Register the step as a waiter on the rate limits that block its first jobs."""
+        call, exhausted = self._call, self._filter.exhausted
+        step = (call.run_id, self._step_id)
+        args = (*self._filter_args[:-1], (), exhausted, call.workspace_id)  # Without the rate limit filter.
+        heads = await self._conn.fetch(_BLOCKING_RATES, *args) if exhausted else []
         await wait_for_rates(self._conn, call.workspace_id, step, [row["key"] for row in heads])
 
-    async def _rated(self) -> rate_limits.Room | None:
-        """What rates leave; what they close is not taken, and jobs of it wait for a call."""
+    async def _apply_rate_limits(self) -> rate_limits.RateCapacity | None:
+        """Filter out jobs whose rate limit is exhausted, and return the remaining rate capacity."""
         if not self._step["has_rates"]:
             return None
         workspace_id = self._call.workspace_id
-        step = (self._call.run_id, self._call.step_id)
-        left = await rate_limits.room_of(self._conn, workspace_id, self._step["tool_id"], step, asking=True)
-        self._gate.closed = left.closed()
-        if workspace_id in self._gate.closed or (self._gate.closed and not await self._due(1)):
-            uses = await rate_limits.uses_of(self._conn, workspace_id)
-            why = "; ".join(rate_limits.reached(uses)) or "shares of a rate are asked for"
-            self._gate.hold(rate_limits.LOOK_S, left.turn.text if left.turn and left.turn.is_first else why)
+        step = (self._call.run_id, self._step_id)
+        left = await rate_limits.get_capacity(
+            self._conn, workspace_id, self._step["tool_id"], step, count_unclaimed=True
+        )
+        self._filter.exhausted = left.exhausted_keys()
+        if workspace_id in self._filter.exhausted or (
+            self._filter.exhausted and not await self._count_due(1)
+        ):
+            uses = await rate_limits.get_exhausted_rates(self._conn, workspace_id)
+            reason = (
+                "; ".join(rate_limits.describe_exhausted(uses))
+                or "a rate limit is reserved for dispatched jobs"
+            )
+            self._filter.hold(
+                rate_limits.RECHECK_S,
+                left.reservation.text if left.reservation and left.reservation.has_precedence else reason,
+            )
         return left
 
-    async def _take(
-        self, room: int, limit: Room, shared_room: int | None, rated: rate_limits.Room | None
-    ) -> Taken:
+    async def _select(
+        self,
+        capacity: int,
+        limit: JobCapacity,
+        shared_capacity: int | None,
+        rates: rate_limits.RateCapacity | None,
+    ) -> SelectedBatches:
         slots = sum(self._routes.slots.values())
-        spread = BATCHES_PER_SLOT * max(1, slots) * self._most
-        enough = max(min(spread, COUNTED), room * self._most) + 1
-        due = await self._due(enough)
-        is_plenty = due == enough
-        size = self._most if is_plenty else batch_size(due, slots, self._most, self._call.least_batch)
-        if limit.most is not None:
-            size = max(1, min(size, limit.most // BATCHES_PER_SLOT))
-        if rated is not None and runs_sequentially(self._step["tool_id"]):
+        spread = BATCHES_PER_SLOT * max(1, slots) * self._max_size
+        count_limit = max(min(spread, MAX_DUE_COUNT), capacity * self._max_size) + 1
+        due = await self._count_due(count_limit)
+        is_capped = due == count_limit
+        size = (
+            self._max_size if is_capped else batch_size(due, slots, self._max_size, self._call.min_batch_size)
+        )
+        if limit.lowest_limit is not None:
+            size = max(1, min(size, limit.lowest_limit // BATCHES_PER_SLOT))
+        if rates is not None and runs_sequentially(self._step["tool_id"]):
             size = 1
-        wanted = room * size if limit.jobs is None else min(room * size, limit.jobs)
-        rows = await self._conn.fetch(_TAKE, *self._open, wanted) if due else []
-        fitting = rows if rated is None else rated.fitting(rows)
-        batches = list(_grouped(fitting, size))[:room]
-        if len(batches) < room and (limit.jobs is None or len(rows) < limit.jobs):
-            batches += await self._suspect()
+        count = capacity * size if limit.jobs is None else min(capacity * size, limit.jobs)
+        rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, count) if due else []
+        fitting = rows if rates is None else rates.select_fitting(rows)
+        batches = list(_group_jobs(fitting, size))[:capacity]
+        if len(batches) < capacity and (limit.jobs is None or len(rows) < limit.jobs):
+            batches += await self._select_suspect()
         if limit.jobs is not None and len(rows) == limit.jobs and due > len(rows):
-            self._gate.look_s = limit.wait_s  # what was taken comes back sooner, and then there is room
-        return self._taken(self._routed(batches, shared_room), due)
+            self._filter.recheck_s = limit.wait_s  # A fallback: these batches usually end sooner.
+        return self._build_selection(self._route(batches, shared_capacity), due)
 
     @property
-    def _open(self) -> tuple[object, ...]:
-        gate = self._gate
-        return self._call.run_id, self._call.step_id, gate.is_open_to_all, gate.places, gate.closed
+    def _filter_args(self) -> tuple[object, ...]:
+        criteria = self._filter
+        return self._call.run_id, self._step_id, criteria.any_zone, criteria.zones, criteria.exhausted
 
-    @property
-    def _unrated(self) -> tuple[object, ...]:
-        """What is open but for rates."""
-        return *self._open[:-1], []
+    async def _count_due(self, count_limit: int) -> int:
+        return int(await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit))
 
-    async def _due(self, enough: int) -> int:
-        return int(await self._conn.fetchval(_DUE, *self._open, enough))
-
-    async def _shared_room(self) -> int | None:
-        """Batches that may go to shared workers; None: as many as you like."""
-        queue = self._routes.queue_of(NO_NETWORK)
+    async def _apply_fair_share(self) -> int | None:
+        """Return how many batches may go to shared workers, or None if there is no limit."""
+        queue = self._routes.get_route(NO_NETWORK)[0]
         if queue != names.shared_scan_queue(self._step["toolset"]):
             return None
-        use = await use_of(self._conn, Sharer(self._call.workspace_id, self._step["toolset"]))
-        if use.room == 0:
-            self._gate.places.remove(NO_NETWORK)
-            self._gate.hold(SHARE_LOOK_S, f"{use.out} of {use.most} shared slots while others wait")
-        return use.room
+        usage = await get_shared_usage(self._conn, ShareKey(self._call.workspace_id, self._step["toolset"]))
+        if usage.capacity == 0:
+            self._filter.zones.remove(NO_NETWORK)
+            self._filter.hold(
+                SHARE_RECHECK_S, f"{usage.dispatched} of {usage.max_slots} shared slots while others wait"
+            )
+        return usage.capacity
 
-    async def _limit(self, room: int) -> Room:
+    async def _apply_job_limits(self, capacity: int) -> JobCapacity:
         if not self._step["is_limited"]:
-            return Room()
+            return JobCapacity()
         call = self._call
-        asker = Asker(call.workflow_id, call.workspace_id, self._step["toolset"], self._step["priority"])
-        limit = await room_to_dispatch(self._conn, asker)
-        if limit.jobs == 0 and await self._due(1):
-            self._gate.hold(limit.wait_s, limit.reached or "")
-            if room > 0 or not self._step["queues"]:
-                await wait_in_line(self._conn, asker, limit)
+        waiter = LimitWaiter(
+            call.workflow_id, call.workspace_id, self._step["toolset"], self._step["priority"]
+        )
+        limit = await lock_dispatch_capacity(self._conn, waiter)
+        if limit.jobs == 0 and await self._count_due(1):
+            self._filter.hold(limit.wait_s, limit.reason or "")
+            if capacity > 0 or not self._step["queues"]:
+                await add_waiter(self._conn, waiter, limit)
         else:
-            await leave_line(self._conn, asker, limit)
+            await remove_waiter(self._conn, waiter, limit)
         return limit
 
-    async def _suspect(self) -> list[list[Record]]:
-        """One job that may be what ends workers, if none of its class is out."""
+    async def _select_suspect(self) -> list[list[Record]]:
+        """Select one suspect job, unless another of this workspace and toolset is already dispatched."""
         if not self._step["has_suspects"]:
             return []
         workspace_id, toolset = self._call.workspace_id, self._step["toolset"]
         await locks.lock(self._conn, f"suspects/{workspace_id}/{toolset}")
-        if await self._conn.fetchval(_IS_SUSPECT_OUT, workspace_id, toolset):
+        if await self._conn.fetchval(_IS_SUSPECT_DISPATCHED, workspace_id, toolset):
             return []
-        rows = await self._conn.fetch(_TAKE_SUSPECT, *self._open)
+        rows = await self._conn.fetch(_SELECT_SUSPECT, *self._filter_args)
         return [rows] if rows else []
 
-    def _routed(self, batches: Sequence[Sequence[Record]], shared_room: int | None) -> list[Group]:
+    def _route(self, batches: Sequence[Sequence[Record]], shared_capacity: int | None) -> list[RoutedBatch]:
         shared_queue = names.shared_scan_queue(self._step["toolset"])
-        groups: list[Group] = []
-        left = len(batches) if shared_room is None else shared_room
+        groups: list[RoutedBatch] = []
+        left = len(batches) if shared_capacity is None else shared_capacity
         for rows in batches:
-            queue = self._routes.queue_of(rows[0]["place"])
+            queue = self._routes.get_route(rows[0]["place"])[0]
             if queue == shared_queue:
                 left -= 1
                 if left < 0:
                     continue
-            groups.append(Group(rows, queue))
+            groups.append(RoutedBatch(rows, queue))
         return groups
 
-    def _taken(self, groups: Sequence[Group], due: int) -> Taken:
-        return Taken(groups, due, self._gate.look_s, self._gate.waits_for)
+    def _build_selection(self, groups: Sequence[RoutedBatch], due: int) -> SelectedBatches:
+        return SelectedBatches(groups, due, self._filter.recheck_s, self._filter.wait_reasons)
 
-    async def rest(self, taken: Taken, room: int) -> StepWork:
-        """What is left of the step."""
-        step_id = self._call.step_id
-        if taken.due > taken.jobs and taken.look_s is None:
-            return StepWork(step_id, is_live=True, has_more=True)
-        if not taken.jobs and not await has_live_jobs(self._conn, self._call.run_id, step_id):
-            return StepWork(step_id, is_live=False)
-        next_due_s = await self._next_due(taken)
-        has_more = room == 0 and next_due_s is not None and next_due_s <= 0
-        return StepWork(step_id, is_live=True, has_more=has_more, next_due_s=None if has_more else next_due_s)
+    async def get_backlog(self, selected: SelectedBatches, capacity: int) -> StepBacklog:
+        step_id = self._step_id
+        if selected.due > selected.jobs and selected.recheck_s is None:
+            return StepBacklog(step_id, is_live=True, has_more=True)
+        if not selected.jobs and not await has_live_jobs(self._conn, self._call.run_id, step_id):
+            return StepBacklog(step_id, is_live=False)
+        next_due_s = await self._next_due(selected)
+        has_more = capacity == 0 and next_due_s is not None and next_due_s <= 0
+        return StepBacklog(
+            step_id, is_live=True, has_more=has_more, next_due_s=None if has_more else next_due_s
+        )
 
-    async def _next_due(self, taken: Taken) -> float | None:
-        row = await self._conn.fetchrow(_NEXT_DUE, *self._open)
+    async def _next_due(self, selected: SelectedBatches) -> float | None:
+        row = await self._conn.fetchrow(_NEXT_DUE, *self._filter_args)
         plain, suspect = (row["plain"], row["suspect"]) if row is not None else (None, None)
-        if taken.look_s is not None and (plain is None or plain <= 0):
-            plain = taken.look_s
+        if selected.recheck_s is not None and (plain is None or plain <= 0):
+            plain = selected.recheck_s
         if suspect is not None and await self._conn.fetchval(
-            _IS_SUSPECT_OUT, self._call.workspace_id, self._step["toolset"]
+            _IS_SUSPECT_DISPATCHED, self._call.workspace_id, self._step["toolset"]
         ):
-            suspect = max(suspect, SUSPECT_LOOK_S)
-        elsewhere = None if self._gate.is_open_to_all or not self._has_other_places else DEAD_LOOK_S
-        return min((each for each in (plain, suspect, elsewhere) if each is not None), default=None)
+            suspect = max(suspect, SUSPECT_RECHECK_S)
+        no_worker_s = None if self._filter.any_zone or not self._has_other_zones else NO_WORKER_RECHECK_S
+        return min((delay for delay in (plain, suspect, no_worker_s) if delay is not None), default=None)
 
     @property
-    def _has_other_places(self) -> bool:
-        """Whether jobs may wait for another class than that of ordinary targets."""
-        has_own_only: bool = self._step["has_own_only"] and OWN_ONLY not in self._routes.live_places
+    def _has_other_zones(self) -> bool:
+        """Whether some jobs may need a different worker class than public targets do."""
+        has_own_only: bool = self._step["has_own_only"] and WORKSPACE_ONLY not in self._routes.live_zones
         return has_own_only or bool(self._step["has_networks"])
 
-    async def missing(self) -> list[str]:
-        """Which classes of the step's waiting jobs nobody serves, in words."""
-        if not self._has_other_places:
+    async def describe_missing_workers(self) -> list[str]:
+        """Describe each worker class that pending jobs need but that has no live worker."""
+        if not self._has_other_zones:
             return [] if self._routes.is_served else [describe_no_worker(self._step["toolset"])]
-        return await dead_classes(self._conn, self._call.run_id, self._call.step_id, self._routes)
+        return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
 
 
-def _grouped(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
-    """Batches of one priority and one place, in order; a job marked alone is a batch by itself."""
+def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
+    """Group consecutive jobs of equal priority and zone. An isolated job gets its own batch."""
     batch: list[Record] = []
     for row in rows:
         fits = (
@@ -379,62 +438,6 @@ def _grouped(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
         yield batch
 
 
-PAUSED_LOOK_S: Final = 21_600.0
-"""A paused step is looked at again after six hours, should every nudge of the resume be lost: each look is
-half a dozen events in the history of a workflow that may be paused for weeks. So is one whose tool is off."""
-
-PAUSED: Final = "paused"
-"""What a run waits for whose dispatch a person has stopped."""
-
-
-@dataclass(frozen=True, slots=True)
-class NextBatches:
-    """One call: which workflow asks for how many batches of which steps."""
-
-    run_id: UUID
-    workspace_id: UUID
-    workflow_id: str
-    workflow_run_id: str
-    owner: str
-    """Temporal run id of the workflow that drives the run: the caller, or the parent of a shard."""
-    call_number: int
-    rooms: Mapping[str, int]
-    """Step id → batches wanted, 0 to only look."""
-    least_batch: int = 1
-
-
-@dataclass(frozen=True, slots=True)
-class Dispatch:
-    """A batch that is ready to be started as an activity of that id."""
-
-    dispatch_id: UUID
-    step_id: str
-    tool_id: str
-    task_queue: str
-    priority: int
-    size: int
-    timeout_s: float
-    """Limit of one job."""
-    parallelism: int
-    """Jobs of the batch that are worked on at once."""
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether workers that several workspaces share may take it."""
-        return self.task_queue.startswith(names.SHARED_QUEUE_PREFIX)
-
-
-@dataclass(frozen=True, slots=True)
-class Batches:
-    """Answer of a call."""
-
-    is_closed: bool
-    is_superseded: bool = False
-    """Another workflow has adopted the run since: this one takes no rows."""
-    dispatches: list[Dispatch] = field(default_factory=list)
-    steps: list[StepWork] = field(default_factory=list)
-
-
 _REPEATED = """
 SELECT d.id, d.step_id, s.tool_id, d.task_queue, d.priority, d.size, t.timeout_s, t.parallelism
 FROM dispatches d
@@ -451,8 +454,8 @@ SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,
-       EXISTS (SELECT FROM limits l WHERE {concurrency.covers("s.workspace_id", "t.toolset")}) AS is_limited,
-       {rate_limits.apply_in("s.workspace_id", "s.tool_id")} AS has_rates,
+       EXISTS (SELECT FROM limits l WHERE {concurrency.covers_sql("s.workspace_id", "t.toolset")}) AS is_limited,
+       {rate_limits.applies_sql("s.workspace_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id
                  AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_own_only,
@@ -461,7 +464,7 @@ SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = s.workspace_id) AS has_windows,
        h.closed_at IS NOT NULL AS is_closed, s.closed_at IS NOT NULL AS is_step_closed,
        h.owner IS DISTINCT FROM $3 AS is_superseded,
-       {is_paused("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused
+       {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -477,7 +480,7 @@ SELECT u.id, $1, $2, $3, $4, $5, $6, u.task_queue, u.priority, u.size
 FROM unnest($7::uuid[], $8::text[], $9::smallint[], $10::int[]) AS u (id, task_queue, priority, size)
 """
 
-_MARK = """
+_ASSIGN_JOBS = """
 UPDATE jobs SET dispatch_id = u.dispatch_id
 FROM unnest($1::uuid[], $2::uuid[]) AS u (id, dispatch_id)
 WHERE jobs.id = u.id
@@ -485,9 +488,9 @@ WHERE jobs.id = u.id
 
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
-# Jobs are locked by now. Whoever holds the run's row (a cancel, a new priority) may wait for one of them, and
-# must not be waited for; it has nudged the workflow, which will say the reason at its next look.
-_BLOCK = """
+# Jobs are already locked here, and a cancel or priority change holding the run's row may be waiting for them,
+# so waiting could deadlock. That transaction nudges the workflow, whose next call sets the reason.
+_SET_BLOCKED_REASON = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED
 )
@@ -497,69 +500,56 @@ WHERE h.id = free.id AND h.blocked_reason IS DISTINCT FROM $2
 """
 
 
-async def next_batches(conn: Connection, call: NextBatches) -> Batches:
-    """Takes due jobs, writes their dispatches and says what is left, in one transaction of the caller.
+async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:
+    """Dispatch each step's due jobs by priority and then age, in the caller's transaction.
 
-    A workflow that does not own the run any more is told so; an adoption waits until this transaction has
-    ended.
-
-    Order: priority, then oldest first, inside each step. Uses the partial index `jobs_dispatchable`.
+    Idempotent: a repeated request returns the same batches. Another workflow cannot adopt the run until the
+    transaction ends. Uses the partial index `jobs_dispatchable`.
     """
     await locks.lock_shared(conn, locks.run_dispatch(call.run_id))
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)
     dispatches = [Dispatch(*row) for row in repeated]
-    steps: list[StepWork] = []
+    steps: list[StepBacklog] = []
     blocked: set[str] = set()
-    known: str | None = None
-    for step_id, room in call.rooms.items():
+    stored_reason: str | None = None
+    for step_id, capacity in call.max_batches.items():
         step = await conn.fetchrow(_STEP, call.run_id, step_id, call.owner, call.workflow_id)
         if step is None or step["is_closed"]:
-            return Batches(is_closed=True)
+            return DispatchResult(is_closed=True)
         if step["is_superseded"]:
-            return Batches(is_closed=False, is_superseded=True)
-        known = step["blocked_reason"]
-        if step["is_step_closed"]:  # what is left of it is being cancelled
-            steps.append(StepWork(step_id, is_live=False))
+            return DispatchResult(is_closed=False, is_superseded=True)
+        stored_reason = step["blocked_reason"]
+        if step["is_step_closed"]:  # Its remaining jobs are being cancelled.
+            steps.append(StepBacklog(step_id, is_live=False))
             continue
         if step["is_paused"] or not step["enabled"]:
-            held_by = PAUSED if step["is_paused"] else describe_disabled_tool(step["tool_id"])
-            work, why = await _look_at_held(conn, call, step_id, held_by)
+            is_live = await has_live_jobs(conn, call.run_id, step_id)
+            backlog = StepBacklog(step_id, is_live=is_live, next_due_s=PAUSED_RECHECK_S if is_live else None)
+            reasons = ["paused" if step["is_paused"] else describe_disabled_tool(step["tool_id"])]
         else:
             held = (
-                await hold_step(conn, call.workspace_id, call.run_id, step_id) if step["has_windows"] else ()
+                await defer_step_jobs(conn, call.workspace_id, call.run_id, step_id)
+                if step["has_windows"]
+                else ()
             )
-            taker = StepTaker(conn, _step_call(call, step_id), step)
-            wanted = 0 if repeated else room
-            taken = await taker.take(wanted)
-            dispatches += await _write(conn, call, step_id, step, taken.groups)
-            work = await taker.rest(taken, wanted)
-            why = [
-                *held,
-                *await taker.missing(),
-                *(() if taken.groups or step["queues"] else taken.waits_for),
-            ]
-        steps.append(work)
-        blocked.update(why if work.is_live else ())
+            selector = BatchSelector(conn, call, step_id, step)
+            count = 0 if repeated else capacity
+            selected = await selector.select(count)
+            dispatches += await _create_dispatches(conn, call, step_id, step, selected.groups)
+            backlog = await selector.get_backlog(selected, count)
+            reasons = [*held, *await selector.describe_missing_workers()]
+            if not selected.groups and not step["queues"]:
+                reasons += selected.wait_reasons
+        steps.append(backlog)
+        blocked.update(reasons if backlog.is_live else ())
     reason = "; ".join(sorted(blocked)) or None
-    if reason != known:
-        await conn.execute(_BLOCK, call.run_id, reason)
-    return Batches(is_closed=False, dispatches=dispatches, steps=steps)
+    if reason != stored_reason:
+        await conn.execute(_SET_BLOCKED_REASON, call.run_id, reason)
+    return DispatchResult(is_closed=False, dispatches=dispatches, steps=steps)
 
 
-def _step_call(call: NextBatches, step_id: str) -> StepCall:
-    return StepCall(call.run_id, call.workspace_id, step_id, call.workflow_id, call.least_batch)
-
-
-async def _look_at_held(
-    conn: Connection, call: NextBatches, step_id: str, held_by: str
-) -> tuple[StepWork, list[str]]:
-    if not await has_live_jobs(conn, call.run_id, step_id):
-        return StepWork(step_id, is_live=False), []
-    return StepWork(step_id, is_live=True, next_due_s=PAUSED_LOOK_S), [held_by]
-
-
-async def _write(
-    conn: Connection, call: NextBatches, step_id: str, step: Record, groups: Sequence[Group]
+async def _create_dispatches(
+    conn: Connection, call: DispatchRequest, step_id: str, step: Record, groups: Sequence[RoutedBatch]
 ) -> list[Dispatch]:
     if not groups:
         return []
@@ -591,5 +581,5 @@ async def _write(
         [dispatch.size for dispatch in dispatches],
     )
     pairs = [(row["id"], i) for i, group in zip(ids, groups, strict=True) for row in group.rows]
-    await conn.execute(_MARK, [pair[0] for pair in pairs], [pair[1] for pair in pairs])
+    await conn.execute(_ASSIGN_JOBS, [pair[0] for pair in pairs], [pair[1] for pair in pairs])
     return dispatches

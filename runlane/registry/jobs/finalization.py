@@ -1,18 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Settle: the verdict on jobs whose batch has ended, their merge and their events, in one transaction.
+"""Job finalization: recording the outcomes of a batch's attempts.
 
-The order matters. The rows are locked first and only those still in progress at the attempt that was read
-go on (a job cancelled in between keeps its verdict and its result is discarded); then records are merged,
-then the verdicts are written. A reply that is lost after the commit is harmless: the second run finds
-nothing in progress. A record set that cannot be merged hurts only its own job: it is tried again alone,
-under a savepoint.
+One transaction locks the jobs, merges their records and writes the decisions, in that order. Only jobs still
+in progress at the expected attempt are changed, so a job cancelled meanwhile stays cancelled and a retry
+after the commit does nothing.
+
+A batch is normally finalized when its activity ends. The staged results of a slow batch are finalized
+earlier, so that one long job does not keep the other jobs' records out of the inventory.
+
 Source: Job registry, Results.
-
-Batches that last: what some of their jobs have staged is merged before the others have ended.
-
-A batch is settled when its activity ends. A job that takes hours would keep what its neighbours have found
-from the inventory for as long. The workflow that dispatched is asked to settle what is staged; the batch
-goes on.
 """
 
 import hashlib
@@ -43,29 +39,34 @@ from runlane.registry.lifecycle.states import (
 )
 
 MAX_MERGE_FAILURES: Final = 3
-"""Merges of one staged result until the job fails. Source: Job registry, Results (three attempts)."""
+"""Failed merges after which a job fails. Source: Job registry, Results (three attempts)."""
 
 MAX_PARTIAL_CHARS: Final = 16_384
 
-_LOST_WITH_WORKERS: Final = (
-    f"{MAX_LOSSES} lives of workers ended while they had this job, and no outage explains it"
-)
-_NOBODYS_FAULT: Final = f"{MAX_FREE_ATTEMPTS} attempts ended without the tool's fault"
+SLOW_BATCH_S: Final = 60
+"""Minimum time that a staged result waits for its batch to end."""
+
+AGE_DIVISOR: Final = 4
+"""A result also waits for a quarter of the batch's age. A day-long batch is then finalized about 20 times,
+each of which adds about 12 events to the workflow history."""
+
+_QUARANTINE_ERROR: Final = f"{MAX_LOSSES} worker processes died while running this job, outside any outage."
+_INTERRUPTED_ERROR: Final = f"{MAX_FREE_ATTEMPTS} attempts were interrupted. Check the health of the workers."
 
 
-class Ending(StrEnum):
-    """How a batch activity ended: what it means for members without a staged outcome."""
+class BatchEnding(StrEnum):
+    """How a batch activity ended, which determines the outcome of jobs without a staged result."""
 
-    ENDED = "ended"  # it returned: a member without an outcome was lost by the worker
-    LOST = "lost"  # heartbeat timeout, broken control stream
-    RELEASED = "released"  # drain, or a workflow that began anew
+    ENDED = "ended"  # It returned, so the worker has lost any job without a result.
+    LOST = "lost"  # Heartbeat timeout or broken control stream.
+    RELEASED = "released"  # The worker drained, or the workflow restarted.
     CANCELLED = "cancelled"
-    RUNNING = "running"  # it goes on: only what is staged is settled
+    RUNNING = "running"  # Still running: only staged results are finalized.
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
-    """One attempt in progress, with what was staged for it."""
+class OpenAttempt:
+    """An in-progress job attempt and its staged outcome, if any."""
 
     job_id: UUID
     attempt: int
@@ -82,7 +83,7 @@ class Attempt:
     observed_at: datetime
     failures: int
     failures_before: int
-    """Charged attempts of the job that this one re-runs; they count against the same budget."""
+    """Charged attempts of the job that this one reruns. They count against the same retry budget."""
     free_attempts: int
     losses: int
     merge_failures: int
@@ -92,13 +93,13 @@ class Attempt:
     is_reachable: bool
     coverage: Mapping[str, object]
     result_id: UUID | None
-    body_of: tuple[UUID, int]
-    """Job and attempt that the lines of the result name: its own, unless a kept result is merged anew."""
+    body_key: tuple[UUID, int]
+    """The job id and attempt named in the result body. They differ when a retained result is merged again."""
 
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """Where the records of a delivery are."""
+    """A staged result body, stored inline or in the bucket."""
 
     result_id: UUID
     body: bytes | None
@@ -108,12 +109,12 @@ class StagedBody:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
-    """What is written about one attempt."""
+class FinalizedAttempt:
+    """The outcome of an attempt and the resulting change to its job."""
 
-    attempt: Attempt
+    attempt: OpenAttempt
     outcome: Outcome
-    verdict: AttemptDecision
+    transition: AttemptDecision
     error: str | None = None
     partial: str | None = None
     summary: dict[str, object] = field(default_factory=dict)
@@ -191,7 +192,7 @@ WHERE (job_id, attempt) IN (SELECT * FROM unnest($1::uuid[], $2::int[]))
 
 _KEEP_RESULTS = "UPDATE job_results SET kept = true WHERE id = ANY($1::uuid[])"
 
-_FREE_REST = f"""
+_RELEASE_UNCLAIMED = f"""
 UPDATE jobs SET dispatch_id = NULL, isolated = isolated OR $2,
   due_at = greatest(due_at, clock_timestamp() + $3)
 WHERE dispatch_id = ANY($1::uuid[]) AND completed_at IS NULL AND status = {PENDING}
@@ -218,23 +219,23 @@ RETURNING r.object_key
 """
 
 
-async def attempts_of(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[Attempt]:
-    """Attempts in progress of these dispatches, unlocked: to fetch their bodies before the transaction."""
+async def list_open_attempts(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[OpenAttempt]:
+    """Return the dispatches' in-progress attempts without locking, so that bodies can be loaded first."""
     rows = await conn.fetch(_ATTEMPTS, list(dispatch_ids))
-    return [_attempt(row) for row in rows]
+    return [_to_attempt(row) for row in rows]
 
 
-async def bodies_of(conn: Connection, attempts: Sequence[Attempt]) -> list[StagedBody]:
-    """Staged bodies that these attempts refer to, each once."""
+async def list_staged_bodies(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[StagedBody]:
+    """Return the distinct result bodies that these attempts refer to."""
     ids = sorted({attempt.result_id for attempt in attempts if attempt.result_id is not None})
     rows = await conn.fetch(_BODIES, ids) if ids else []
     return [StagedBody(*row) for row in rows]
 
 
-async def lock(conn: Connection, attempts: Sequence[Attempt]) -> list[Attempt]:
-    """The attempts that are still in progress, locked in id order until the caller's transaction ends.
+async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[OpenAttempt]:
+    """Lock and return the attempts that are still in progress, in job id order.
 
-    One that was staged after it was read is left out: it is settled next time, with its result.
+    An attempt that was staged after being read is omitted. The next pass finalizes it with its result.
     """
     if not attempts:
         return []
@@ -243,27 +244,29 @@ async def lock(conn: Connection, attempts: Sequence[Attempt]) -> list[Attempt]:
     return [a for a in attempts if locked.get(a.job_id) is (a.staged is not None)]
 
 
-def decide(attempt: Attempt, outcome: Outcome, error: str | None = None, *, lives_lost: int = 0) -> Decision:
-    """The decision on an attempt with this outcome, jitter drawn here. A job that fails always says why."""
-    verdict = decide_transition(
+def decide(
+    attempt: OpenAttempt, outcome: Outcome, error: str | None = None, *, lost_incarnations: int = 0
+) -> FinalizedAttempt:
+    """Decide whether a job completes, retries with back-off or fails. A failure always has a message."""
+    transition = decide_transition(
         outcome,
         failures=attempt.failures + attempt.failures_before,
         free_attempts=attempt.free_attempts,
-        worker_losses=lives_lost,
-        jitter=random.uniform(-1, 1),  # noqa: S311  # spreads retries, guards nothing
+        worker_losses=lost_incarnations,
+        jitter=random.uniform(-1, 1),  # noqa: S311  # Not used for security.
     )
-    if verdict.verb is JobVerb.FAIL and error is None:
-        error = _LOST_WITH_WORKERS if verdict.reason == QUARANTINED else _NOBODYS_FAULT
-    return Decision(attempt, outcome, verdict, error)
+    if transition.verb is JobVerb.FAIL and error is None:
+        error = _QUARANTINE_ERROR if transition.reason == QUARANTINED else _INTERRUPTED_ERROR
+    return FinalizedAttempt(attempt, outcome, transition, error)
 
 
-def unstaged_outcome(ending: Ending) -> Outcome:
-    """Outcome of a member about which nothing was staged."""
-    return Outcome.LOST if ending in (Ending.ENDED, Ending.LOST) else Outcome.RELEASED
+def unstaged_outcome(ending: BatchEnding) -> Outcome:
+    """Return the outcome of a job without a staged result."""
+    return Outcome.LOST if ending in (BatchEnding.ENDED, BatchEnding.LOST) else Outcome.RELEASED
 
 
-async def write(conn: Connection, decisions: Sequence[Decision]) -> None:
-    """Writes verdicts, attempts and error logs; set-based, conditional on status and attempt."""
+async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
+    """Update jobs, attempts and error logs in bulk, fenced by job status and attempt number."""
     if not decisions:
         return
     ids = [d.attempt.job_id for d in decisions]
@@ -273,13 +276,13 @@ async def write(conn: Connection, decisions: Sequence[Decision]) -> None:
         _WRITE_JOBS,
         ids,
         numbers,
-        [JOBS.advance(JobStatus.IN_PROGRESS, d.verdict.verb) for d in decisions],
-        [d.verdict.delay for d in decisions],
-        [d.verdict.charged for d in decisions],
+        [JOBS.advance(JobStatus.IN_PROGRESS, d.transition.verb) for d in decisions],
+        [d.transition.delay for d in decisions],
+        [d.transition.charged for d in decisions],
         [d.outcome in FREE_OUTCOMES for d in decisions],
         [d.outcome is Outcome.LOST for d in decisions],
-        [d.verdict.retryable for d in decisions],
-        [d.verdict.reason for d in decisions],
+        [d.transition.retryable for d in decisions],
+        [d.transition.reason for d in decisions],
         kept,
     )
     await conn.execute(
@@ -287,7 +290,7 @@ async def write(conn: Connection, decisions: Sequence[Decision]) -> None:
         ids,
         numbers,
         [d.outcome for d in decisions],
-        [d.verdict.charged for d in decisions],
+        [d.transition.charged for d in decisions],
         [d.summary for d in decisions],
         [result_id is not None for result_id in kept],
     )
@@ -297,7 +300,7 @@ async def write(conn: Connection, decisions: Sequence[Decision]) -> None:
         await conn.execute(_KEEP_RESULTS, kept_ids)
 
 
-async def _write_errors(conn: Connection, decisions: Sequence[Decision]) -> None:
+async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
     if not decisions:
         return
     messages = [scrub_text(decision.error or "") for decision in decisions]
@@ -316,18 +319,18 @@ async def _write_errors(conn: Connection, decisions: Sequence[Decision]) -> None
     )
 
 
-async def count_merge_failure(conn: Connection, attempts: Sequence[Attempt]) -> None:
-    """Counts one failed merge for each attempt; the attempts stay in progress, to be merged again."""
+async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt]) -> None:
+    """Count a failed merge for each attempt, leaving it in progress so that the merge is retried."""
     await conn.execute(_COUNT_MERGE_FAILURE, [a.job_id for a in attempts], [a.attempt for a in attempts])
 
 
-async def close(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
-    """Closes dispatches: members that nobody claimed are dispatched anew in a moment, alone after a loss.
+async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
+    """Close dispatches. Unclaimed jobs become due after a short delay, and are isolated if `is_lost`.
 
-    Returns those with members that were claimed after the attempts were read, by a worker that nobody waited
-    for any more: they are to be settled again. Later claims find nothing.
+    Returns:
+        The dispatches with jobs claimed after the attempts were read, which must be finalized again.
     """
-    await conn.execute(_FREE_REST, list(dispatch_ids), is_lost, UNCLAIMED_DELAY)
+    await conn.execute(_RELEASE_UNCLAIMED, list(dispatch_ids), is_lost, UNCLAIMED_DELAY)
     await conn.execute(_CLOSE, list(dispatch_ids))
     rows = await conn.fetch(_CLAIMED_LATE, list(dispatch_ids))
     return {row["dispatch_id"] for row in rows}
@@ -336,17 +339,17 @@ async def close(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Deletes these staged results, and those that cancelled attempts of these dispatches left behind.
+    """Delete these staged results, and those left by cancelled attempts of these dispatches.
 
-    What an open attempt or a later merge still needs is kept. Returns keys of objects to delete after commit.
+    Results needed by an open attempt or a later merge stay. Returns the object keys to delete after commit.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]
 
 
-def _attempt(row: Record) -> Attempt:
+def _to_attempt(row: Record) -> OpenAttempt:
     staged = row["staged_outcome"]
-    return Attempt(
+    return OpenAttempt(
         job_id=row["job_id"],
         attempt=row["attempt"],
         workspace_id=row["workspace_id"],
@@ -371,43 +374,39 @@ def _attempt(row: Record) -> Attempt:
         is_reachable=bool(row["is_reachable"]),
         coverage=row["coverage"] or {},
         result_id=row["result_id"],
-        body_of=(row["body_job_id"] or row["job_id"], row["body_attempt"] or row["attempt"]),
+        body_key=(row["body_job_id"] or row["job_id"], row["body_attempt"] or row["attempt"]),
     )
 
 
-SLOW_S: Final = 60
-"""Staged outcomes wait at least this long for the end of their batch."""
+# OFFSET 0 prevents a join, so that each batch is checked separately, starting from its attempts.
 
-SHARE: Final = 4
-"""And at least a quarter of the batch's age: one that lasts for a day is settled some twenty times, each of
-which is a dozen events in the history of its workflow."""
-
-_WAITS: Final = f"""
-d.closed_at IS NULL AND d.created_at < clock_timestamp() - interval '{SLOW_S} s'
+_IS_SLOW: Final = f"""
+d.closed_at IS NULL AND d.created_at < clock_timestamp() - interval '{SLOW_BATCH_S} s'
 AND EXISTS (
   SELECT FROM job_attempts a JOIN jobs j ON j.id = a.job_id AND j.attempt = a.attempt
   WHERE a.dispatch_id = d.id AND a.ended_at IS NULL
     AND a.staged_at < clock_timestamp()
-        - greatest(interval '{SLOW_S} s', (clock_timestamp() - d.created_at) / {SHARE})
+        - greatest(interval '{SLOW_BATCH_S} s', (clock_timestamp() - d.created_at) / {AGE_DIVISOR})
     AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
   OFFSET 0)
 """
-"""Asked of one batch after the other, and of its attempts first: OFFSET keeps it from becoming a join."""
 
-_WORKFLOWS: Final = f"SELECT DISTINCT d.workflow_id FROM dispatches d WHERE {_WAITS} LIMIT $1"
+_SLOW_WORKFLOWS: Final = f"SELECT DISTINCT d.workflow_id FROM dispatches d WHERE {_IS_SLOW} LIMIT $1"
 
-_OF: Final = f"SELECT d.id FROM dispatches d WHERE d.run_id = $1 AND d.workflow_id = $2 AND {_WAITS}"
+_SLOW_BATCHES: Final = (
+    f"SELECT d.id FROM dispatches d WHERE d.run_id = $1 AND d.workflow_id = $2 AND {_IS_SLOW}"
+)
 
 
-async def nudge_slow(conn: Connection, limit: int) -> int:
-    """Asks workflows to look whose batches hold staged outcomes back; returns how many had not been asked.
+async def nudge_slow_batches(conn: Connection, limit: int) -> int:
+    """Nudge workflows whose slow batches have staged results. Return the number of new nudges.
 
-    Indexes: `dispatches_open`, `job_attempts_dispatch`. Looks at nothing of batches that have just begun.
+    Uses `dispatches_open` and `job_attempts_dispatch`, and reads no attempts of recent batches.
     """
-    rows = await conn.fetch(_WORKFLOWS, limit)
+    rows = await conn.fetch(_SLOW_WORKFLOWS, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
-async def slow_of(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
-    """Batches of one workflow that hold staged outcomes back. Index: `dispatches_open`."""
-    return [row["id"] for row in await conn.fetch(_OF, run_id, workflow_id)]
+async def list_slow_batches(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
+    """Return a workflow's slow batches that have staged results. Uses `dispatches_open`."""
+    return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id)]

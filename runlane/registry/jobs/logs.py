@@ -1,38 +1,32 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Lines of running jobs, passed from the worker to whoever looks at them, by NOTIFY: nothing is written."""
+"""Live output of running jobs, relayed from workers to subscribers by NOTIFY and never stored."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
 
 import orjson
+from sqlalchemy import select
 
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import job_attempts, jobs
+from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
 
-_NOTICE_BYTES: Final = 7_000
-"""Of one notice; PostgreSQL takes less than 8,000."""
+_MAX_PAYLOAD_BYTES: Final = 7_000
+"""PostgreSQL limits a NOTIFY payload to less than 8,000 bytes."""
 
-_LINE_BYTES: Final = 6_000
-"""Of one line as JSON: one of 2,000 characters may need more, and is cut."""
+_MAX_LINE_BYTES: Final = 6_000
+"""Lines whose JSON encoding is longer are truncated."""
 
-_IS_ITS: Final = """
-SELECT true FROM job_attempts
-WHERE job_id = $1 AND attempt = $2 AND worker_id = $3 AND incarnation = $4
-"""
-
-_NOTIFY: Final = f"SELECT pg_notify('{names.TAILS_CHANNEL}', n) FROM unnest($1::text[]) AS u (n)"
-
-_ASK: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', $1)"
-
-_LOOK: Final = "SELECT status, attempt, worker_id FROM jobs WHERE workspace_id = $1 AND id = $2"
+_NOTIFY: Final = "SELECT pg_notify($1, n) FROM unnest($2::text[]) AS u (n)"
 
 
 @dataclass(frozen=True, slots=True)
-class OfAttempt:
-    """Whose lines, and who says so."""
+class LogSource:
+    """The job attempt that produced log lines, and the worker that reports them."""
 
     job_id: UUID
     attempt: int
@@ -41,60 +35,52 @@ class OfAttempt:
 
 
 @dataclass(frozen=True, slots=True)
-class Looked:
-    """A job as an onlooker needs it."""
+class TailedJob:
+    """The state of a job that a log subscriber follows."""
 
     status: JobStatus
     attempt: int
     worker_id: UUID | None
 
 
-async def publish(conn: Connection, of: OfAttempt, first: int, lines: Sequence[str]) -> None:
-    """Tells whoever listens of lines that are clean; those of a job that is not the worker's are dropped."""
-    if await conn.fetchval(_IS_ITS, of.job_id, of.attempt, of.worker_id, of.incarnation) is None:
-        return
-    await conn.execute(_NOTIFY, _notices(of, first, lines))
+async def publish_lines(conn: Connection, source: LogSource, first: int, lines: Sequence[str]) -> None:
+    """Publish redacted lines, numbered from `first`. They are ignored unless the worker owns the attempt."""
+    if await query.fetch_value(conn, select(job_attempts.c.job_id).filter_by(**asdict(source))):
+        await conn.execute(_NOTIFY, names.TAILS_CHANNEL, _build_payloads(source, first, lines))
 
 
-async def ask(conn: Connection, job_id: UUID, looked: Looked, *, is_new: bool) -> None:
-    """Asks the worker that has a job in hand for its lines; a lost hint is made up for by the next."""
-    notice = {
-        "kind": "tail",
-        "worker": str(looked.worker_id),
-        "job": str(job_id),
-        "attempt": looked.attempt,
-        "new": is_new,
-    }
-    await conn.execute(_ASK, orjson.dumps(notice).decode())
+async def request_tail(conn: Connection, job_id: UUID, job: TailedJob, *, is_new: bool) -> None:
+    """Request a job's output from its worker. Callers repeat the request, so a lost one is harmless."""
+    request = {"worker": str(job.worker_id), "job": str(job_id), "attempt": job.attempt, "new": is_new}
+    await send_control_message(conn, {"kind": "tail", **request})
 
 
-async def look(conn: Connection, workspace_id: UUID, job_id: UUID) -> Looked | None:
-    """Reads one job by its id; None if there is none."""
-    row = await conn.fetchrow(_LOOK, workspace_id, job_id)
-    return Looked(JobStatus(row["status"]), row["attempt"], row["worker_id"]) if row is not None else None
+async def find_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> TailedJob | None:
+    statement = select(*query.columns(jobs, TailedJob)).filter_by(workspace_id=workspace_id, id=job_id)
+    return await query.fetch_optional(conn, statement, TailedJob)
 
 
-def _notices(of: OfAttempt, first: int, lines: Sequence[str]) -> list[str]:
-    notices: list[str] = []
+def _build_payloads(source: LogSource, first: int, lines: Sequence[str]) -> list[str]:
+    payloads: list[str] = []
     group: list[str] = []
     begin, size = first, 0
     for number, line in enumerate(lines, first):
-        cut = _cut(line)
-        room = len(orjson.dumps(cut)) + 1
-        if group and size + room > _NOTICE_BYTES:
-            notices.append(_notice(of, begin, group))
+        truncated = _truncate(line)
+        line_bytes = len(orjson.dumps(truncated)) + 1
+        if group and size + line_bytes > _MAX_PAYLOAD_BYTES:
+            payloads.append(_encode_payload(source, begin, group))
             group, begin, size = [], number, 0
-        group.append(cut)
-        size += room
-    return [*notices, _notice(of, begin, group)] if group else notices
+        group.append(truncated)
+        size += line_bytes
+    return [*payloads, _encode_payload(source, begin, group)] if group else payloads
 
 
-def _notice(of: OfAttempt, first: int, lines: Sequence[str]) -> str:
-    notice = {"job": str(of.job_id), "attempt": of.attempt, "first": first, "lines": list(lines)}
-    return orjson.dumps(notice).decode()
+def _encode_payload(source: LogSource, first: int, lines: Sequence[str]) -> str:
+    payload = {"job": str(source.job_id), "attempt": source.attempt, "first": first, "lines": list(lines)}
+    return orjson.dumps(payload).decode()
 
 
-def _cut(line: str) -> str:
-    while len(orjson.dumps(line)) > _LINE_BYTES:
+def _truncate(line: str) -> str:
+    while len(orjson.dumps(line)) > _MAX_LINE_BYTES:
         line = line[: len(line) * 3 // 4]
     return line

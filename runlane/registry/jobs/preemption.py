@@ -1,13 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Interruptions: what runs when a blackout window with the policy `cancel` opens is given back for later.
+"""Preemption of running jobs when a blackout window with the `cancel` policy opens.
 
-The verdict is written here, at once: the attempt ends as released, the job is pending again and due when the
-window closes. Nothing is charged, and nothing counts as a free attempt: a window that opens every night must
-not use up a job. Its worker is told as of a cancel and kills the process; what it may still say is stale. A
-result that is staged already stays: it contacts nobody any more. Others of the same batch go on, unless one
-program does them together: it would go on with all, so all are given back, and these are due at once.
+The attempt ends as released, the worker kills the process, and the job is due again when the window closes.
+It counts neither as a failure nor as a free attempt, so a nightly window cannot exhaust a job's retries.
+Staged results are kept. Other jobs of the batch continue, unless one process runs them all: then they are
+released too and are due immediately.
 
-Locks are taken in this order: windows, then as by a cancel rows of runs and rows of jobs by id.
+Lock order: windows, then runs, then jobs by id (the last two as in a cancel).
 """
 
 from collections.abc import Sequence
@@ -15,50 +14,47 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import select
+
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.db import commands
+from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
+from runlane.db.tables import blackout_windows, workspaces
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobReleased
 from runlane.registry.fleet.presence import notify_workers
 from runlane.registry.lifecycle.guards import job_may
 from runlane.registry.lifecycle.states import JOBS, JobVerb, Outcome
 from runlane.registry.policies import concurrency
-from runlane.registry.policies.blackout_windows import Policy
-from runlane.registry.policies.blackouts import OpenWindow, covers, keep_windows
+from runlane.registry.policies.blackout_windows import BlackoutPolicy
+from runlane.registry.policies.blackouts import OpenWindow, covers_sql, list_open_windows
 from runlane.tools import ProcessMode
 
 CAUSE: Final = "blackout"
-"""Value of the `cause` attribute of events of jobs that a window gave back."""
+"""The `cause` attribute of the events of preempted jobs."""
 
-CHUNK: Final = 1_000
-"""Jobs of one transaction."""
+CHUNK_SIZE: Final = 1_000
+"""Jobs preempted per transaction."""
 
-_WORKSPACES: Final = f"""
-SELECT DISTINCT b.workspace_id FROM blackout_windows b
-JOIN workspaces w ON w.id = b.workspace_id AND w.deleted_at IS NULL
-WHERE b.policy = '{Policy.CANCEL}'
-  AND (b.starts_at IS NULL OR clock_timestamp() BETWEEN b.starts_at AND b.ends_at)
-"""
-
-# What runs is found by open runs and their open batches: what it costs follows what is in flight.
+# Starts from open runs and dispatches, so the cost depends only on the work in flight.
 _RUNNING: Final = f"""
-SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS together FROM job_histories h
+SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS together
+FROM job_histories h
 JOIN dispatches d ON d.run_id = h.id AND d.closed_at IS NULL
 JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL
 JOIN tools t ON t.id = j.tool_id
-WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers("j", first=2)}
+WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers_sql("j", first=2)}
 LIMIT $6
 """
 
-_TOGETHER: Final = f"""
+_JOBS_IN_BATCHES: Final = f"""
 SELECT j.id FROM jobs j
 WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
 """
 
-_GIVE_BACK: Final = f"""
+_RELEASE: Final = f"""
 WITH held AS (
   SELECT j.id, j.attempt, j.worker_id, u.due_at FROM jobs j
   JOIN unnest($2::uuid[], $3::timestamptz[]) AS u (id, due_at) ON u.id = j.id
@@ -82,42 +78,48 @@ RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, j
 
 
 async def find_workspaces(conn: Connection) -> list[UUID]:
-    """Workspaces with a window that may be open now and interrupts."""
-    return [row["workspace_id"] for row in await conn.fetch(_WORKSPACES)]
+    """Return the workspaces with a `cancel` window that may be open now."""
+    window = blackout_windows.c
+    statement = (
+        select(window.workspace_id)
+        .join_from(blackout_windows, workspaces, workspaces.c.id == window.workspace_id)
+        .where(workspaces.c.deleted_at.is_(None), window.policy == BlackoutPolicy.CANCEL)
+        .where(window.starts_at.is_(None) | query.clock_timestamp().between(window.starts_at, window.ends_at))
+    )
+    return await query.fetch_values(conn, statement.distinct())
 
 
-async def interrupt(conn: Connection, workspace_id: UUID) -> int:
-    """Gives back up to 1,000 running jobs that an open window covers, in one transaction of the caller.
+async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
+    """Release one chunk of running jobs covered by an open window, plus the jobs that share their process.
 
-    With them goes what one program does together with them, so it may be more. Answers how many: less than
-    1,000 means that none is left. Harmless to repeat, and beside another that does the same. Indexes:
-    `job_histories_open_by_workspace`, `dispatches_open`, `jobs_dispatched`.
+    Safe to retry and to run concurrently. Returns the job count, which is below `CHUNK_SIZE` if none is left.
+    Uses `job_histories_open_by_workspace`, `dispatches_open` and `jobs_dispatched`.
     """
-    given_back = 0
-    for window in await keep_windows(conn, workspace_id):
-        if window.policy is Policy.CANCEL and given_back < CHUNK:
-            given_back += await _interrupt(conn, workspace_id, window, CHUNK - given_back)
-    if given_back:
-        await concurrency.call_first(conn)
-    return given_back
+    released = 0
+    for window in await list_open_windows(conn, workspace_id, lock=True):
+        if window.policy is BlackoutPolicy.CANCEL and released < CHUNK_SIZE:
+            released += await _preempt_window(conn, workspace_id, window, CHUNK_SIZE - released)
+    if released:
+        await concurrency.nudge_first_waiters(conn)
+    return released
 
 
-async def _interrupt(conn: Connection, workspace_id: UUID, window: OpenWindow, most: int) -> int:
-    rows = await conn.fetch(_RUNNING, workspace_id, *window.about, most)
+async def _preempt_window(conn: Connection, workspace_id: UUID, window: OpenWindow, limit: int) -> int:
+    rows = await conn.fetch(_RUNNING, workspace_id, *window.scope, limit)
     if not rows:
         return 0
     due: dict[UUID, datetime | None] = {row["id"]: window.until for row in rows}
-    if together := sorted({row["together"] for row in rows if row["together"]}):
-        for row in await conn.fetch(_TOGETHER, together):
+    if dispatch_ids := sorted({row["together"] for row in rows if row["together"]}):
+        for row in await conn.fetch(_JOBS_IN_BATCHES, dispatch_ids):
             due.setdefault(row["id"], None)
     await commands.nudge_runs(conn, sorted({row["run_id"] for row in rows}))
-    jobs = await conn.fetch(_GIVE_BACK, workspace_id, list(due), list(due.values()))
-    await outbox.insert(conn, _events(jobs))
+    jobs = await conn.fetch(_RELEASE, workspace_id, list(due), list(due.values()))
+    await outbox.insert(conn, _build_events(jobs))
     await notify_workers(conn, jobs)
     return len(jobs)
 
 
-def _events(rows: Sequence[Record]) -> list[Envelope]:
+def _build_events(rows: Sequence[Record]) -> list[Envelope]:
     return [
         envelope(
             EVENT_CATALOG.job.released,

@@ -1,4 +1,4 @@
-"""Blackout windows: when nothing may begin, once or weekly in a time zone. Pure."""
+"""Time calculations for one-off and weekly blackout windows. No I/O."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,16 +9,16 @@ from zoneinfo import ZoneInfo
 from runlane.core.errors import Invalid
 
 
-class Policy(StrEnum):
-    """What becomes of the jobs that run when a window opens."""
+class BlackoutPolicy(StrEnum):
+    """The treatment of jobs that are running when a window opens."""
 
     FINISH = "finish"
-    CANCEL = "cancel"  # they are killed and given back, uncharged: they run again when it has closed
+    CANCEL = "cancel"  # They are killed without using a retry, and run again after the window closes.
 
 
 @dataclass(frozen=True, slots=True)
-class Weekly:
-    """On these days of the week (1: Monday) from `begins` to `ends`, of the next day if not later."""
+class WeeklyPeriod:
+    """A weekly period. Weekday 1 is Monday. If `ends` is not after `begins`, it is on the next day."""
 
     weekdays: Sequence[int]
     begins: time
@@ -27,16 +27,14 @@ class Weekly:
 
 
 @dataclass(frozen=True, slots=True)
-class Once:
-    """From one moment to another."""
-
+class OneOffPeriod:
     starts_at: datetime
     ends_at: datetime
 
 
-def open_until(window: Weekly | Once, now: datetime) -> datetime | None:
-    """When the window that is open now closes; None when it is not open."""
-    if isinstance(window, Once):
+def open_until(window: WeeklyPeriod | OneOffPeriod, now: datetime) -> datetime | None:
+    """Return when the window closes, or None if it is not open at `now`."""
+    if isinstance(window, OneOffPeriod):
         return window.ends_at if window.starts_at <= now < window.ends_at else None
     zone = ZoneInfo(window.time_zone)
     today = now.astimezone(zone).date()
@@ -49,22 +47,24 @@ def open_until(window: Weekly | Once, now: datetime) -> datetime | None:
     return None
 
 
-def check_window(window: Weekly | Once) -> None:
-    """Refuses a window that can never be open.
+def check_window(window: WeeklyPeriod | OneOffPeriod) -> None:
+    """Reject a window that can never be open.
 
     Raises:
         Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`.
     """
-    if isinstance(window, Once):
+    if isinstance(window, OneOffPeriod):
         if window.starts_at >= window.ends_at:
-            raise _invalid("order", "ends_at", "it ends before it begins")
+            raise _invalid("order", "ends_at", f"The window must end after it starts ({window.starts_at}).")
         return
     if not window.weekdays or not set(window.weekdays) <= set(range(1, 8)):
-        raise _invalid("weekdays", "weekdays", "days are numbers from 1 (Monday) to 7")
+        detail = f"Weekdays must be numbers from 1 (Monday) to 7, but got {list(window.weekdays)}."
+        raise _invalid("weekdays", "weekdays", detail)
     try:
         ZoneInfo(window.time_zone)
     except (ValueError, OSError, KeyError) as error:
-        raise _invalid("time_zone", "time_zone", "no such time zone") from error
+        detail = f"Unknown time zone {window.time_zone!r}. Use an IANA name such as 'Europe/Berlin'."
+        raise _invalid("time_zone", "time_zone", detail) from error
 
 
 def _invalid(reason: str, field: str, detail: str) -> Invalid:

@@ -1,15 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Set, list and delete job limits. `runlane.registry.policies.concurrency` enforces them during dispatch and claiming.
+"""Job limits: caps on concurrent jobs and on claims per minute, for a workspace or a toolset.
 
-Limits: at most so many jobs in progress, and so many claims a minute, of a workspace or a tool set.
-
-A limit's row is its lock: whoever dispatches or claims under it holds the row until its transaction ends, so
-that two of them never use the same room. What a claim used is a row of `limit_claims`. It counts while its
-attempt is in progress, whoever ends that, and towards the rate for a minute: nothing has to be given back.
-Classes without a limit pay for none of this.
+Dispatch and claiming lock a limit's row until their transaction ends, so capacity is never granted twice.
+Each claim is a row of `limit_claims` that counts while its attempt is in progress, and for one minute towards
+the claim rate. Capacity therefore needs no explicit release. Jobs without a limit skip all of this.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -31,43 +28,44 @@ from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.lifecycle.states import JobStatus
 
 MINUTE_S: Final = 60
-"""`per_minute` counts claims of the last so many seconds, whenever these are."""
+"""Length of the sliding window for `per_minute`."""
 
-LOOK_S: Final = 300.0
-"""A step that a limit holds back is looked at again after this, should nobody call when there is room: each
-look is half a dozen events in the history of a workflow that may wait for days."""
+MAX_LIMIT: Final = 1_000_000
+"""Upper bound for `max_in_progress` and `per_minute`."""
+RECHECK_S: Final = 300.0
+"""Recheck interval for a blocked step, in case a nudge is lost. Each check adds about six history events."""
 
-_CALL_S: Final = 10
-"""A workflow that was called because there is room, and has not come by then, is passed over."""
+_NUDGE_TIMEOUT_S: Final = 10
+"""A nudged waiter loses its position if it does not dispatch within this time."""
 
-_PRUNE_FROM: Final = 500
-"""Rows of a limit that no longer count are deleted once there are so many."""
+_PRUNE_THRESHOLD: Final = 500
+"""A limit's expired claim rows are deleted when there are more than this."""
 
 
-def covers(workspace: str, toolset: str) -> str:
-    """`l` limits what these two expressions name."""
+def covers_sql(workspace: str, toolset: str) -> str:
+    """Build a SQL condition for whether limit `l` applies to the workspace and toolset expressions."""
     return f"""(l.workspace_id IS NULL OR l.workspace_id = {workspace})
   AND (l.toolset IS NULL OR l.toolset = {toolset})"""
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
-    """What the limits of a class leave. `jobs` None: as many as you like."""
+class JobCapacity:
+    """The capacity left under the applicable limits. `jobs` is None if it is unlimited."""
 
     jobs: int | None = None
-    wait_s: float = LOOK_S
-    """When to look again if that is nothing."""
-    most: int | None = None
-    """The lowest limit that counts here: batches are cut so that its room is filled evenly."""
-    reached: str | None = None
-    """Which limit leaves nothing, in words."""
+    wait_s: float = RECHECK_S
+    """When to check again if no capacity is left."""
+    lowest_limit: int | None = None
+    """The lowest applicable limit, which batches are sized to fill evenly."""
+    reason: str | None = None
+    """A description of the exhausted limit."""
     limit_ids: Sequence[UUID] = ()
-    """What a claim is to be counted against."""
+    """The limits that a claim counts against."""
 
 
 @dataclass(frozen=True, slots=True)
-class Asker:
-    """A workflow that asks for room to dispatch jobs of a class. `priority` is that of its run."""
+class LimitWaiter:
+    """A workflow that needs capacity to dispatch jobs, with the priority of its run."""
 
     workflow_id: str
     workspace_id: UUID
@@ -75,15 +73,16 @@ class Asker:
     priority: int
 
 
-_LOCK = f"""
+_APPLICABLE = f"""
 SELECT l.id, l.workspace_id, l.toolset, l.max_in_progress, l.per_minute
 FROM limits l
-WHERE {covers("$1", "$2")}
+WHERE {covers_sql("$1", "$2")}
 ORDER BY l.id
-FOR NO KEY UPDATE
 """
 
-_USED = f"""
+_LOCK = f"{_APPLICABLE}FOR NO KEY UPDATE\n"
+
+_USAGE = f"""
 SELECT l.id, count(c.job_id)::int AS kept, count(j.id)::int AS running,
        count(*) FILTER (WHERE c.claimed_at > w.since)::int AS recent,
        extract(epoch FROM min(c.claimed_at) FILTER (WHERE c.claimed_at > w.since) - w.since)::float8 AS wait_s
@@ -103,14 +102,13 @@ WHERE c.limit_id = $1 AND c.claimed_at < clock_timestamp() - make_interval(secs 
                     AND j.attempt = c.attempt AND j.status = {IN_PROGRESS})
 """
 
-# Jobs that are out but not claimed yet: they will ask for room, so it is theirs. Those on a queue that nobody
-# serves will not.
-_ASKING = f"""
+# Dispatched but unclaimed jobs reserve capacity, unless their queue has no live worker.
+_UNCLAIMED = f"""
 SELECT l.id, count(*)::int AS jobs
 FROM limits l
 JOIN dispatches d ON d.closed_at IS NULL
 JOIN jobs j ON j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
-WHERE l.id = ANY($1::uuid[]) AND {covers("j.workspace_id", "j.toolset")}
+WHERE l.id = ANY($1::uuid[]) AND {covers_sql("j.workspace_id", "j.toolset")}
   AND EXISTS (
     SELECT FROM workers w
     WHERE w.status = 'online' AND w.deleted_at IS NULL AND j.toolset = ANY(w.toolsets)
@@ -119,23 +117,23 @@ WHERE l.id = ANY($1::uuid[]) AND {covers("j.workspace_id", "j.toolset")}
 GROUP BY l.id
 """
 
-_FORGET = f"""
+_EXPIRE_WAITERS = f"""
 DELETE FROM limit_waiters
-WHERE limit_id = ANY($1::uuid[]) AND nudged_at < clock_timestamp() - make_interval(secs => {_CALL_S})
+WHERE limit_id = ANY($1::uuid[]) AND nudged_at < clock_timestamp() - make_interval(secs => {_NUDGE_TIMEOUT_S})
 """
 
-_FIRST = """
+_FIRST_WAITERS = """
 SELECT DISTINCT ON (limit_id) workflow_id FROM limit_waiters ORDER BY limit_id, priority, since
 """
 
-_FIRST_AFTER = """
+_FIRST_WAITERS_IF_CLOSED = """
 SELECT DISTINCT ON (limit_id) workflow_id FROM limit_waiters
 WHERE EXISTS (SELECT FROM dispatches d JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
               WHERE d.id = ANY($1::uuid[]) AND s.closed_at IS NOT NULL)
 ORDER BY limit_id, priority, since
 """
 
-_AHEAD = """
+_WAITERS_AHEAD = """
 SELECT o.workflow_id, min(o.priority) AS priority
 FROM limit_waiters o
 LEFT JOIN limit_waiters mine ON mine.limit_id = o.limit_id AND mine.workflow_id = $2
@@ -145,18 +143,18 @@ GROUP BY o.workflow_id
 ORDER BY min(o.priority), min(o.since)
 """
 
-_CALL = """
+_MARK_NUDGED = """
 UPDATE limit_waiters SET nudged_at = coalesce(nudged_at, clock_timestamp())
 WHERE limit_id = ANY($1::uuid[]) AND workflow_id = ANY($2::text[])
 """
 
-_WAIT = """
+_ADD_WAITER = """
 INSERT INTO limit_waiters (limit_id, workflow_id, priority)
 SELECT l.id, $2, $3 FROM unnest($1::uuid[]) AS l (id)
 ON CONFLICT (limit_id, workflow_id) DO UPDATE SET priority = excluded.priority, nudged_at = NULL
 """
 
-_LEAVE = "DELETE FROM limit_waiters WHERE limit_id = ANY($1::uuid[]) AND workflow_id = $2"
+_REMOVE_WAITER = "DELETE FROM limit_waiters WHERE limit_id = ANY($1::uuid[]) AND workflow_id = $2"
 
 _COUNT_CLAIMS = """
 INSERT INTO limit_claims (limit_id, workspace_id, job_id, attempt)
@@ -165,97 +163,92 @@ FROM unnest($1::uuid[]) AS l (id) CROSS JOIN unnest($3::uuid[], $4::int[]) AS j 
 """
 
 
-async def room_to_claim(conn: Connection, workspace_id: UUID, toolset: str) -> Room:
-    """How many jobs of a class may be claimed now; its limits stay locked until the transaction ends."""
+async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str) -> JobCapacity:
+    """Lock the applicable limits and return how many jobs may be claimed now."""
     locked = await conn.fetch(_LOCK, workspace_id, toolset)
-    return _least(locked, await _used(conn, locked), {}) if locked else Room()
+    return _min_capacity(locked, await _load_usage(conn, locked), {}) if locked else JobCapacity()
 
 
-async def room_to_dispatch(conn: Connection, asker: Asker) -> Room:
-    """How many jobs of a class a workflow may dispatch now, besides those that are out already; as above.
+async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
+    """Lock the applicable limits and return how many more jobs a workflow may dispatch.
 
-    Workflows that found no room earlier, or have a higher priority, are asked to look and go first. One that
-    does not come is passed over: its workflow may be gone.
+    Workflows that have waited longer or have a higher priority are nudged and go first. A waiter that does
+    not respond is dropped, because its workflow may have ended.
     """
-    locked = await conn.fetch(_LOCK, asker.workspace_id, asker.toolset)
+    locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
-        return Room()
+        return JobCapacity()
     ids = [row["id"] for row in locked]
-    asking = await conn.fetch(_ASKING, ids)
-    room = _least(locked, await _used(conn, locked), {row["id"]: row["jobs"] for row in asking})
-    await conn.execute(_FORGET, ids)
-    ahead = await conn.fetch(_AHEAD, ids, asker.workflow_id, asker.priority)
-    if not ahead or not room.jobs:
-        return room
-    called = [row["workflow_id"] for row in ahead[: room.jobs]]
-    await conn.execute(_CALL, ids, called)
-    await commands.nudge_unheld(conn, called)
-    is_outranked = any(row["priority"] < asker.priority for row in ahead)
-    left = 0 if is_outranked else max(0, room.jobs - len(ahead))
-    return replace(room, jobs=left, reached=room.reached or f"{len(ahead)} runs come first under a limit")
+    unclaimed = await conn.fetch(_UNCLAIMED, ids)
+    capacity = _min_capacity(
+        locked, await _load_usage(conn, locked), {row["id"]: row["jobs"] for row in unclaimed}
+    )
+    await conn.execute(_EXPIRE_WAITERS, ids)
+    ahead = await conn.fetch(_WAITERS_AHEAD, ids, waiter.workflow_id, waiter.priority)
+    if not ahead or not capacity.jobs:
+        return capacity
+    nudged = [row["workflow_id"] for row in ahead[: capacity.jobs]]
+    await conn.execute(_MARK_NUDGED, ids, nudged)
+    await commands.nudge_unheld(conn, nudged)
+    is_outranked = any(row["priority"] < waiter.priority for row in ahead)
+    left = 0 if is_outranked else max(0, capacity.jobs - len(ahead))
+    reason = capacity.reason or f"waiting behind {len(ahead)} runs for a job limit"
+    return replace(capacity, jobs=left, reason=reason)
 
 
-async def call_first(conn: Connection) -> int:
-    """Calls whoever is first in each line: jobs have ended of a run that will not ask for room again."""
-    rows = await conn.fetch(_FIRST)
+async def nudge_first_waiters(conn: Connection) -> int:
+    """Nudge the first waiter of each limit, after a run that will not dispatch again has freed capacity."""
+    rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_unheld(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
-async def call_first_after(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """The same if the step of one of these batches is closed: whatever its jobs became, it asks no more."""
-    rows = await conn.fetch(_FIRST_AFTER, list(dispatch_ids))
+async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
+    """Nudge the first waiter of each limit if one of these batches belongs to a closed step."""
+    rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_unheld(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
-async def wait_in_line(conn: Connection, asker: Asker, room: Room) -> None:
-    """Remembers that a workflow has jobs for which there is no room; its place is that of the first time."""
-    await conn.execute(_WAIT, list(room.limit_ids), asker.workflow_id, asker.priority)
+async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
+    """Queue a workflow for capacity. If it is already waiting, it keeps its position."""
+    await conn.execute(_ADD_WAITER, list(capacity.limit_ids), waiter.workflow_id, waiter.priority)
 
 
-async def leave_line(conn: Connection, asker: Asker, room: Room) -> None:
-    """Forgets that a workflow waits: it was given room, or has nothing to dispatch any more."""
-    await conn.execute(_LEAVE, list(room.limit_ids), asker.workflow_id)
+async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
+    """Dequeue a workflow that has received capacity or has nothing left to dispatch."""
+    await conn.execute(_REMOVE_WAITER, list(capacity.limit_ids), waiter.workflow_id)
 
 
 async def count_claims(
-    conn: Connection, room: Room, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
+    conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Counts jobs, with their attempts, that were claimed in the room that was found."""
-    if room.limit_ids and claimed:
+    """Count claimed (job id, attempt) pairs against the applicable limits."""
+    if capacity.limit_ids and claimed:
         ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
-        await conn.execute(_COUNT_CLAIMS, list(room.limit_ids), workspace_id, ids, attempts)
-
-
-_USES = f"""
-SELECT l.id, l.workspace_id, l.toolset, l.max_in_progress, l.per_minute
-FROM limits l
-WHERE {covers("$1", "$2")}
-ORDER BY l.id
-"""
+        await conn.execute(_COUNT_CLAIMS, list(capacity.limit_ids), workspace_id, ids, attempts)
 
 
 @dataclass(frozen=True, slots=True)
-class Uses:
-    """How much of each limit of a class is used up now."""
+class JobLimitUsage:
+    """The current usage of the limits that apply to a workspace and toolset."""
 
     per_minute: Sequence[LimitUsage]
     in_progress: Sequence[LimitUsage]
 
 
-async def uses_of(conn: Connection, workspace_id: UUID, toolset: str) -> Uses:
-    """Reads the limits of a class without holding anybody up."""
-    rows = await conn.fetch(_USES, workspace_id, toolset)
+async def get_limit_usage(conn: Connection, workspace_id: UUID, toolset: str) -> JobLimitUsage:
+    """Return the usage of the applicable limits without locking them."""
+    rows = await conn.fetch(_APPLICABLE, workspace_id, toolset)
     if not rows:
-        return Uses((), ())
-    used = {row["id"]: row for row in await conn.fetch(_USED, [row["id"] for row in rows])}
-    return Uses(
+        return JobLimitUsage((), ())
+    used = {row["id"]: row for row in await conn.fetch(_USAGE, [row["id"] for row in rows])}
+    return JobLimitUsage(
         per_minute=[
-            LimitUsage(_scope_of(r), used[r["id"]]["recent"], r["per_minute"])
+            LimitUsage(_describe(r), used[r["id"]]["recent"], r["per_minute"])
             for r in rows
             if r["per_minute"]
         ],
         in_progress=[
-            LimitUsage(_scope_of(r), used[r["id"]]["running"], r["max_in_progress"])
+            LimitUsage(_describe(r), used[r["id"]]["running"], r["max_in_progress"])
             for r in rows
             if r["max_in_progress"]
         ],
@@ -265,57 +258,50 @@ async def uses_of(conn: Connection, workspace_id: UUID, toolset: str) -> Uses:
 def describe_scope(workspace_id: UUID | None, toolset: str | None) -> str:
     """Describe a limit's scope for use in a message."""
     if workspace_id is None:
-        return f"the tool set {toolset} everywhere"
-    return f"the tool set {toolset}" if toolset else "the workspace"
+        return f"the toolset {toolset} in all workspaces"
+    return f"the toolset {toolset}" if toolset else "the workspace"
 
 
-def _scope_of(limit: Record) -> str:
+def _describe(limit: Record) -> str:
     return describe_scope(limit["workspace_id"], limit["toolset"])
 
 
-async def uses_of_limits(conn: Connection, limit_ids: Sequence[UUID]) -> Mapping[UUID, Mapping[str, int]]:
-    """How much of each of these limits is used up now, by the names of the interface."""
-    rows = await conn.fetch(_USED, list(limit_ids)) if limit_ids else []
-    return {row["id"]: {"in_progress": row["running"], "last_minute": row["recent"]} for row in rows}
-
-
-async def _used(conn: Connection, locked: Sequence[Record]) -> dict[UUID, Record]:
-    used = {row["id"]: row for row in await conn.fetch(_USED, [row["id"] for row in locked])}
+async def _load_usage(conn: Connection, locked: Sequence[Record]) -> dict[UUID, Record]:
+    used = {row["id"]: row for row in await conn.fetch(_USAGE, [row["id"] for row in locked])}
     for row in used.values():
-        if row["kept"] - max(row["running"], row["recent"]) > _PRUNE_FROM:
+        if row["kept"] - max(row["running"], row["recent"]) > _PRUNE_THRESHOLD:
             await conn.execute(_PRUNE, row["id"])
     return used
 
 
-def _least(locked: Sequence[Record], used: dict[UUID, Record], asking: dict[UUID, int]) -> Room:
-    rooms = [_room(limit, used[limit["id"]], asking.get(limit["id"], 0)) for limit in locked]
-    least = min(rooms, key=lambda room: room.jobs if room.jobs is not None else 0)
-    return Room(
-        jobs=least.jobs,
-        wait_s=least.wait_s,
-        most=min((room.most for room in rooms if room.most is not None), default=None),
-        reached=least.reached,
-        limit_ids=[limit["id"] for limit in locked],
+def _min_capacity(
+    locked: Sequence[Record], used: dict[UUID, Record], unclaimed: dict[UUID, int]
+) -> JobCapacity:
+    capacities = [
+        _compute_capacity(limit, used[limit["id"]], unclaimed.get(limit["id"], 0)) for limit in locked
+    ]
+    smallest = min(capacities, key=lambda capacity: capacity.jobs if capacity.jobs is not None else 0)
+    lowest = min(
+        (capacity.lowest_limit for capacity in capacities if capacity.lowest_limit is not None), default=None
     )
+    return replace(smallest, lowest_limit=lowest, limit_ids=[limit["id"] for limit in locked])
 
 
-def _room(limit: Record, used: Record, asking: int) -> Room:
+def _compute_capacity(limit: Record, used: Record, unclaimed: int) -> JobCapacity:
     in_progress, per_minute = limit["max_in_progress"], limit["per_minute"]
-    running = in_progress - used["running"] - asking if in_progress else None
-    claims = per_minute - used["recent"] - asking if per_minute else None
-    jobs = max(0, min(each for each in (running, claims) if each is not None))
-    most = min(each for each in (in_progress, per_minute) if each is not None)
+    running = in_progress - used["running"] - unclaimed if in_progress else None
+    claims = per_minute - used["recent"] - unclaimed if per_minute else None
+    jobs = max(0, min(value for value in (running, claims) if value is not None))
+    lowest = min(value for value in (in_progress, per_minute) if value is not None)
     if jobs:
-        return Room(jobs, most=most)
+        return JobCapacity(jobs, lowest_limit=lowest)
     if claims is not None and claims <= 0:
-        wait_s = max(1.0, used["wait_s"] or 0.0) if used["recent"] else LOOK_S
-        told = f"{per_minute} of {per_minute} claimed in the last minute for {_scope_of(limit)}"
-        return Room(0, wait_s, most, told)
-    return Room(0, LOOK_S, most, f"{in_progress} of {in_progress} in progress for {_scope_of(limit)}")
-
-
-MAX_LIMIT: Final = 1_000_000
-"""Upper bound for `max_in_progress` and `per_minute`."""
+        wait_s = max(1.0, used["wait_s"] or 0.0) if used["recent"] else RECHECK_S
+        reason = f"{per_minute} of {per_minute} claimed in the last minute for {_describe(limit)}"
+        return JobCapacity(0, wait_s, lowest, reason)
+    return JobCapacity(
+        0, RECHECK_S, lowest, f"{in_progress} of {in_progress} in progress for {_describe(limit)}"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,7 +343,10 @@ async def set_limit(conn: Connection, request: NewLimit, audit: AuditContext) ->
     Raises:
         Invalid: `limit.empty`, if neither value is set; `toolset.unknown`.
     """
-    await _validate(conn, request)
+    if request.max_in_progress is None and request.per_minute is None:
+        detail = "Set `max_in_progress`, `per_minute`, or both."
+        raise Invalid(detail, code="limit.empty", fields={"max_in_progress": detail})
+    await validate_toolset(conn, request.toolset)
     caps = {"max_in_progress": request.max_in_progress, "per_minute": request.per_minute}
     is_new = query.old(limits.c.id).is_(None)
     is_changed = or_(*(query.old(limits.c[name]).is_distinct_from(limits.c[name]) for name in caps))
@@ -399,18 +388,17 @@ async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[Limit
         .order_by(limits.c.workspace_id.nulls_first(), limits.c.toolset.nulls_first())
     )
     rows = await query.fetch_all(conn, statement, LimitRow)
-    usage = await uses_of_limits(conn, [row.id for row in rows])
-    return [LimitWithUsage(**dict(asdict(row), **usage[row.id])) for row in rows]
+    usage = {row["id"]: row for row in await conn.fetch(_USAGE, [row.id for row in rows])}
+    return [
+        LimitWithUsage(**asdict(r), in_progress=usage[r.id]["running"], last_minute=usage[r.id]["recent"])
+        for r in rows
+    ]
 
 
-async def _validate(conn: Connection, request: NewLimit) -> None:
-    if request.max_in_progress is None and request.per_minute is None:
-        detail = "Set `max_in_progress`, `per_minute`, or both."
-        raise Invalid(detail, code="limit.empty", fields={"max_in_progress": detail})
-    if request.toolset is not None and not await query.exists(
-        conn, tools, tools.c.toolset == request.toolset
-    ):
-        detail = f"Unknown toolset '{request.toolset}'. Use the toolset of a built-in tool or a connector."
+async def validate_toolset(conn: Connection, toolset: str | None) -> None:
+    """Raise `Invalid` if a toolset is given and no tool belongs to it."""
+    if toolset is not None and not await query.exists(conn, tools, tools.c.toolset == toolset):
+        detail = f"Unknown toolset '{toolset}'. Use the toolset of a built-in tool or a connector."
         raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
 
 

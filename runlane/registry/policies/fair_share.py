@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Shared workers: how many of their slots one workspace may hold while others wait.
+"""The cap on the shared worker slots that one workspace may hold while others wait.
 
-A slot is a batch at work. Temporal gives the next free slot to each workspace in turn; this keeps one whose
-batches take hours from ending up with all of them.
+A slot runs one batch. Temporal assigns free slots to workspaces round-robin, but without this cap a workspace
+with long batches would eventually hold all of them.
 """
 
 from collections.abc import Collection
@@ -16,10 +16,10 @@ from runlane.db import locks
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
-SHARE_LOOK_S: Final = 300.0
-"""A step that its share holds back is looked at again after this; the end of its own batches comes before."""
+SHARE_RECHECK_S: Final = 300.0
+"""Recheck interval for a step at its cap. One of its own batches usually ends sooner."""
 
-_USE = f"""
+_USAGE = f"""
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
         WHERE w.scope = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
           AND $3 = ANY(w.toolsets)) AS slots,
@@ -37,50 +37,49 @@ WHERE d.task_queue = $1 AND d.closed_at IS NULL AND d.id <> ALL($4::uuid[])
 
 
 @dataclass(frozen=True, slots=True)
-class SharedUse:
-    """What a workspace has of the slots of a shared queue."""
+class SharedUsage:
+    """A workspace's usage of a shared task queue."""
 
     slots: int
     share: float
-    out: int
-    """Its batches that were dispatched and have not ended."""
+    dispatched: int
+    """The workspace's open batches."""
     running: int
-    """Those of them that a worker has claimed."""
+    """The open batches that a worker has claimed."""
     others_wait: bool
     """Another workspace has a batch that no worker has claimed."""
 
     @property
-    def most(self) -> int:
-        """Slots that it may hold while others wait: its share, one at least."""
+    def max_slots(self) -> int:
+        """The slots that the workspace may hold while others wait."""
         return max(1, floor(self.slots * self.share))
 
     @property
     def may_claim(self) -> bool:
-        """Whether it may take one more slot."""
-        return not self.others_wait or self.running < self.most
+        return not self.others_wait or self.running < self.max_slots
 
     @property
-    def room(self) -> int | None:
-        """Batches that it may still dispatch; None: as many as it likes."""
-        return max(0, self.most - self.out) if self.others_wait else None
+    def capacity(self) -> int | None:
+        """How many more batches the workspace may dispatch, or None if there is no limit."""
+        return max(0, self.max_slots - self.dispatched) if self.others_wait else None
 
 
 @dataclass(frozen=True, slots=True)
-class Sharer:
-    """A workspace that uses the shared workers of a tool set."""
+class ShareKey:
+    """A workspace and the toolset whose shared workers it uses."""
 
     workspace_id: UUID
     toolset: str
 
 
-async def use_of(conn: Connection, sharer: Sharer, *, but: Collection[UUID] = ()) -> SharedUse:
-    """Reads what a workspace has of a shared queue, `but` these batches. Uses `dispatches_queued`."""
-    queue = names.shared_scan_queue(sharer.toolset)
-    (row,) = await conn.fetch(_USE, queue, sharer.workspace_id, sharer.toolset, list(but))
-    return SharedUse(**dict(row))
+async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collection[UUID] = ()) -> SharedUsage:
+    """Return the usage of a shared queue, ignoring the batches in `exclude`. Uses `dispatches_queued`."""
+    queue = names.shared_scan_queue(key.toolset)
+    (row,) = await conn.fetch(_USAGE, queue, key.workspace_id, key.toolset, list(exclude))
+    return SharedUsage(*row)
 
 
-async def use_to_claim(conn: Connection, sharer: Sharer, dispatch_id: UUID) -> SharedUse:
-    """As `use_of`, for a claim of one batch: claims on the same queue follow each other until they end."""
-    await locks.lock(conn, names.shared_scan_queue(sharer.toolset))
-    return await use_of(conn, sharer, but=[dispatch_id])
+async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
+    """Serialize claims on a shared queue, and return its usage without the batch being claimed."""
+    await locks.lock(conn, names.shared_scan_queue(key.toolset))
+    return await get_shared_usage(conn, key, exclude=[dispatch_id])

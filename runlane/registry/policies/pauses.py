@@ -1,27 +1,32 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Pauses: a person stops dispatch of a run, a tool set, a workspace or everything; what runs is finished.
+# SQL interpolates only constants; values are bound parameters.
+"""Dispatch pauses for a run, a toolset, a workspace or the platform.
 
-A pause is a row until it is lifted. Dispatch takes no job that one covers, and a claim gives back what had
-been dispatched already, uncharged. Whoever sets or lifts one nudges the workflows that it concerns: a paused
-one sleeps until then.
+Running jobs finish. Dispatch skips paused jobs, and a claim releases those already dispatched, uncharged.
+Paused workflows sleep, so creating or ending a pause nudges them.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import select, update
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.db import commands
-from runlane.db.connection import Connection, Record
+from runlane.core.errors import Conflict
+from runlane.db import commands, query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.tables import job_histories, pauses
 from runlane.registry.lifecycle.pending_reason import PauseScope
+from runlane.registry.policies.concurrency import validate_toolset
 
 
 @dataclass(frozen=True, slots=True)
 class NewPause:
-    """What to stop. `workspace_id` None: everything, in every workspace."""
+    """A pause to create. Without `workspace_id` it covers the whole platform."""
 
     workspace_id: UUID | None
     run_id: UUID | None = None
@@ -29,7 +34,6 @@ class NewPause:
 
     @property
     def scope(self) -> PauseScope:
-        """What it stops."""
         if self.workspace_id is None:
             return PauseScope.PLATFORM
         if self.run_id is not None:
@@ -38,69 +42,54 @@ class NewPause:
 
 
 @dataclass(frozen=True, slots=True)
-class Paused:
-    """A pause as its row has it, and whether this call made it so."""
+class PauseRow:
+    """A stored pause, which is active until `resumed_at` is set."""
 
-    row: Mapping[str, object]
+    id: UUID
+    scope: PauseScope
+    workspace_id: UUID | None
+    run_id: UUID | None
+    toolset: str | None
+    reason: str | None
+    created_by: str | None
+    created_at: datetime
+    resumed_at: datetime | None
+    resumed_by: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class PauseResult:
+    """A pause, and whether this call changed it."""
+
+    row: PauseRow
     is_changed: bool
 
 
-def covers(workspace: str, run: str, toolset: str) -> str:
-    """SQL: an active pause `p` covers what is of this workspace, run and tool set (expressions)."""
+def covers_sql(workspace: str, run: str, toolset: str) -> str:
+    """Build a SQL condition for whether pause `p` is active and covers these expressions."""
     return (
         f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
         f" AND (p.run_id IS NULL OR p.run_id = {run}) AND (p.toolset IS NULL OR p.toolset = {toolset})"
     )
 
 
-def is_paused(workspace: str, run: str, toolset: str) -> str:
-    """SQL: whether some active pause covers a job of this workspace, run and tool set."""
-    return f"EXISTS (SELECT FROM pauses p WHERE {covers(workspace, run, toolset)})"
+def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
+    """Build a SQL condition for whether any active pause covers these expressions."""
+    return f"EXISTS (SELECT FROM pauses p WHERE {covers_sql(workspace, run, toolset)})"
 
 
-def any_in(workspace: str) -> str:
-    """SQL: whether a workspace (an expression) has active pauses, those of the platform included."""
+def exists_sql(workspace: str) -> str:
+    """Build a SQL condition for whether the workspace or the platform has an active pause."""
     return (
         "EXISTS (SELECT FROM pauses p WHERE p.resumed_at IS NULL"
         f" AND (p.workspace_id IS NULL OR p.workspace_id = {workspace}))"
     )
 
 
-_COLUMNS: Final = (
-    "id, scope, workspace_id, run_id, toolset, reason, created_by, created_at, resumed_at, resumed_by"
-)
+_IS_ACTIVE: Final = pauses.c.resumed_at.is_(None)
+_ACTIVE: Final = select(pauses).where(_IS_ACTIVE)
 
-_INSERT: Final = f"""
-INSERT INTO pauses (scope, workspace_id, run_id, toolset, reason, created_by) VALUES ($1, $2, $3, $4, $5, $6)
-ON CONFLICT (workspace_id, run_id, toolset) WHERE resumed_at IS NULL DO NOTHING
-RETURNING {_COLUMNS}
-"""
-
-_ACTIVE: Final = f"""
-SELECT {_COLUMNS} FROM pauses
-WHERE workspace_id IS NOT DISTINCT FROM $1 AND run_id IS NOT DISTINCT FROM $2
-  AND toolset IS NOT DISTINCT FROM $3 AND resumed_at IS NULL
-"""
-
-_LIFT: Final = f"""
-UPDATE pauses SET resumed_at = clock_timestamp(), resumed_by = $3
-WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 AND resumed_at IS NULL
-RETURNING {_COLUMNS}
-"""
-
-_FIND: Final = f"SELECT {_COLUMNS} FROM pauses WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2"
-
-_LIST: Final = f"""
-SELECT {_COLUMNS} FROM pauses
-WHERE resumed_at IS NULL AND (workspace_id = $1 OR workspace_id IS NULL)
-ORDER BY id
-"""
-
-_RUN: Final = "SELECT closed_at FROM job_histories WHERE workspace_id = $1 AND id = $2 FOR NO KEY UPDATE"
-
-_IS_TOOLSET: Final = "SELECT EXISTS (SELECT FROM tools WHERE toolset = $1)"
-
-_CONCERNED: Final = """
+_AFFECTED_RUNS: Final = """
 SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND ($1::uuid IS NULL OR h.workspace_id = $1) AND ($2::uuid IS NULL OR h.id = $2)
   AND ($3::text IS NULL OR EXISTS (
@@ -110,75 +99,74 @@ ORDER BY h.id
 """
 
 
-async def pause(conn: Connection, wanted: NewPause, audit: AuditContext) -> Paused:
-    """Stops dispatch; what is paused so already stays so, with the reason that it has.
+async def create_pause(conn: Connection, request: NewPause, audit: AuditContext) -> PauseResult:
+    """Pause dispatch. Idempotent: an active pause of the same scope is returned unchanged.
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.closed`, nothing of it will be dispatched anyway.
+        Conflict: `run.closed`; `create_pause.lifted`, if the existing pause ended concurrently.
         Invalid: `toolset.unknown`.
     """
-    if wanted.run_id is not None:
-        await _require_open_run(conn, wanted)
-    if wanted.toolset is not None and not await conn.fetchval(_IS_TOOLSET, wanted.toolset):
-        raise Invalid("no tool is in that set", code="toolset.unknown", fields={"toolset": "unknown"})
-    where = (wanted.workspace_id, wanted.run_id, wanted.toolset)
-    row = await conn.fetchrow(_INSERT, wanted.scope, *where, audit.clean_reason, audit.name)
-    if row is None:
-        found = await conn.fetchrow(_ACTIVE, *where)
-        if found is None:  # lifted in between
-            raise Conflict("the pause was lifted just now", code="pause.lifted")
-        return Paused(dict(found), is_changed=False)
-    await _follow_up(conn, row, audit, AuditAction.PAUSE)
-    return Paused(dict(row), is_changed=True)
+    if (run_id := request.run_id) is not None:
+        run = select(job_histories.c.closed_at.is_(None)).with_for_update(key_share=True)
+        run = run.where(job_histories.c.workspace_id == request.workspace_id, job_histories.c.id == run_id)
+        if not require_found(await query.fetch_value(conn, run), "run", run_id):
+            raise Conflict(f"Run '{run_id}' has already finished and cannot be paused.", code="run.closed")
+    await validate_toolset(conn, request.toolset)
+    key = asdict(request)
+    statement = (
+        insert(pauses)
+        .values(**key, scope=request.scope, reason=audit.clean_reason, created_by=audit.name)
+        .on_conflict_do_nothing(index_elements=list(key), index_where=_IS_ACTIVE)
+    )
+    if row := await query.fetch_optional(conn, statement.returning(pauses), PauseRow):
+        await _announce_change(conn, row, audit, AuditAction.PAUSE)
+        return PauseResult(row, is_changed=True)
+    if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), PauseRow):
+        return PauseResult(row, is_changed=False)
+    raise Conflict("Another request has just ended this pause. Retry to pause again.", code="pause.lifted")
 
 
-async def lift(conn: Connection, workspace_id: UUID | None, pause_id: UUID, audit: AuditContext) -> Paused:
-    """Lets dispatch go on, unless another pause still stops it; one that was lifted before stays so.
+async def end_pause(
+    conn: Connection, workspace_id: UUID | None, pause_id: UUID, audit: AuditContext
+) -> PauseResult:
+    """End a workspace's own pause, or a platform pause if `workspace_id` is None. Idempotent.
 
     Raises:
-        NotFound: `pause.not_found`; a pause of everything is not one of a workspace.
+        NotFound: `create_pause.not_found`.
     """
-    row = await conn.fetchrow(_LIFT, pause_id, workspace_id, audit.name)
-    if row is None:
-        found = await conn.fetchrow(_FIND, pause_id, workspace_id)
-        if found is None:
-            raise NotFound("no such pause", code="pause.not_found")
-        return Paused(dict(found), is_changed=False)
-    await _follow_up(conn, row, audit, AuditAction.PAUSE_LIFT)
-    return Paused(dict(row), is_changed=True)
+    is_pause = (pauses.c.id == pause_id) & (pauses.c.workspace_id == workspace_id)
+    resume = (
+        update(pauses).values(resumed_at=query.clock_timestamp(), resumed_by=audit.name).returning(pauses)
+    )
+    if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), PauseRow):
+        await _announce_change(conn, row, audit, AuditAction.PAUSE_LIFT)
+        return PauseResult(row, is_changed=True)
+    row = await query.fetch_optional(conn, select(pauses).where(is_pause), PauseRow)
+    return PauseResult(require_found(row, "pause", pause_id), is_changed=False)
 
 
-async def lift_of_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> bool:
-    """Lifts the pause of a run; False when it had none."""
-    row = await conn.fetchrow(_ACTIVE, workspace_id, run_id, None)
-    return row is not None and (await lift(conn, workspace_id, row["id"], audit)).is_changed
+async def end_run_pause(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> bool:
+    """End a run's pause. Return False if it was not paused."""
+    statement = _ACTIVE.filter_by(workspace_id=workspace_id, run_id=run_id, toolset=None)
+    row = await query.fetch_optional(conn, statement, PauseRow)
+    return row is not None and (await end_pause(conn, workspace_id, row.id, audit)).is_changed
 
 
-async def active(conn: Connection, workspace_id: UUID | None) -> list[dict[str, object]]:
-    """Pauses that are in force in a workspace, those of everything included; None: only these."""
-    return [dict(row) for row in await conn.fetch(_LIST, workspace_id)]
+async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> list[PauseRow]:
+    """Return the active pauses of the workspace and of the platform."""
+    statement = _ACTIVE.where((pauses.c.workspace_id == workspace_id) | pauses.c.workspace_id.is_(None))
+    return await query.fetch_all(conn, statement.order_by(pauses.c.id), PauseRow)
 
 
-async def _require_open_run(conn: Connection, wanted: NewPause) -> None:
-    run = await conn.fetchrow(_RUN, wanted.workspace_id, wanted.run_id)
-    if run is None:
-        raise NotFound("no such run", code="run.not_found")
-    if run["closed_at"] is not None:
-        raise Conflict("the run is closed", code="run.closed")
-
-
-async def _follow_up(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
-    """Nudges the runs that a pause concerns, and says who did it in each workspace that it stops."""
-    workspace_id, toolset = row["workspace_id"], row["toolset"]
-    runs = await conn.fetch(_CONCERNED, workspace_id, row["run_id"], toolset)
-    if runs:
-        await commands.nudge_runs(conn, [run["id"] for run in runs])
-    workspaces = await list_affected_workspaces(conn, workspace_id)
-    subject = names.pause_subject(row["id"])
-    value = f"{row['scope']} {toolset}" if toolset else str(row["scope"])
-    deeds = [
-        AuditEntry(action, each, subject, ordinal=str(each), run_id=row["run_id"], value=value)
-        for each in workspaces
+async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext, action: AuditAction) -> None:
+    """Nudge the affected runs, and audit the change in every affected workspace."""
+    if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
+        await commands.nudge_runs(conn, run_ids)
+    subject = names.pause_subject(row.id)
+    value = f"{row.scope} {row.toolset}" if row.toolset else str(row.scope)
+    entries = [
+        AuditEntry(action, workspace_id, subject, ordinal=str(workspace_id), run_id=row.run_id, value=value)
+        for workspace_id in await list_affected_workspaces(conn, row.workspace_id)
     ]
-    await record_audit(conn, audit, *deeds)
+    await record_audit(conn, audit, *entries)

@@ -1,41 +1,63 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Whether jobs of a run can end within their limits at the rates that cover them: asked when it starts.
+"""Rate limits: caps on packets or requests per second for a target, network or workspace.
 
-The rows of rates: who is sent how much. What they do to claims: `runlane.registry.policies.rate_limits`.
+A limit applies across all workers, so each job is granted a share of it when claimed. The claims of one
+workspace are serialized. A share counts while its attempt is in progress, and slightly longer if the worker
+may not know that the attempt has ended.
 
-Turns under a rate: a job that needs much of it is not passed over for ever by jobs that need little.
-
-A step whose jobs a rate leaves too little waits with a row for each target, network or workspace of that
-rate, and the row counts the shares that others were given of it meanwhile. After `PASSES` it is the step's
-turn: none of that is given to others of its priority or a lower one, until it had its share. A workspace has
-one turn at a time, so that no two steps keep from each other what both of them need. The turn of a step that
-does not come to look any more lapses.
-
-Rates of targets, networks and workspaces: what is claimed is given a share, and never more than there is.
-
-A share is a row for a claim. It counts while its attempt is in progress, whoever ends that, and a moment
-longer if the host may not have heard of the end. Claims of one workspace divide one after the other.
-Source: a rate holds across workers and jobs, so it is divided where all of them ask.
+Reservations keep small jobs from starving large ones. Once a waiting step has been bypassed `MAX_BYPASSES` times,
+the limit is withheld from steps of equal or lower priority until it gets its share. A workspace has one
+reservation at a time, so two steps cannot deadlock. It expires if the step stops checking.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from sqlalchemy import delete, or_, select
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Invalid
 from runlane.core.rate import PASSIVE_TOOLS, RATE_LIMITED_TOOLS, RateAllocator, RateBudget
-from runlane.db import commands, locks
+from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
-from runlane.registry.definitions.model import Definition, StepDefinition
+from runlane.db.crud import Quota, require_found
+from runlane.db.tables import rates, targets
+from runlane.registry.definitions.model import Definition
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import LimitUsage
 from runlane.registry.policies import exclusions
 from runlane.registry.targets.networks import pin_network_by_id
 from runlane.tools.workloads import estimate_packets, job_timeout_s, required_rate
+
+MAX_RATES: Final = 1_000
+"""Rate limits per workspace. Every claim reads all of them."""
+
+MAX_BYPASSES: Final = 32
+"""Shares granted to other steps before a waiter gets a reservation: twice the number of concurrent shares."""
+
+RECHECK_S: Final = 60.0
+"""Recheck interval for a rate-limited step, in case the nudge for a freed share is lost."""
+
+WAITER_TIMEOUT_S: Final = 150
+"""A waiting step that has not checked for this long is paused or has no worker."""
+
+HEAD_JOBS: Final = 8
+"""A step waits for the limits that block this many of its first jobs."""
+
+LINGER_S: Final = 30
+"""How long a lost, released or cancelled attempt keeps its share. Its worker may still be sending."""
+
+RATE_UNSUPPORTED: Final = "rate_unsupported"
+"""Skip reason for a rate-limited job whose tool cannot be throttled."""
+
+StepKey: TypeAlias = tuple[UUID, str]
+"""A run id and a step id."""
 
 _LOWEST: Final = """
 SELECT r.per_second FROM rates r
@@ -48,48 +70,37 @@ ORDER BY r.per_second LIMIT 1
 """
 
 
-async def require_time(conn: Connection, workspace_id: UUID, run_id: UUID, definition: Definition) -> None:
-    """Passes if no rate is so low that jobs of a step would run into their limit however they share it.
+async def check_rates_sufficient(
+    conn: Connection, workspace_id: UUID, run_id: UUID, definition: Definition
+) -> None:
+    """Reject a new run whose jobs would time out even with the whole of the lowest applicable rate limit.
 
-    No statement if the steps send little. A rate that is set later is met by the jobs as it is.
+    Limits that are set after the run starts are not validated.
 
     Raises:
-        Invalid: `rate.too_low`, with a field for each step.
+        Invalid: `rate.too_low`, with a field error for each affected step.
     """
     needs = {step.step_id: required_rate(step.tool_id, step.config) for step in definition.steps}
     if max(needs.values(), default=1) <= 1:
         return
     lowest = await conn.fetchval(_LOWEST, workspace_id, run_id)
-    faults = dict(_faults(definition, lowest)) if lowest is not None else {}
-    if faults:
-        raise Invalid("a rate leaves jobs too little time", code="rate.too_low", fields=faults)
-
-
-def _faults(definition: Definition, lowest: int) -> Iterator[tuple[str, str]]:
+    errors = {}
     for step in definition.steps:
-        need = required_rate(step.tool_id, step.config)
-        if step.tool_id in RATE_LIMITED_TOOLS and need > lowest:
-            yield f"jobs.{step.step_id}", _told(step, lowest, need)
-
-
-def _told(step: StepDefinition, lowest: int, need: int) -> str:
-    probes = estimate_packets(step.tool_id, step.config) or 0
-    return (
-        f"{probes} packets at {lowest} a second take {probes // lowest} s, and a job may take "
-        f"{job_timeout_s(step.tool_id, step.config):g} s: fewer ports, or a rate of {need}"
-    )
-
-
-MAX_RATES: Final = 1_000
-"""Of a workspace: all of them are read by each claim."""
+        if lowest is not None and step.tool_id in RATE_LIMITED_TOOLS and needs[step.step_id] > lowest:
+            probes = estimate_packets(step.tool_id, step.config) or 0
+            errors[f"jobs.{step.step_id}"] = (
+                f"{probes} packets at {lowest} per second take {probes // lowest} s, but the job timeout is "
+                f"{job_timeout_s(step.tool_id, step.config):g} s. "
+                f"Scan fewer ports, or raise the rate limit to {needs[step.step_id]}."
+            )
+    if errors:
+        detail = f"The rate limit of {lowest} per second is too low for jobs to finish in time."
+        raise Invalid(detail, code="rate.too_low", fields=errors)
 
 
 @dataclass(frozen=True, slots=True)
 class NewRate:
-    """What is sent at most so much a second: a target, a network, or all of the workspace together.
-
-    `workspace_id` None: each single target, in every workspace.
-    """
+    """A limit for a target, a network or a whole workspace. Without a workspace it applies to each target."""
 
     workspace_id: UUID | None
     per_second: int
@@ -97,125 +108,105 @@ class NewRate:
     network_id: UUID | None = None
 
 
-_COLUMNS: Final = "id, workspace_id, target_id, network_id, per_second, created_by, created_at"
-
-_COUNT_OTHERS: Final = """
-SELECT count(*) FROM rates
-WHERE workspace_id = $1 AND (target_id, network_id) IS DISTINCT FROM ($2::uuid, $3::uuid)
-"""
-
-_SET: Final = f"""
-INSERT INTO rates (workspace_id, target_id, network_id, per_second, created_by) VALUES ($1, $2, $3, $4, $5)
-ON CONFLICT (workspace_id, network_id, target_id) DO UPDATE SET per_second = excluded.per_second
-RETURNING {_COLUMNS}, old.per_second IS NOT DISTINCT FROM new.per_second AS is_same
-"""
-
-_LIST: Final = f"""
-SELECT {_COLUMNS} FROM rates WHERE workspace_id = $1 OR workspace_id IS NULL
-ORDER BY workspace_id NULLS FIRST, id
-"""
-
-_REMOVE: Final = (
-    f"DELETE FROM rates WHERE id = $1 AND workspace_id IS NOT DISTINCT FROM $2 RETURNING {_COLUMNS}"
-)
-
-_IS_TARGET: Final = (
-    "SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL)"
-)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RateLimitRow(NewRate):
+    id: UUID
+    created_by: str | None
+    created_at: datetime
 
 
-async def set_rate(conn: Connection, wanted: NewRate, audit: AuditContext) -> Mapping[str, object]:
-    """Sets a rate, for what is claimed from now on. Repeatable.
+async def set_rate(conn: Connection, request: NewRate, audit: AuditContext) -> RateLimitRow:
+    """Create or replace a rate limit for future claims. Idempotent: only a change is audited.
 
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
         Conflict: `rate.too_many`.
     """
-    workspace_id = wanted.workspace_id
-    if wanted.target_id and not await conn.fetchval(_IS_TARGET, workspace_id, wanted.target_id):
-        raise NotFound("no such target", code="target.not_found")
-    if wanted.network_id:
-        await pin_network_by_id(conn, workspace_id, wanted.network_id)
-    where = (workspace_id, wanted.target_id, wanted.network_id)
+    workspace_id, target_id, network_id = request.workspace_id, request.target_id, request.network_id
+    if target_id:
+        target = select(targets.c.id).filter_by(workspace_id=workspace_id, id=target_id, deleted_at=None)
+        require_found(await query.fetch_value(conn, target), "target", target_id)
+    if network_id:
+        await pin_network_by_id(conn, workspace_id, network_id)
     if workspace_id is not None:
-        await locks.lock(conn, f"rate_rules/{workspace_id}")
-        if await conn.fetchval(_COUNT_OTHERS, *where) >= MAX_RATES:
-            raise Conflict(f"a workspace has at most {MAX_RATES} rates", code="rate.too_many")
-    (row,) = await conn.fetch(_SET, *where, wanted.per_second, audit.name)
-    if not row["is_same"]:
-        await _follow_up(conn, row, audit, AuditAction.RATE)
-    return dict(row)
+        others = rates.c.target_id.is_distinct_from(target_id) | rates.c.network_id.is_distinct_from(
+            network_id
+        )
+        await Quota("rate", rates, MAX_RATES).reserve(conn, workspace_id, others)
+    key = ["workspace_id", "network_id", "target_id"]
+    (record,) = await query.fetch_records(
+        conn,
+        insert(rates)
+        .values(**asdict(request), created_by=audit.name)
+        .on_conflict_do_update(index_elements=key, set_={"per_second": request.per_second})
+        .returning(rates, query.old(rates.c.per_second).label("previous")),
+    )
+    limit = query.to_row(record, RateLimitRow)
+    if record["previous"] != limit.per_second:
+        await _announce_change(conn, limit, audit, AuditAction.RATE)
+    return limit
 
 
-async def remove_rate(
+async def delete_rate(
     conn: Connection, workspace_id: UUID | None, rate_id: UUID, audit: AuditContext
-) -> Mapping[str, object]:
-    """Removes a rate; one of the platform is not one of a workspace.
+) -> RateLimitRow:
+    """Delete a workspace's own rate limit, or the platform's if `workspace_id` is None.
 
     Raises:
         NotFound: `rate.not_found`.
     """
-    row = await conn.fetchrow(_REMOVE, rate_id, workspace_id)
-    if row is None:
-        raise NotFound("no such rate", code="rate.not_found")
-    await _follow_up(conn, row, audit, AuditAction.RATE_REMOVE)
-    return dict(row)
+    statement = delete(rates).filter_by(id=rate_id, workspace_id=workspace_id).returning(rates)
+    limit = require_found(await query.fetch_optional(conn, statement, RateLimitRow), "rate", rate_id)
+    await _announce_change(conn, limit, audit, AuditAction.RATE_REMOVE)
+    return limit
 
 
-async def list_rates(conn: Connection, workspace_id: UUID | None) -> Sequence[Mapping[str, object]]:
-    """Rates that count in a workspace; None: those of the platform."""
-    return [dict(row) for row in await conn.fetch(_LIST, workspace_id)]
+async def list_rates(conn: Connection, workspace_id: UUID | None) -> list[RateLimitRow]:
+    """Return the platform's rate limit followed by the workspace's own."""
+    statement = select(rates).order_by(rates.c.workspace_id.nulls_first(), rates.c.id)
+    return await query.fetch_all(conn, statement.where(_applies_to(workspace_id)), RateLimitRow)
 
 
-async def _follow_up(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
-    """Nudges runs that may have waited for it, and says who did it in each workspace that it concerns."""
-    await commands.nudge_blocked(conn, row["workspace_id"])
-    subject, value = names.rate_subject(row["id"]), f"{row['per_second']}/s"
+def _applies_to(workspace_id: UUID | None) -> query.Condition:
+    return or_(rates.c.workspace_id == workspace_id, rates.c.workspace_id.is_(None))
+
+
+async def _announce_change(
+    conn: Connection, limit: RateLimitRow, audit: AuditContext, action: AuditAction
+) -> None:
+    """Nudge blocked runs, and audit the change in every affected workspace."""
+    await commands.nudge_blocked(conn, limit.workspace_id)
+    subject, value = names.rate_subject(limit.id), f"{limit.per_second}/s"
     await record_audit(
-        conn, audit, AuditEntry(action, row["workspace_id"], subject, ordinal=None, value=value)
+        conn, audit, AuditEntry(action, limit.workspace_id, subject, ordinal=None, value=value)
     )
 
 
-PASSES: Final = 32
-"""Shares that others are given before it is a step's turn: twice as many as share a rate at once."""
-
-LAPSE_S: Final = 150
-"""A step that waits looks every 60 s; one that has not looked for this long is paused, or has no worker."""
-
-HEADS: Final = 8
-"""First jobs of a step; it waits for what they wait for."""
-
-Step: TypeAlias = tuple[UUID, str]
-"""A run, and a step of it."""
-
-
 @dataclass(frozen=True, slots=True)
-class Turn:
-    """Whose turn it is, and at the rates of what."""
+class RateReservation:
+    """A starved step's reservation of the rate limits of the targets, networks or workspace in `keys`."""
 
-    step: Step
+    step: StepKey
     keys: Sequence[UUID]
-    """Targets and networks, or the workspace."""
-    is_first: bool
-    """Whether it comes before the step that asked, which is another one."""
+    has_precedence: bool
+    """True if it belongs to another step and takes precedence over the requesting one."""
 
     @property
     def text(self) -> str:
-        """Whose turn it is, in words."""
-        return f"it is the turn of the step {self.step[1]} of the run {self.step[0]} at a rate"
+        return f"a rate limit is reserved for step {self.step[1]} of run {self.step[0]}"
 
 
 _PRIORITY: Final = """(
   SELECT coalesce(s.priority, h.priority) FROM run_steps s JOIN job_histories h ON h.id = s.run_id
   WHERE s.run_id = {run} AND s.step_id = {step} AND s.closed_at IS NULL)"""
 
-# Of a step that was closed there is no priority, and no turn either.
-_TURN: Final = f"""
+# A closed step has a NULL priority, and therefore no reservation.
+_FIND_RESERVATION: Final = f"""
 WITH due AS MATERIALIZED (
   SELECT w.run_id, w.step_id, w.key, w.since, {_PRIORITY.format(run="w.run_id", step="w.step_id")} AS priority
   FROM rate_waiters w
-  WHERE w.workspace_id = $1 AND w.times_bypassed >= {PASSES}
-    AND w.checked_at > clock_timestamp() - make_interval(secs => {LAPSE_S})
+  WHERE w.workspace_id = $1 AND w.times_bypassed >= {MAX_BYPASSES}
+    AND w.checked_at > clock_timestamp() - make_interval(secs => {WAITER_TIMEOUT_S})
 ), first AS (
   SELECT run_id, step_id, priority FROM due WHERE priority IS NOT NULL
   ORDER BY priority, since, run_id, step_id LIMIT 1
@@ -226,7 +217,7 @@ FROM first f JOIN due d ON (d.run_id, d.step_id) = (f.run_id, f.step_id)
 GROUP BY f.run_id, f.step_id, f.priority
 """
 
-_WAIT: Final = """
+_SET_WAITERS: Final = """
 WITH over AS (
   DELETE FROM rate_waiters WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND key <> ALL($4::uuid[])
 )
@@ -235,8 +226,8 @@ SELECT $1, $2, $3, key FROM unnest($4::uuid[]) AS k (key)
 ON CONFLICT (workspace_id, run_id, step_id, key) DO UPDATE SET checked_at = clock_timestamp()
 """
 
-# Nobody waits here: a claim holds limits, and a step that puts itself in line may ask for them.
-_COUNT_SHARES: Final = """
+# SKIP LOCKED avoids a deadlock: a claim holds job limits that a step registering as a waiter may need.
+_COUNT_BYPASSES: Final = """
 WITH given AS (
   SELECT * FROM unnest($4::uuid[], $5::int[]) AS g (key, shares)
 ), locked AS (
@@ -257,52 +248,34 @@ SELECT EXISTS (SELECT FROM served)
 """
 
 
-async def turn_of(conn: Connection, workspace_id: UUID, asker: Step) -> Turn | None:
-    """Whose turn it is in a workspace when this step asks; None: nobody's."""
-    row = await conn.fetchrow(_TURN, workspace_id, *asker)
-    if row is None:
-        return None
-    return Turn((row["run_id"], row["step_id"]), row["keys"], bool(row["is_first"]))
+async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
+    """Return the workspace's current reservation, if any, as seen by `step`."""
+    row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
+    return (
+        RateReservation((row["run_id"], row["step_id"]), row["keys"], bool(row["is_first"])) if row else None
+    )
 
 
-async def wait_for_rates(conn: Connection, workspace_id: UUID, step: Step, keys: Sequence[UUID]) -> None:
-    """Notes what the rates of which leave a step too little now, and nothing else; its place stays."""
-    await conn.execute(_WAIT, workspace_id, *step, sorted(keys))
+async def wait_for_rates(conn: Connection, workspace_id: UUID, step: StepKey, keys: Sequence[UUID]) -> None:
+    """Set the rate limits that a step is waiting for. It keeps its position for those it already awaited."""
+    await conn.execute(_SET_WAITERS, workspace_id, *step, sorted(keys))
 
 
-async def let_pass(conn: Connection, workspace_id: UUID, step: Step, given: Mapping[UUID, int]) -> bool:
-    """Counts shares that jobs of a step were given, by what they are of, for those who wait for the same.
-
-    The step itself waits no more for that. True if it did: then others may be given what is left.
-    """
-    return bool(await conn.fetchval(_COUNT_SHARES, workspace_id, *step, list(given), list(given.values())))
-
-
-LINGER_S: Final = 30
-"""A lost or withdrawn attempt keeps its share so long: its host may be cut off and go on sending."""
-
-LOOK_S: Final = 60.0
-"""A step that rates hold back is looked at again after this, should nobody call it when a share is free."""
-
-UNPACED: Final = "rate_unsupported"
-"""Reason of a job that was skipped because its tool cannot keep to the rate that covers it."""
-
-
-def apply_in(workspace: str, tool: str) -> str:
-    """SQL: whether rates count for jobs of a tool (expressions)."""
-    silent = ", ".join(f"'{each}'" for each in sorted(PASSIVE_TOOLS))
+def applies_sql(workspace: str, tool: str) -> str:
+    """Build a SQL condition for whether rate limits apply to the workspace and tool expressions."""
+    silent = ", ".join(f"'{name}'" for name in sorted(PASSIVE_TOOLS))
     return f"""({tool} NOT IN ({silent})
        AND EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace}))"""
 
 
-_COUNTS: Final = f"""(a.ended_at IS NULL OR a.outcome IN ('lost', 'released', 'cancelled')
+_IS_ACTIVE: Final = f"""(a.ended_at IS NULL OR a.outcome IN ('lost', 'released', 'cancelled')
        AND a.ended_at > clock_timestamp() - make_interval(secs => {LINGER_S}))"""
 
 _ATTEMPT: Final = "a.job_id = s.job_id AND a.attempt = s.attempt"
 
 _PRUNE: Final = f"""
 DELETE FROM rate_shares s
-WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_ATTEMPT} AND {_COUNTS})
+WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_ATTEMPT} AND {_IS_ACTIVE})
 """
 
 _RATES: Final = """
@@ -313,13 +286,13 @@ WHERE workspace_id = $1 OR workspace_id IS NULL
 _USED: Final = f"""
 SELECT s.target_id, s.network_id, sum(s.per_second)::int AS used
 FROM rate_shares s JOIN job_attempts a ON {_ATTEMPT}
-WHERE s.workspace_id = $1 AND {_COUNTS}
+WHERE s.workspace_id = $1 AND {_IS_ACTIVE}
 GROUP BY 1, 2
 """
 
-# What is out and not claimed yet will ask for a share. On a queue that nobody serves it will not, and that of
-# others does not count for a step ($2, $3) that has its turn: they will be given none.
-_ASKING: Final = f"""
+# Dispatched but unclaimed jobs will need a share, unless they have no live worker. For a step with a
+# reservation ($2, $3), the jobs of other steps do not count because they will be granted none.
+_UNCLAIMED: Final = f"""
 SELECT j.target_id, j.network_id, count(*)::int AS jobs
 FROM dispatches d
 JOIN jobs j ON j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
@@ -340,11 +313,11 @@ ORDER BY priority, created_at, id
 FOR UPDATE SKIP LOCKED
 """
 
-_GIVE_BACK: Final = f"""
+_RELEASE: Final = f"""
 UPDATE jobs SET dispatch_id = NULL WHERE id = ANY($1::uuid[]) AND dispatch_id = $2 AND status = {PENDING}
 """
 
-_WRITE: Final = """
+_INSERT_SHARES: Final = """
 INSERT INTO rate_shares (job_id, attempt, workspace_id, target_id, network_id, per_second)
 SELECT j.id, j.attempt, j.workspace_id, j.target_id, j.network_id, u.per_second
 FROM unnest($1::uuid[], $2::int[]) AS u (id, per_second) JOIN jobs j ON j.id = u.id
@@ -352,7 +325,7 @@ ON CONFLICT DO NOTHING
 RETURNING workspace_id, target_id, network_id, job_id
 """
 
-_STEP_OF: Final = "SELECT run_id, step_id, dispatch_id FROM jobs WHERE workspace_id = $1 AND id = $2"
+_FIND_STEP: Final = "SELECT run_id, step_id, dispatch_id FROM jobs WHERE workspace_id = $1 AND id = $2"
 
 _SHARES: Final = """
 SELECT s.job_id, s.per_second FROM rate_shares s
@@ -374,98 +347,106 @@ UNION ALL SELECT id, name FROM internal_networks WHERE workspace_id = $1 AND id 
 
 
 @dataclass(slots=True)
-class Room:
-    """What the rates of a workspace leave, for a tool."""
+class RateCapacity:
+    """The capacity left for one tool under a workspace's rate limits."""
 
     workspace_id: UUID
     rates: dict[Hashable, RateBudget] = field(default_factory=dict)
-    of_each_target: int | None = None
-    """Rate of the platform: for every target."""
+    per_target: int | None = None
+    """The platform's limit, which applies to each target separately."""
     is_paced: bool = True
-    """Whether the tool keeps to a share."""
-    need: int = 1
-    """What a job of the step must be given a second to end within its limit."""
-    turn: Turn | None = None
-    """Whose turn it is."""
+    """Whether the tool can be throttled."""
+    min_share: int = 1
+    """The rate per second that a job needs to finish before its timeout."""
+    reservation: RateReservation | None = None
 
-    def keys_of(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """What has a rate that covers a job."""
+    def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
+        """Return the keys of the limits that may cover a job, adding the platform's limit for its target."""
         target_id = job["target_id"]
-        if self.of_each_target is not None and target_id is not None:
-            self.rates.setdefault(target_id, RateBudget(self.of_each_target))
+        if self.per_target is not None and target_id is not None:
+            self.rates.setdefault(target_id, RateBudget(self.per_target))
         return [target_id, job["network_id"], self.workspace_id]
 
-    def reserve(self) -> None:
-        """Leaves nothing to the step that asks of what another one has its turn at."""
-        for key in self.turn.keys if self.turn is not None and self.turn.is_first else ():
-            if self.of_each_target is not None and key != self.workspace_id:
-                self.rates.setdefault(key, RateBudget(self.of_each_target))
+    def apply_reservation(self) -> None:
+        """Mark the limits that are reserved for another step as exhausted."""
+        for key in (
+            self.reservation.keys if self.reservation is not None and self.reservation.has_precedence else ()
+        ):
+            if self.per_target is not None and key != self.workspace_id:
+                self.rates.setdefault(key, RateBudget(self.per_target))
             if key in self.rates:
                 self.rates[key].used = self.rates[key].per_second
 
     @property
-    def division(self) -> RateAllocator:
-        """What may be given out."""
-        return RateAllocator(self.rates, self.need)
+    def allocator(self) -> RateAllocator:
+        return RateAllocator(self.rates, self.min_share)
 
-    def closed(self) -> list[UUID]:
-        """Targets and networks, or the workspace, of which no job may begin now."""
+    def exhausted_keys(self) -> list[UUID]:
+        """Return the ids of the targets, networks or workspace for which no job can start now."""
         return (
-            [key for key in self.division.exhausted_keys() if isinstance(key, UUID)] if self.is_paced else []
+            [key for key in self.allocator.exhausted_keys() if isinstance(key, UUID)] if self.is_paced else []
         )
 
-    def fitting(self, rows: Sequence[Record]) -> list[Record]:
-        """Those of these jobs that may begin together, in their order."""
+    def select_fitting(self, rows: Sequence[Record]) -> list[Record]:
+        """Return the jobs that fit within the limits together, preserving their order."""
         if not self.is_paced:
             return list(rows)
-        division = self.division
-        return [row for row in rows if division.allocate(self.keys_of(row)) != 0]
+        allocator = self.allocator
+        return [row for row in rows if allocator.allocate(self.get_keys(row)) != 0]
 
 
-async def room_of(
-    conn: Connection, workspace_id: UUID, tool_id: str, step: tuple[UUID, str] | None = None, *, asking: bool
-) -> Room:
-    """What is left of the rates of a workspace; `asking`: without what is out and will be claimed.
+async def get_capacity(
+    conn: Connection,
+    workspace_id: UUID,
+    tool_id: str,
+    step: tuple[UUID, str] | None = None,
+    *,
+    count_unclaimed: bool,
+) -> RateCapacity:
+    """Return the remaining rate capacity, for the jobs of `step` if it is given.
 
-    `step`: the run and the step whose jobs ask; it says how much they need.
+    With `count_unclaimed`, shares are also set aside for dispatched jobs that are not yet claimed.
     """
-    room = Room(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
+    capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
-        room.need = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
-        room.turn = await turn_of(conn, workspace_id, step)
-    targets: list[UUID] = []
+        capacity.min_share = required_rate(tool_id, await conn.fetchval(_CONFIG, *step))
+        capacity.reservation = await find_reservation(conn, workspace_id, step)
+    target_ids: list[UUID] = []
     for row in await conn.fetch(_RATES, workspace_id):
         if row["workspace_id"] is None:
-            room.of_each_target = row["per_second"]
+            capacity.per_target = row["per_second"]
         else:
-            room.rates[row["target_id"] or row["network_id"] or workspace_id] = RateBudget(row["per_second"])
-            targets += [row["target_id"]] if row["target_id"] else []
-    for target_id in targets if room.of_each_target else ():
-        rate = room.rates[target_id]
-        rate.per_second = min(rate.per_second, room.of_each_target or rate.per_second)
+            capacity.rates[row["target_id"] or row["network_id"] or workspace_id] = RateBudget(
+                row["per_second"]
+            )
+            target_ids += [row["target_id"]] if row["target_id"] else []
+    for target_id in target_ids if capacity.per_target else ():
+        rate = capacity.rates[target_id]
+        rate.per_second = min(rate.per_second, capacity.per_target or rate.per_second)
     for row in await conn.fetch(_USED, workspace_id):
-        for key in room.keys_of(row):
-            if key in room.rates:
-                room.rates[key].used += row["used"]
-    room.reserve()
-    if asking:
-        division = room.division
-        only = step if room.turn is not None and room.turn.step == step else (None, None)
-        for row in await conn.fetch(_ASKING, workspace_id, *only):
+        for key in capacity.get_keys(row):
+            if key in capacity.rates:
+                capacity.rates[key].used += row["used"]
+    capacity.apply_reservation()
+    if count_unclaimed:
+        allocator = capacity.allocator
+        only = (
+            step if capacity.reservation is not None and capacity.reservation.step == step else (None, None)
+        )
+        for row in await conn.fetch(_UNCLAIMED, workspace_id, *only):
             for _ in range(row["jobs"]):
-                if not division.allocate(room.keys_of(row)):
+                if not allocator.allocate(capacity.get_keys(row)):
                     break
-    return room
+    return capacity
 
 
-async def share_out(
-    conn: Connection, workspace_id: UUID, dispatch_id: UUID, most: int
+async def allocate_shares(
+    conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """The first jobs of a batch, up to so many, that may be claimed now, each with its share; None: no rate.
+    """Return the batch's claimable jobs, each with its share per second, or None if it is unlimited.
 
-    Jobs for which nothing is left lose their dispatch, uncharged; jobs of a tool that cannot keep to a rate
-    are skipped. Nothing is given until `keep_shares` writes it; claims of the workspace wait until then, so
-    call both in one transaction. Uses `jobs_dispatched`.
+    Jobs without capacity leave the dispatch uncharged, and limited jobs that cannot be throttled are skipped.
+    This takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
@@ -473,79 +454,79 @@ async def share_out(
     if not rows:
         return {}
     step = (rows[0]["run_id"], rows[0]["step_id"])
-    room = await room_of(conn, workspace_id, rows[0]["tool_id"], step, asking=False)
-    keys = {row["id"]: room.keys_of(row) for row in rows}
-    division = room.division
-    if not room.is_paced:
-        refused = {job_id for job_id, of in keys.items() if division.covers(of)}
-        await exclusions.skip_jobs(conn, sorted(refused), UNPACED)
+    capacity = await get_capacity(conn, workspace_id, rows[0]["tool_id"], step, count_unclaimed=False)
+    keys = {row["id"]: capacity.get_keys(row) for row in rows}
+    allocator = capacity.allocator
+    if not capacity.is_paced:
+        refused = {job_id for job_id, job_keys in keys.items() if allocator.covers(job_keys)}
+        await exclusions.skip_jobs(conn, sorted(refused), RATE_UNSUPPORTED)
         return dict.fromkeys(keys.keys() - refused)
     shares: dict[UUID, int | None] = {}
     held: list[UUID] = []
-    for job_id, of in keys.items():
-        if len(shares) == most:
+    for job_id, job_keys in keys.items():
+        if len(shares) == max_jobs:
             break
-        share = division.allocate(of)
+        share = allocator.allocate(job_keys)
         if share == 0:
             held.append(job_id)
         else:
             shares[job_id] = share
     if held:
-        await conn.execute(_GIVE_BACK, held, dispatch_id)
+        await conn.execute(_RELEASE, held, dispatch_id)
     return shares
 
 
-async def keep_shares(
+async def record_shares(
     conn: Connection, shares: Mapping[UUID, int | None], claimed: Sequence[tuple[UUID, int]]
 ) -> Mapping[UUID, int]:
-    """Writes the shares of jobs, with their attempts, that were claimed; answers those that they have.
-
-    Harmless when repeated: an attempt keeps what it was given first.
-    """
+    """Store and return the shares of claimed (job id, attempt) pairs. A retry returns the first shares."""
     ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
-    given = {job_id: share for job_id in ids if (share := shares.get(job_id)) is not None}
-    if given:
-        await _let_pass(conn, await conn.fetch(_WRITE, list(given), list(given.values())))
+    granted = {job_id: share for job_id in ids if (share := shares.get(job_id)) is not None}
+    if granted:
+        await _record_bypasses(conn, await conn.fetch(_INSERT_SHARES, list(granted), list(granted.values())))
     rows = await conn.fetch(_SHARES, ids, attempts)
     return {row["job_id"]: row["per_second"] for row in rows}
 
 
-async def _let_pass(conn: Connection, written: Sequence[Record]) -> None:
-    """Has those counted who wait for what these shares are of. All of them are of one batch."""
+async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
+    """Count one batch's new shares as bypasses of the other waiters, and end its own step's wait."""
     if not written:
         return
     workspace_id = written[0]["workspace_id"]
-    keys = [row[each] for row in written for each in ("target_id", "network_id", "workspace_id")]
-    given = Counter(key for key in keys if key is not None)
-    of = await conn.fetchrow(_STEP_OF, workspace_id, written[0]["job_id"])
-    if of is not None and await let_pass(conn, workspace_id, (of["run_id"], of["step_id"]), given):
-        await call_waiting(conn, [of["dispatch_id"]])
-
-
-async def call_waiting(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Asks the runs that wait in the workspaces of these batches to look: shares of theirs are free again."""
-    rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
-    return (
-        await commands.nudge_unheld(conn, [names.run_workflow_id(row["id"]) for row in rows]) if rows else 0
-    )
-
-
-async def uses_of(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:
-    """Rates that leave nothing now, by target, network or workspace."""
-    if not await conn.fetchval(
-        "SELECT EXISTS (SELECT FROM rates WHERE workspace_id = $1 OR workspace_id IS NULL)", workspace_id
+    keys = [row[name] for row in written for name in ("target_id", "network_id", "workspace_id")]
+    granted = Counter(key for key in keys if key is not None)
+    run_id, step_id, dispatch_id = (await conn.fetch(_FIND_STEP, workspace_id, written[0]["job_id"]))[0]
+    if await conn.fetchval(
+        _COUNT_BYPASSES, workspace_id, run_id, step_id, list(granted), list(granted.values())
     ):
+        await nudge_waiting_runs(
+            conn, [dispatch_id]
+        )  # The step was waiting, so others may now use the remainder.
+
+
+async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
+    """Nudge the blocked runs in the workspaces of these batches, because shares have become available."""
+    rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
+    workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]
+    return await commands.nudge_unheld(conn, workflow_ids) if rows else 0
+
+
+async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:
+    """Return the usage of each exhausted rate limit, by target, network or workspace id."""
+    if not await query.exists(conn, rates, _applies_to(workspace_id)):
         return {}
-    room = await room_of(conn, workspace_id, next(iter(RATE_LIMITED_TOOLS)), asking=False)
-    closed = room.closed()
-    said = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, closed)}
+    capacity = await get_capacity(conn, workspace_id, next(iter(RATE_LIMITED_TOOLS)), count_unclaimed=False)
+    exhausted = capacity.exhausted_keys()
+    labels = {row["id"]: row["name"] for row in await conn.fetch(_NAMES, workspace_id, exhausted)}
     return {
-        key: LimitUsage(said.get(key, "the workspace"), room.rates[key].used, room.rates[key].per_second)
-        for key in closed
+        key: LimitUsage(
+            labels.get(key, "the workspace"), capacity.rates[key].used, capacity.rates[key].per_second
+        )
+        for key in exhausted
     }
 
 
-def reached(uses: Mapping[UUID, LimitUsage]) -> list[str]:
-    """Rates that leave nothing, in words, most first; a few stand for many."""
+def describe_exhausted(uses: Mapping[UUID, LimitUsage]) -> list[str]:
+    """Describe up to five exhausted rate limits."""
     texts = [f"{use.used} of {use.maximum} a second given out for {use.scope}" for use in uses.values()]
-    return sorted(Counter(texts))[:5]
+    return sorted(set(texts))[:5]

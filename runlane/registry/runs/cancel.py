@@ -23,7 +23,7 @@ from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.automation import RunPayload, StepPayload
 from runlane.events.payloads.scanning import JobCancelled
-from runlane.registry.fleet.presence import _notify, notify_workers
+from runlane.registry.fleet.presence import notify_workers, send_control_message
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, job_may, run_may, step_may
@@ -179,7 +179,7 @@ async def cancel_run(
     await outbox.insert(conn, [_run_event(run, workspace_id, audit), build_audit_event(audit, deed)])
     await run_events.emit_project_run_event(conn, run_id, RunVerb.CANCEL, "cancelled")
     await wakeups.nudge_firings_after_run(conn, run_id)
-    await _notify(conn, {"kind": "cancel_run", "run": str(run_id)})
+    await send_control_message(conn, {"kind": "cancel_run", "run": str(run_id)})
     await _leave_rest(conn, wanted, jobs - len(rows))
     return CancelResult(run_id, jobs)
 

@@ -81,7 +81,7 @@ SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2 AND delet
 _COVERED: Final = f"""
 SELECT j.id, j.workspace_id, j.run_id, j.status = {PENDING} AS is_pending
 FROM exclusions x
-JOIN jobs j ON j.{LIVE_JOB} AND {exclusions.covers("j")}
+JOIN jobs j ON j.{LIVE_JOB} AND {exclusions.covers_sql("j")}
 WHERE x.id = $1
 ORDER BY j.workspace_id, j.id
 """

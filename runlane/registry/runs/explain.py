@@ -33,9 +33,9 @@ from runlane.registry.lifecycle.pending_reason import (
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.policies import pauses, rate_limits
-from runlane.registry.policies.blackouts import OpenWindow, open_windows
-from runlane.registry.policies.concurrency import Uses, uses_of
-from runlane.registry.policies.fair_share import Sharer, use_of
+from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
+from runlane.registry.policies.concurrency import JobLimitUsage, get_limit_usage
+from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
 
 _BACKLOG: Final = f"""
 WITH steps AS (
@@ -117,7 +117,7 @@ SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run
        (SELECT jsonb_agg(jsonb_build_object('scope', p.scope, 'since', p.created_at, 'by', p.created_by,
                                             'reason', p.reason))
         FROM pauses p
-        WHERE {pauses.covers("s.workspace_id", "s.run_id", "t.toolset")}) AS pauses,
+        WHERE {pauses.covers_sql("s.workspace_id", "s.run_id", "t.toolset")}) AS pauses,
        (SELECT jsonb_agg(to_jsonb(f)) FROM (
           SELECT k.scope, k.network_id, k.status, count(*) AS workers,
                  sum(coalesce((k.slots ->> t.toolset)::int, 1)) AS slots,
@@ -216,7 +216,7 @@ async def explain_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> Job
     job = await conn.fetchrow(_JOB, workspace_id, job_id)
     if job is None:
         raise NotFound("no such job", code="job.not_found")
-    exhausted_rates = await rate_limits.uses_of(conn, workspace_id)
+    exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
     rows = await conn.fetch(_JOB_STATE, workspace_id, job["run_id"], list(exhausted_rates), job_id)
     row = next((row for row in rows if row["jobs"]), None)
     if row is None:
@@ -240,7 +240,7 @@ async def explain_run(
     if status is None:
         raise NotFound("no such run", code="run.not_found")
     steps: dict[str, list[Record]] = {}
-    exhausted_rates = await rate_limits.uses_of(conn, workspace_id)
+    exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
     for row in await conn.fetch(_RUN_STATE, workspace_id, run_id, list(exhausted_rates)):
         if step_id is None or row["step_id"] == step_id:
             steps.setdefault(row["step_id"], []).append(row)
@@ -255,7 +255,7 @@ async def explain_run(
 class _ToolsetPolicies:
     """What counts for all jobs of a tool set: limits, and the share of shared workers."""
 
-    uses: Uses
+    uses: JobLimitUsage
     shared: LimitUsage | None
     windows: Sequence[OpenWindow] = ()
     workspace_id: UUID | None = None
@@ -276,15 +276,19 @@ async def _load_policies(
     conn: Connection, workspace_id: UUID, rows: Sequence[Record], exhausted_rates: Mapping[UUID, LimitUsage]
 ) -> dict[str, _ToolsetPolicies]:
     policies: dict[str, _ToolsetPolicies] = {}
-    windows = await open_windows(conn, workspace_id) if rows else ()
+    windows = await list_open_windows(conn, workspace_id) if rows else ()
     for row in rows:
         toolset = row["toolset"]
         if toolset not in policies:
             use = None
             if row["allow_shared"]:
-                use = await use_of(conn, Sharer(workspace_id, toolset))
-            shared = LimitUsage("the shared workers", use.out, use.most) if use and use.others_wait else None
-            uses = await uses_of(conn, workspace_id, toolset)
+                use = await get_shared_usage(conn, ShareKey(workspace_id, toolset))
+            shared = (
+                LimitUsage("the shared workers", use.dispatched, use.max_slots)
+                if use and use.others_wait
+                else None
+            )
+            uses = await get_limit_usage(conn, workspace_id, toolset)
             policies[toolset] = _ToolsetPolicies(uses, shared, windows, workspace_id, exhausted_rates)
     return policies
 

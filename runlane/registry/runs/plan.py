@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection, Record
-from runlane.registry.fleet.routing import PLACE, Routes
+from runlane.registry.fleet.routing import ZONE_SQL, Routes
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import JobStatus
@@ -81,7 +81,7 @@ ORDER BY s.position
 
 _JOBS: Final = f"""
 SELECT j.step_id, j.place, n.name AS network, j.status, j.reason, count(*) AS jobs
-FROM (SELECT step_id, {PLACE} AS place, status, reason FROM jobs
+FROM (SELECT step_id, {ZONE_SQL} AS place, status, reason FROM jobs
       WHERE workspace_id = $1 AND run_id = $2) AS j
 LEFT JOIN internal_networks n ON n.id = j.place
 GROUP BY 1, 2, 3, 4, 5
@@ -147,7 +147,9 @@ def _step_plan(step: Record, jobs: Sequence[Record], routes: Routes) -> StepPlan
     live = [row for row in groups if row["status"] == JobStatus.PENDING]
     planned = _route_plans(live, routes)
     missing = [
-        routes.nobody(row["place"], row["network"]) for row in live if not routes.route_of(row["place"])[1]
+        routes.describe_unserved(row["place"], row["network"])
+        for row in live
+        if not routes.get_route(row["place"])[1]
     ]
     if not planned and not routes.is_served:
         missing = [describe_no_worker(routes.toolset)]
@@ -175,7 +177,7 @@ def _route_plans(rows: Sequence[Record], routes: Routes) -> list[RoutePlan]:
     """One for each queue: jobs of two places may go to the same."""
     plans: dict[str, RoutePlan] = {}
     for row in rows:
-        queue, slots = routes.route_of(row["place"])
+        queue, slots = routes.get_route(row["place"])
         jobs = row["jobs"] + (plans[queue].jobs if queue in plans else 0)
         plans[queue] = RoutePlan(queue, row["network"], jobs, slots)
     return list(plans.values())

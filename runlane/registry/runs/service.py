@@ -14,7 +14,7 @@ from runlane.db.connection import Connection, Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.automation import RunPayload, StepPayload
 from runlane.registry.definitions import trigger_queue
-from runlane.registry.jobs.finalization import slow_of
+from runlane.registry.jobs.finalization import list_slow_batches
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_SCOPE, job_skipped_event
 from runlane.registry.lifecycle.guards import (
@@ -221,7 +221,9 @@ async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunSta
     rows += await conn.fetch(_EMPTY_DISPATCHES, run_id, workflow_id)
     orphans = [row[0] for row in rows]
     slow = [
-        dispatch_id for dispatch_id in await slow_of(conn, run_id, workflow_id) if dispatch_id not in orphans
+        dispatch_id
+        for dispatch_id in await list_slow_batches(conn, run_id, workflow_id)
+        if dispatch_id not in orphans
     ]
     return await _read_state(conn, run_id, orphans, slow)
 

@@ -21,7 +21,7 @@ from runlane.registry.definitions.service import find_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import RUNS, Priority, RunStatus
 from runlane.registry.policies import pauses
-from runlane.registry.policies.rate_limits import require_time
+from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.targets.selection import (
     TargetSelection,
     TargetSource,
@@ -170,7 +170,7 @@ async def write_run(conn: Connection, request: StartRun, *, is_sending: bool = T
     await _write_targets(conn, run_id, request)
     await _write_steps(conn, run_id, request)
     if is_sending:
-        await require_time(conn, request.workspace_id, run_id, request.definition)
+        await check_rates_sufficient(conn, request.workspace_id, run_id, request.definition)
     return run_id
 
 
@@ -196,7 +196,7 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
         raise _too_large(f"a run has at most {MAX_TARGETS} targets")
     if await conn.fetchval(_COUNT_ADDRESSES, run_id) > MAX_ADDRESSES:
         raise _too_large(f"the networks of one run have at most {MAX_ADDRESSES} addresses together")
-    await admission.prepare_some(conn, run_id)
+    await admission.prepare_targets(conn, run_id)
 
 
 def _too_large(detail: str) -> Invalid:
@@ -325,7 +325,7 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: 
         raise NotFound("no such run", code="run.not_found")
     if status in RUNS.terminal:
         raise Conflict(f"the run is {status} already", code="run.closed")
-    await pauses.lift_of_run(conn, workspace_id, run_id, audit)
+    await pauses.end_run_pause(conn, workspace_id, run_id, audit)
     command_id = await write_start(conn, workspace_id, run_id)
     subject = names.run_subject(run_id)
     deed = AuditEntry(AuditAction.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)

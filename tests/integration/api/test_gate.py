@@ -12,7 +12,7 @@ from starlette.types import Message
 from api.worker import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.fleet.service import Home, Life, enrol
+from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
@@ -24,9 +24,9 @@ BODIES = {"malformed": b'{"a":', "of another form": b"[]", "huge": b"[" * TEN_MB
 
 @pytest_asyncio.fixture
 async def worker_token(api: ApiWorld, caller: Caller, pool: Pool) -> str:
-    life = Life("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
+    life = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
     async with pool.acquire() as conn:
-        _, token = await enrol(conn, Home(caller.workspace_id), life, api.app.state.resources.pepper)
+        _, token = await enroll(conn, WorkerScope(caller.workspace_id), life, api.app.state.resources.pepper)
     return token
 
 

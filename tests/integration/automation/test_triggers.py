@@ -8,7 +8,7 @@ import pytest_asyncio
 import structlog.testing
 from temporalio.testing import ActivityEnvironment
 
-from activities.results import EndedBatch, ResultActivities, SettleInput
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from lanes.tasks.triggers import start_triggered
 from runlane.bus.audit import AuditContext
 from runlane.bus.checkpoints import read_bus
@@ -219,8 +219,8 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
     await host.stage(await host.delivery(run.dispatches[0], [(job, found)]))
 
     results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
-    batches = SettleInput([EndedBatch(str(run.dispatches[0]))])
-    await ActivityEnvironment().run(results.settle_batches, batches)
+    batches = FinalizeInput([EndedBatch(str(run.dispatches[0]))])
+    await ActivityEnvironment().run(results.finalize_batches, batches)
 
     rows = await pool.fetch(
         """SELECT d.name, g.event, g.hops, g.run_id, t.value FROM pending_triggers g

@@ -10,7 +10,7 @@ from runlane.cli.client import Profile
 from runlane.cli.platform import ApiProbe, WorkerProbe
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
-from runlane.registry.fleet.service import Home, Life, enrol, last_join, rejoin
+from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll, get_last_join_time, rejoin
 from runlane.settings import Settings
 from tests.support.api_harness import Caller, open_api, served
 
@@ -20,8 +20,8 @@ PEPPER = b"p" * 32
 FIRST, SECOND, THIRD = UUID(int=1), UUID(int=2), UUID(int=3)
 
 
-def life(incarnation: UUID) -> Life:
-    return Life("host", ["probe"], {"probe": 2}, "1", 1, incarnation)
+def life(incarnation: UUID) -> WorkerProcess:
+    return WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, incarnation)
 
 
 @pytest_asyncio.fixture
@@ -36,8 +36,8 @@ async def test_dead_workers_row_does_not_make_its_successor_ready(
 ) -> None:
     caller, probe = probed_api
     async with pool.acquire() as conn:
-        worker, _ = await enrol(conn, Home(caller.workspace_id), life(FIRST), PEPPER)
-        workers = WorkerProbe(probe, await last_join(conn, caller.workspace_id))
+        worker, _ = await enroll(conn, WorkerScope(caller.workspace_id), life(FIRST), PEPPER)
+        workers = WorkerProbe(probe, await get_last_join_time(conn, caller.workspace_id))
 
         with pytest.raises(Unavailable):
             await workers.ready()
@@ -57,10 +57,10 @@ async def test_first_worker_of_a_workspace_is_ready_when_it_has_joined(
 ) -> None:
     caller, probe = probed_api
     async with pool.acquire() as conn:
-        workers = WorkerProbe(probe, await last_join(conn, caller.workspace_id))
+        workers = WorkerProbe(probe, await get_last_join_time(conn, caller.workspace_id))
         with pytest.raises(Unavailable):
             await workers.ready()
 
-        await enrol(conn, Home(caller.workspace_id), life(FIRST), PEPPER)
+        await enroll(conn, WorkerScope(caller.workspace_id), life(FIRST), PEPPER)
 
         await workers.ready()

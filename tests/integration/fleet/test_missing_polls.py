@@ -18,7 +18,7 @@ from runlane.gateway import poll_recorder
 from runlane.maintenance import workers
 from runlane.maintenance.model import Part, Report
 from runlane.registry.fleet import polls
-from runlane.registry.fleet.polls import Polled
+from runlane.registry.fleet.polls import WorkerPoll
 from runlane.registry.runs.explain import explain_run
 from runlane.scanner import polling
 from runlane.scanner.worker import run_scan_worker
@@ -247,12 +247,14 @@ async def came_long_ago(deployment: World, host: Host) -> None:
         LONG,
     )
     async with deployment.pool.acquire() as conn:
-        await polls.note_gateway(conn, "gateway", 120)
+        await polls.record_gateway_health(conn, "gateway", 120)
 
 
 async def note(deployment: World, host: Host) -> None:
     async with deployment.pool.acquire() as conn:
-        await polls.note(conn, [Polled(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")])
+        await polls.record_polls(
+            conn, [WorkerPoll(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")]
+        )
 
 
 async def row_of(deployment: World, host: Host, *columns: str) -> tuple[object, ...]:

@@ -81,7 +81,7 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     await pool.execute("ANALYZE targets, run_targets")
 
     found = await plan(
-        pool, admission._SUBJECTS[FanOut.TARGETS], run_id, datetime.now(UTC), admission._FIRST, 1000
+        pool, admission._SUBJECTS[FanOut.TARGETS], run_id, datetime.now(UTC), admission._START_CURSOR, 1000
     )
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", found), found

@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimAnswer
+from runlane.registry.jobs.claims import ClaimResult
 from runlane.tools import TOOLS
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.scanner.scan_host import ScanHost, enrol
@@ -16,7 +16,7 @@ CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 1e9, "ports": "1-10"}
 SHARE = "UPDATE workers SET scope = 'shared', workspace_id = NULL WHERE id = $1"
 
 
-async def claimed(host: ScanHost) -> ClaimAnswer:
+async def claimed(host: ScanHost) -> ClaimResult:
     """Starts a run of one job whose definition asks for more than it may have; the host claims it."""
     shape = Shape(config=CONFIG)
     (dispatch_id,) = (await dispatched_run(host.pool, host.workspace_id, shape)).dispatches

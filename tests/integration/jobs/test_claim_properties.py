@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.dispatch import NextBatches, next_batches
+from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from tests.support.registry.claim_model import (
     SCENES,
     Scene,
@@ -91,15 +91,15 @@ async def test_dispatch_takes_the_first_jobs_that_somebody_may_take_and_no_more_
             run_id,
         )
         served = [row["id"] for row in waiting if not live or row["network_id"] in live]
-        call = NextBatches(
+        call = DispatchRequest(
             run_id=run_id,
             workspace_id=scene.workspaces[home],
             workflow_id=names.run_workflow_id(run_id),
             workflow_run_id=f"workflow of {run_id}",
             owner="me",
             call_number=1,
-            rooms={"a": room},
-            least_batch=least,
+            max_batches={"a": room},
+            min_batch_size=least,
         )
 
         async with pool.acquire() as conn, conn.transaction():

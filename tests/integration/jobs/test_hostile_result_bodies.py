@@ -9,10 +9,10 @@ import pytest_asyncio
 from temporalio.testing import ActivityEnvironment
 
 from activities import staged_results
-from activities.results import EndedBatch, ResultActivities, SettleInput, SettleResult
+from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.staging import Delivery, StagedMember
+from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
@@ -42,10 +42,12 @@ class Batch:
 
     async def stage(self, body: bytes, outcome: Outcome = Outcome.COMPLETED) -> None:
         """Stages a body under the job's outcome."""
-        member = StagedMember(
+        member = JobOutcome(
             self.job.job_id, self.job.attempt, outcome, None, complete=True, reachable=True, coverage={}
         )
-        delivery = Delivery(self.host.worker_id, self.host.incarnation, self.dispatch_id, [member], body)
+        delivery = ResultSubmission(
+            self.host.worker_id, self.host.incarnation, self.dispatch_id, [member], body
+        )
         assert (await self.host.stage(delivery)).accepted
 
 
@@ -58,18 +60,18 @@ class Settler:
     honest: Batch
     hostile: Batch
 
-    async def settle(self, batches: Sequence[EndedBatch] | None = None) -> SettleResult:
+    async def settle(self, batches: Sequence[EndedBatch] | None = None) -> FinalizeResult:
         """Settles these batches, by default both."""
         both = [EndedBatch(str(batch.dispatch_id)) for batch in (self.honest, self.hostile)]
         return await ActivityEnvironment().run(
-            self.results.settle_batches, SettleInput(list(batches) if batches is not None else both)
+            self.results.finalize_batches, FinalizeInput(list(batches) if batches is not None else both)
         )
 
     async def settle_all(self) -> None:
         """Settles until nothing is left, as the workflow does."""
         result = await self.settle()
-        while result.again:
-            result = await self.settle(result.again)
+        while result.retry:
+            result = await self.settle(result.retry)
 
 
 @pytest_asyncio.fixture
@@ -178,14 +180,14 @@ async def test_body_of_more_values_than_memory_can_bear_is_not_read(
 async def test_bodies_that_do_not_fit_one_settle_are_left_to_the_next(
     settler: Settler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staged_results, "SETTLE_BYTES", 10)
+    monkeypatch.setattr(staged_results, "MAX_FINALIZE_BYTES", 10)
     await settler.honest.stage(settler.honest.line("true"))
     await settler.hostile.stage(settler.hostile.line("own"))
 
     first = await settler.settle()
-    second = await settler.settle(first.again)
+    second = await settler.settle(first.retry)
 
-    assert (first.jobs, len(first.again), second.jobs, second.again) == (1, 1, 1, [])
+    assert (first.jobs, len(first.retry), second.jobs, second.retry) == (1, 1, 1, [])
     assert await settler.pool.fetchval(NAMES) == ["own.b.test", "true.a.test"]
 
 
@@ -196,12 +198,12 @@ async def test_large_body_is_read_while_the_heart_beats(
     beats: list[object] = []
     environment = ActivityEnvironment()
     environment.on_heartbeat = lambda *details: beats.append(details)
-    monkeypatch.setattr("activities.heartbeats.BEAT_EVERY_S", 0.02)
+    monkeypatch.setattr("activities.heartbeats.HEARTBEAT_INTERVAL_S", 0.02)
     monkeypatch.setattr(staged_results, "LARGE_BODY_BYTES", 1_000)
     await settler.hostile.stage(settler.hostile.line("own").replace(b"[", b"[" + b"{}," * 100_000))
 
     batch = EndedBatch(str(settler.hostile.dispatch_id))
-    await environment.run(settler.results.settle_batches, SettleInput([batch]))
+    await environment.run(settler.results.finalize_batches, FinalizeInput([batch]))
 
     assert await settler.pool.fetchval(QUARANTINED) == 100_000
     assert len(beats) > 5

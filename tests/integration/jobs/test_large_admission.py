@@ -76,7 +76,7 @@ class Hold:
 
 @pytest_asyncio.fixture
 async def run_harness(idle_harness: RunWorld, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunWorld]:
-    monkeypatch.setattr(admission, "CHUNK", CHUNK)
+    monkeypatch.setattr(admission, "CHUNK_SIZE", CHUNK)
     async with idle_harness.workers(heartbeat_s=300):
         yield idle_harness
 
@@ -97,7 +97,9 @@ async def completes(step_id: str, job: ClaimedJob) -> Done:
 async def pause(run_harness: RunWorld, run_id: UUID) -> None:
     """Pauses a run, as a request does."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        await pauses.pause(conn, pauses.NewPause(run_harness.workspace_id, run_id=run_id), AuditContext())
+        await pauses.create_pause(
+            conn, pauses.NewPause(run_harness.workspace_id, run_id=run_id), AuditContext()
+        )
 
 
 async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(

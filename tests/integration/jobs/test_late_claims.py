@@ -6,10 +6,10 @@ from uuid import UUID
 import pytest
 from temporalio.testing import ActivityEnvironment
 
-from activities.results import EndedBatch, ResultActivities, SettleInput
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimRequest, claim
-from runlane.registry.jobs.finalization import Ending
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import dispatched_run
@@ -30,19 +30,19 @@ async def test_job_claimed_while_its_batch_is_given_up_is_settled_again(
     host = await enrol(pool, workspace_id)
     (dispatch_id,) = (await dispatched_run(pool, workspace_id)).dispatches
     results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
-    batch = EndedBatch(str(dispatch_id), Ending.LOST)
+    batch = EndedBatch(str(dispatch_id), BatchEnding.LOST)
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 1)
 
     async with pool.acquire() as conn, conn.transaction():
-        answer = await claim(conn, request)
+        answer = await claim_jobs(conn, request)
         settling = asyncio.create_task(
-            ActivityEnvironment().run(results.settle_batches, SettleInput([batch]))
+            ActivityEnvironment().run(results.finalize_batches, FinalizeInput([batch]))
         )
         await until(lambda: pool.fetchval(WAITING))
     first = await settling
-    second = await ActivityEnvironment().run(results.settle_batches, SettleInput(first.again))
+    second = await ActivityEnvironment().run(results.finalize_batches, FinalizeInput(first.retry))
 
     assert len(answer.jobs) == 1
-    assert (first.again, second.again) == ([batch], [])
+    assert (first.retry, second.retry) == ([batch], [])
     assert await pool.fetchval("SELECT outcome FROM job_attempts") == "lost"
     assert await pool.fetchval("SELECT status FROM jobs") == "pending"

@@ -11,7 +11,7 @@ import asyncpg
 import pytest
 from redis.asyncio import Redis
 
-from activities.job_events import events_of
+from activities.job_events import build_job_events
 from benchmarks import growth
 from benchmarks.growth import Scene
 from lanes.consumer import base
@@ -23,8 +23,8 @@ from runlane.doctor.transactions import LONG_S, judge
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance.db_health import OpenTransaction, oldest_transaction, sees_all
 from runlane.registry.jobs import finalization, staging
-from runlane.registry.jobs.claims import ClaimRequest, claim
-from runlane.registry.jobs.dispatch import NextBatches, next_batches
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from tests.support.bus.event_bus import lane, running
@@ -61,7 +61,7 @@ class Turns:
     async def turn(self) -> None:
         self.touched.append(Counter())
         conn, number = self.conn, len(self.touched)
-        call = NextBatches(
+        call = DispatchRequest(
             self.run_id, self.scene.workspace_id, "run", "run", "me", number, {"a": BATCHES}, BATCH
         )
         found = (await self._count("dispatch", next_batches(conn, call))).dispatches
@@ -70,15 +70,15 @@ class Turns:
             asked = ClaimRequest(
                 dispatch_id, str(uuid4()), self.scene.worker_id, self.scene.incarnation, BATCH
             )
-            answer = await self._count("claim", claim(conn, asked))
+            answer = await self._count("claim", claim_jobs(conn, asked))
             members = [
-                staging.StagedMember(
+                staging.JobOutcome(
                     job.job_id, job.attempt, Outcome.COMPLETED, None, True, True, {}, ARGV, "1"
                 )
                 for job in answer.jobs
             ]
-            delivery = staging.Delivery(asked.worker_id, asked.incarnation, dispatch_id, members)
-            await self._count("stage", staging.stage(conn, delivery))
+            delivery = staging.ResultSubmission(asked.worker_id, asked.incarnation, dispatch_id, members)
+            await self._count("stage", staging.stage_results(conn, delivery))
         await self._count("settle", self._settle([each.dispatch_id for each in found]))
         bus = await self._count("look of the relay", outbox.bus(conn, self.bound.last_id))
         self.bound.note_look(bus)
@@ -93,11 +93,13 @@ class Turns:
         return await outbox.sequence(self.conn, RELAYED, self.bound.last_id)
 
     async def _settle(self, dispatch_ids: Sequence[UUID]) -> None:
-        attempts = await finalization.lock(self.conn, await finalization.attempts_of(self.conn, dispatch_ids))
+        attempts = await finalization.lock_attempts(
+            self.conn, await finalization.list_open_attempts(self.conn, dispatch_ids)
+        )
         decisions = [finalization.decide(attempt, Outcome.COMPLETED) for attempt in attempts]
-        await finalization.write(self.conn, decisions)
-        await outbox.insert(self.conn, events_of(decisions, datetime.now(UTC)))
-        await finalization.close(self.conn, dispatch_ids, is_lost=False)
+        await finalization.write_decisions(self.conn, decisions)
+        await outbox.insert(self.conn, build_job_events(decisions, datetime.now(UTC)))
+        await finalization.close_dispatches(self.conn, dispatch_ids, is_lost=False)
 
     async def _count(self, name: str, call: Awaitable[AnswerT]) -> AnswerT:
         before = await growth._touched(self.conn)

@@ -5,8 +5,8 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.registry.fleet.presence import begin_outage, end_outages, note_losses
-from runlane.registry.jobs.finalization import Ending
+from runlane.registry.fleet.presence import begin_outage, end_outages, record_losses
+from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import Shape, dispatched_run
@@ -41,7 +41,7 @@ async def test_job_that_ends_its_worker_three_times_is_quarantined_and_its_sibli
     host = await enrol(pool, workspace_id)
     jobs = await world.take(host, first)
     killer = jobs[2].job_id
-    await world.settle([first], Ending.LOST)
+    await world.settle([first], BatchEnding.LOST)
     host = await world.reborn(host)
 
     crashes = 1
@@ -50,19 +50,19 @@ async def test_job_that_ends_its_worker_three_times_is_quarantined_and_its_sibli
         fatal = any(job.job_id == killer for members in held.values() for job in members)
         if fatal:  # the worker is gone, and with it all that it had
             crashes += 1
-            await world.settle(list(held), Ending.LOST)
+            await world.settle(list(held), BatchEnding.LOST)
             host = await world.reborn(host)
             continue
         for batch, members in held.items():
             await host.stage(await host.delivery(batch, [(job, DONE) for job in members]))
-        await world.settle(list(held), Ending.ENDED)
+        await world.settle(list(held), BatchEnding.ENDED)
 
     rows = await pool.fetch("SELECT id, status, reason, quarantined, failures, retryable FROM jobs")
     by_id = {row["id"]: tuple(row)[1:] for row in rows}
     assert by_id.pop(killer) == ("failed", "quarantined", True, 0, False)
     assert set(by_id.values()) == {("completed", None, False, 0, False)}
     assert crashes == 3
-    assert await pool.fetchval("SELECT message LIKE '3 lives of workers%' FROM job_error_logs")
+    assert await pool.fetchval("SELECT message LIKE '3 worker processes died%' FROM job_error_logs")
     assert await pool.fetchval("SELECT count(*) = 4 FROM outbox WHERE type = 'job.completed'")
 
 
@@ -74,7 +74,7 @@ async def test_job_lost_three_times_in_one_life_of_its_worker_is_not_quarantined
 
     for _ in range(4):
         await world.take(host, dispatch_id)
-        await world.settle([dispatch_id], Ending.LOST)
+        await world.settle([dispatch_id], BatchEnding.LOST)
         dispatch_id = (await world.next())[0].dispatch_id
 
     row = await pool.fetchrow("SELECT status, losses, quarantined FROM jobs")
@@ -88,7 +88,7 @@ async def test_job_lost_with_a_third_of_the_fleet_is_not_blamed(
     world, first = await begin(pool, workspace_id, settings, Shape())
     host, other, third = [await enrol(pool, workspace_id) for _ in range(3)]
     async with pool.acquire() as conn:
-        await note_losses(conn, [other.worker_id, third.worker_id])
+        await record_losses(conn, [other.worker_id, third.worker_id])
 
     await lose_three_times(world, host, first)
 
@@ -129,7 +129,7 @@ async def test_job_whose_attempts_keep_ending_without_its_fault_fails_as_infrast
     await pool.execute("UPDATE jobs SET free_attempts = 19")
 
     await world.take(host, dispatch_id)
-    await world.settle([dispatch_id], Ending.RELEASED)
+    await world.settle([dispatch_id], BatchEnding.RELEASED)
 
     row = await pool.fetchrow("SELECT status, reason, failures, retryable, quarantined FROM jobs")
     assert row is not None

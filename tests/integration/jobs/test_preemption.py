@@ -7,8 +7,8 @@ import pytest
 
 from lanes.tasks.backlogs import interrupt_all
 from runlane.bus.audit import AuditContext
-from runlane.registry.policies.blackout_windows import Once, Policy
-from runlane.registry.policies.blackouts import NewWindow, add_window, remove_window
+from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
+from runlane.registry.policies.blackouts import NewWindow, create_window, delete_window
 from tests.support.scanner.worker_harness import World
 from tests.support.waiting import until
 
@@ -26,16 +26,16 @@ async def test_job_that_a_window_gave_back_leaves_its_worker_and_runs_again_afte
         )  # the next attempt is short
         target = await full_deployment.pool.fetchval("SELECT target_id FROM jobs ORDER BY id LIMIT 1")
         now = datetime.now(UTC)
-        when = Once(now - timedelta(hours=1), now + timedelta(days=1))
+        when = OneOffPeriod(now - timedelta(hours=1), now + timedelta(days=1))
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            wanted = NewWindow(full_deployment.workspace_id, when, target, policy=Policy.CANCEL)
-            window = await add_window(conn, wanted, AuditContext(name="me"))
+            wanted = NewWindow(full_deployment.workspace_id, when, target, policy=BlackoutPolicy.CANCEL)
+            window = await create_window(conn, wanted, AuditContext(name="me"))
 
         given_back = await interrupt_all(full_deployment.pool)
         # the other one goes on in its attempt until somebody ends it; the first is held meanwhile
         held = await full_deployment.statuses(run_id)
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            await remove_window(conn, full_deployment.workspace_id, UUID(str(window["id"])), AuditContext())
+            await delete_window(conn, full_deployment.workspace_id, UUID(str(window["id"])), AuditContext())
         await until(lambda: full_deployment.has_status(run_id, "completed", 1))
         going_on = await full_deployment.statuses(run_id)
         attempts = await full_deployment.attempts(run_id)

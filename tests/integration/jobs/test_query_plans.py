@@ -52,7 +52,7 @@ async def many_finished(pool: Pool, workspace_id: UUID) -> UUID:
 async def test_taking_due_jobs_reads_only_those_that_can_be_dispatched(
     pool: Pool, many_finished: UUID
 ) -> None:
-    found = await plan(pool, dispatch._TAKE, many_finished, "a", True, [], [], 100)
+    found = await plan(pool, dispatch._SELECT_DUE, many_finished, "a", True, [], [], 100)
 
     assert "jobs_dispatchable" in found
     assert "Seq Scan" not in found
@@ -85,7 +85,7 @@ async def test_what_has_waited_longest_is_looked_up_however_many_jobs_wait_or_ha
 
 
 async def test_looking_for_live_jobs_does_not_read_finished_ones(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, dispatch._LIVE, many_finished, "a")
+    found = await plan(pool, dispatch._HAS_LIVE_JOBS, many_finished, "a")
 
     assert "Seq Scan on jobs" not in found
     assert re.search(r"jobs_(live|dispatchable)", found)
@@ -124,21 +124,21 @@ async def test_writes_by_id_go_by_the_primary_key_when_nothing_was_in_progress_a
 
 
 async def test_suspects_are_looked_for_in_an_index_of_their_own(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, dispatch._IS_SUSPECT_OUT, uuid4(), "probe")
+    found = await plan(pool, dispatch._IS_SUSPECT_DISPATCHED, uuid4(), "probe")
 
     assert "jobs_suspect" in found
 
 
 async def test_use_of_a_shared_queue_is_read_from_its_open_batches(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, fair_share._USE, "scan.shared.probe", uuid4(), "probe", [])
+    found = await plan(pool, fair_share._USAGE, "scan.shared.probe", uuid4(), "probe", [])
 
     assert "dispatches_queued" in found
     assert "Seq Scan on jobs" not in found
 
 
 async def test_claims_under_a_limit_look_jobs_up_by_id(pool: Pool, many_finished: UUID) -> None:
-    used = await plan(pool, concurrency._USED, [uuid4()])
-    asking = await plan(pool, concurrency._ASKING, [uuid4()])
+    used = await plan(pool, concurrency._USAGE, [uuid4()])
+    asking = await plan(pool, concurrency._UNCLAIMED, [uuid4()])
 
     assert "jobs_pkey" in used
     assert "Seq Scan on jobs" not in used + asking
@@ -174,9 +174,9 @@ async def test_blackout_windows_look_at_what_waits_in_a_step_and_at_what_is_in_f
     pool: Pool, many_finished: UUID
 ) -> None:
     about = (None, uuid4(), None, None)
-    held = await plan(pool, blackouts._HOLD_STEP, datetime.now(UTC), *about, many_finished, "a")
-    held += await plan(pool, blackouts._IS_HELD, datetime.now(UTC), *about, many_finished, "a")
-    batch = await plan(pool, blackouts._HOLD_DISPATCHED, datetime.now(UTC), *about, uuid4())
+    held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *about, many_finished, "a")
+    held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *about, many_finished, "a")
+    batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *about, uuid4())
     running = await plan(pool, preemption._RUNNING, uuid4(), *about, 1_000)
 
     assert "jobs_dispatched" in batch
@@ -208,8 +208,8 @@ async def test_relay_finds_gathered_targets_and_admit_unprepared_ones_without_re
     await pool.execute("VACUUM ANALYZE pending_triggers, workflow_definitions, run_targets, targets")
 
     called = await plan(pool, triggers._CREATE_COMMANDS)
-    unprepared = await plan(pool, f"SELECT {admission.is_unprepared('$1::uuid')}", many_finished)
-    taken = await plan(pool, admission._TAKE_SOME, many_finished, 1_000)
+    unprepared = await plan(pool, f"SELECT {admission.is_unprepared_sql('$1::uuid')}", many_finished)
+    taken = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000)
 
     assert "pending_triggers_by_definition" in called
     assert "Seq Scan on pending_triggers" not in called

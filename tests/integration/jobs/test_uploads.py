@@ -136,8 +136,8 @@ async def test_same_body_asked_for_again_has_the_same_place(deployment: World) -
 async def test_worker_that_uploads_and_never_stages_is_stopped(
     deployment: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staging, "MOST_OUTSTANDING", 3)
-    monkeypatch.setattr(staging, "MOST_OUTSTANDING_BYTES", 2500)
+    monkeypatch.setattr(staging, "MAX_UNSTAGED_UPLOADS", 3)
+    monkeypatch.setattr(staging, "MAX_UNSTAGED_BYTES", 2500)
     async with joined_host(deployment) as host, joined_host(deployment) as neighbour:
         dispatch_id = await dispatch(deployment, await deployment.start_run(1))
         answers = [await place(deployment, host, dispatch_id, b"%d" % n) for n in range(4)]
@@ -149,7 +149,7 @@ async def test_worker_that_uploads_and_never_stages_is_stopped(
 async def test_object_that_nothing_was_staged_from_counts_until_it_is(
     deployment: World, storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staging, "MOST_OUTSTANDING", 1)
+    monkeypatch.setattr(staging, "MAX_UNSTAGED_UPLOADS", 1)
     async with claimed_host(deployment) as (host, dispatch_id, claimed):
         given = await place(deployment, host, dispatch_id)
         assert await put(given["url"], BODY) == 200

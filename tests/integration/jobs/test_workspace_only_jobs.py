@@ -11,8 +11,8 @@ import pytest_asyncio
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.fleet.routing import routes_of
-from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
+from runlane.registry.fleet.routing import load_routes
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.explain import explain_job
 from runlane.registry.runs.plan import build_plan, draft_run
@@ -53,16 +53,16 @@ class Scene:
             await adopt_run(conn, started.run_id, OWNER)
         return started.run_id
 
-    async def next(self, run_id: UUID) -> Batches:
+    async def next(self, run_id: UUID) -> DispatchResult:
         """What the run's workflow is given, with room for ten batches."""
-        call = NextBatches(
+        call = DispatchRequest(
             run_id=run_id,
             workspace_id=self.workspace_id,
             workflow_id=names.run_workflow_id(run_id),
             workflow_run_id=OWNER.workflow_run_id,
             owner=OWNER.workflow_run_id,
             call_number=next(self.calls),
-            rooms={"ports": 10},
+            max_batches={"ports": 10},
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await next_batches(conn, call)
@@ -150,7 +150,7 @@ async def test_plan_sends_private_jobs_where_the_run_will(scene: Scene) -> None:
 
     async with scene.pool.acquire() as conn, conn.transaction():
         draft = await draft_run(conn, request)
-        routes = await routes_of(conn, scene.workspace_id, "probe", allow_shared=True)
+        routes = await load_routes(conn, scene.workspace_id, "probe", allow_shared=True)
     plan = build_plan(draft, [routes])
 
     (step,) = plan.steps

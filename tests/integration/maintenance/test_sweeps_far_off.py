@@ -8,8 +8,8 @@ import pytest
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.maintenance.model import Part, Report
-from runlane.registry.policies.blackout_windows import Once
-from runlane.registry.policies.blackouts import NewWindow, add_window, hold_dispatched
+from runlane.registry.policies.blackout_windows import OneOffPeriod
+from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.registry.sweep_harness import SweepWorld
 from tests.support.scanner.scan_host import enrol
@@ -51,10 +51,10 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
     backing_off = await waiting(pool, workspace_id)
     await pool.execute(PUT_OFF, timedelta(seconds=144))
     held = await dispatched_run(pool, workspace_id)
-    window = NewWindow(workspace_id, Once(now - timedelta(hours=1), now + timedelta(hours=9)))
+    window = NewWindow(workspace_id, OneOffPeriod(now - timedelta(hours=1), now + timedelta(hours=9)))
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, window, AuditContext())
-        await hold_dispatched(conn, workspace_id, held.dispatches[0])
+        await create_window(conn, window, AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, held.dispatches[0])
     await pool.execute("UPDATE job_histories SET nudged_at = NULL")
 
     report = await sweeps.sweep(Part.FAR_OFF)

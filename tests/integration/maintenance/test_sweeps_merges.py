@@ -5,11 +5,11 @@ from uuid import UUID
 
 import pytest
 
-from activities.results import EndedBatch, SettleInput
+from activities.results import EndedBatch, FinalizeInput
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.core.errors import Conflict
 from runlane.maintenance.model import Part, Report
-from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, Ending
+from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.rerun import remerge_job
@@ -34,7 +34,7 @@ async def merge_fails(sweeps: SweepWorld, idle_harness: RunWorld, hosts: int = 1
     await host.stage(await host.delivery(run.dispatches[0], said))
     await idle_harness.pool.execute("UPDATE job_attempts SET merge_failures = $1", MAX_MERGE_FAILURES - 1)
     async with idle_harness.broken_merge():
-        batch = SettleInput([EndedBatch(str(run.dispatches[0]), Ending.ENDED)])
+        batch = FinalizeInput([EndedBatch(str(run.dispatches[0]), BatchEnding.ENDED)])
         await sweeps.settle(batch)
     return run
 

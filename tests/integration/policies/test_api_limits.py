@@ -8,7 +8,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimRequest, claim
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
@@ -27,7 +27,9 @@ async def claimed(pool: Pool, workspace_id: UUID, shape: Shape) -> None:
     host = await enrol(pool, workspace_id)
     for dispatch_id in (await dispatched_run(pool, workspace_id, shape)).dispatches:
         async with pool.acquire() as conn, conn.transaction():
-            await claim(conn, ClaimRequest(dispatch_id, str(uuid4()), host.worker_id, host.incarnation, 10))
+            await claim_jobs(
+                conn, ClaimRequest(dispatch_id, str(uuid4()), host.worker_id, host.incarnation, 10)
+            )
 
 
 async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(

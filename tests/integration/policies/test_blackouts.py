@@ -11,9 +11,9 @@ from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs import preemption
-from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
-from runlane.registry.policies.blackout_windows import Once, Policy
-from runlane.registry.policies.blackouts import NewWindow, add_window, hold_dispatched, remove_window
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
+from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
 from runlane.registry.runs.explain import explain_job
 from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
 from tests.support.api_harness import ApiWorld, assert_problem
@@ -24,27 +24,29 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 NOW = datetime.now(UTC)
-OPEN = Once(NOW - timedelta(hours=1), NOW.replace(microsecond=0) + timedelta(days=2))
+OPEN = OneOffPeriod(NOW - timedelta(hours=1), NOW.replace(microsecond=0) + timedelta(days=2))
 
 
-async def add(pool: Pool, workspace_id: UUID, target_id: UUID | None = None, when: Once = OPEN) -> UUID:
+async def add(
+    pool: Pool, workspace_id: UUID, target_id: UUID | None = None, when: OneOffPeriod = OPEN
+) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_window(
+        row = await create_window(
             conn, NewWindow(workspace_id, when, target_id), AuditContext(name="me", reason="sale")
         )
     return UUID(str(row["id"]))
 
 
-async def look(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) -> Batches:
+async def look(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) -> DispatchResult:
     """The run's workflow asks for batches."""
-    call = NextBatches(
+    call = DispatchRequest(
         run_id=run.run_id,
         workspace_id=workspace_id,
         workflow_id=names.run_workflow_id(run.run_id),
         workflow_run_id=OWNER.workflow_run_id,
         owner=OWNER.workflow_run_id,
         call_number=number,
-        rooms={"only": 10},
+        max_batches={"only": 10},
     )
     async with pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
@@ -70,7 +72,7 @@ async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, 
     assert (reason, why.text) == (text, text)
 
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, window_id, AuditContext())
+        await delete_window(conn, workspace_id, window_id, AuditContext())
     again = await look(pool, workspace_id, run, 1_000_002)
 
     assert sum(batch.size for batch in again.dispatches) == 2
@@ -84,7 +86,7 @@ async def test_window_of_one_target_or_of_another_time_lets_others_go_on(
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
     host = await enrol(pool, workspace_id)
     await add(pool, workspace_id, await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'"))
-    await add(pool, workspace_id, when=Once(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
+    await add(pool, workspace_id, when=OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
 
     answer = await host.claim(run.dispatches[0], "key", 10)
 
@@ -111,12 +113,12 @@ async def test_window_of_a_group_or_tag_holds_what_is_in_it_and_frees_it(
             group=None if about == "tag" else "shops",
             tag="shop" if about == "tag" else None,
         )
-        row = await add_window(conn, wanted, AuditContext(name="me"))
+        row = await create_window(conn, wanted, AuditContext(name="me"))
 
     answer = await host.claim(run.dispatches[0], "key", 10)
     held = await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL")
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
+        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
     again = await look(pool, workspace_id, run, 1_000_001)
 
     assert [job.spec["host"] for job in answer.jobs] == ["b.test"]
@@ -135,11 +137,11 @@ async def test_window_of_an_internal_network_holds_what_is_in_it_and_frees_it(
         workspace_id,
     )
     async with pool.acquire() as conn, conn.transaction():
-        row = await add_window(conn, NewWindow(workspace_id, OPEN, network="site"), AuditContext())
-        await hold_dispatched(conn, workspace_id, run.dispatches[0])
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, network="site"), AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
     held = await pool.fetch("SELECT network_id IS NOT NULL FROM jobs WHERE due_at = $1", OPEN.ends_at)
     async with pool.acquire() as conn, conn.transaction():
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
+        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
 
     assert [tuple(each) for each in held] == [(True,)]
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE due_at > clock_timestamp()") == 0
@@ -154,10 +156,10 @@ async def test_job_that_is_put_off_while_its_window_is_removed_is_due_at_once(
 
     async def remove() -> None:
         async with pool.acquire() as conn, conn.transaction():
-            await remove_window(conn, workspace_id, window_id, AuditContext())
+            await delete_window(conn, workspace_id, window_id, AuditContext())
 
     async with pool.acquire() as conn, conn.transaction():
-        await hold_dispatched(conn, workspace_id, run.dispatches[0])
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
         removing = asyncio.create_task(remove())
         await until(lambda: removing.done() or is_waited_for(pool))
     await removing
@@ -185,12 +187,12 @@ async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed
     async with pool.acquire() as conn, conn.transaction():
         group_id = UUID(str((await create_group(conn, workspace_id, "shops", []))["id"]))
         await add_members(conn, workspace_id, group_id, members)
-        row = await add_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
-        await hold_dispatched(conn, workspace_id, run.dispatches[0])
+        row = await create_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
         await remove_members(conn, workspace_id, group_id, members)
-        await remove_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
+        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
     again = await look(pool, workspace_id, run, 1_000_001)
 
     assert sum(batch.size for batch in again.dispatches) == 2
@@ -207,8 +209,8 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
     await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], Done())]))
     await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
     async with pool.acquire() as conn, conn.transaction():
-        wanted = NewWindow(workspace_id, OPEN, tag="shop", policy=Policy.CANCEL)
-        await add_window(conn, wanted, AuditContext(name="me"))
+        wanted = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
+        await create_window(conn, wanted, AuditContext(name="me"))
 
     given_back = [await interrupt_all(pool), await interrupt_all(pool)]
     late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], Done())]))
@@ -238,16 +240,16 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
 async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_chunk(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(preemption, "CHUNK", 1)
+    monkeypatch.setattr(preemption, "CHUNK_SIZE", 1)
     await pool.execute("UPDATE tools SET shape = 'many' WHERE id = 'noop'")
     run = await dispatched_run(pool, workspace_id, Shape(batches=2, jobs_each=2))
     host = await enrol(pool, workspace_id)
     for dispatch in run.dispatches:
         await host.claim(dispatch, f"key-{dispatch}", 10)
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, NewWindow(workspace_id, OPEN, policy=Policy.CANCEL), AuditContext())
-        await add_window(
-            conn, NewWindow(workspace_id, OPEN, tag="shop", policy=Policy.CANCEL), AuditContext()
+        await create_window(conn, NewWindow(workspace_id, OPEN, policy=BlackoutPolicy.CANCEL), AuditContext())
+        await create_window(
+            conn, NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL), AuditContext()
         )
 
     # a batch that one program does is given back as a whole, so that a chunk may be larger than was asked for
@@ -255,17 +257,17 @@ async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 4
 
 
-@pytest.mark.parametrize("policy", [Policy.FINISH, Policy.CANCEL])
+@pytest.mark.parametrize("policy", [BlackoutPolicy.FINISH, BlackoutPolicy.CANCEL])
 async def test_only_an_open_window_that_cancels_interrupts(
-    pool: Pool, workspace_id: UUID, policy: Policy
+    pool: Pool, workspace_id: UUID, policy: BlackoutPolicy
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
     host = await enrol(pool, workspace_id)
     await host.claim(run.dispatches[0], "key", 10)
-    later = Once(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
-    when = OPEN if policy is Policy.FINISH else later
+    later = OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
+    when = OPEN if policy is BlackoutPolicy.FINISH else later
     async with pool.acquire() as conn, conn.transaction():
-        await add_window(conn, NewWindow(workspace_id, when, policy=policy), AuditContext())
+        await create_window(conn, NewWindow(workspace_id, when, policy=policy), AuditContext())
 
     assert await interrupt_all(pool) == 0
     assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
@@ -289,7 +291,7 @@ async def test_windows_over_http(api: ApiWorld, pool: Pool) -> None:
         unknown = await ours.http.post("/v1/blackouts", json=once | {"group": "nobody"})
         tag = (await ours.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
 
-    assert_problem(two, 422, "blackout.about")
+    assert_problem(two, 422, "blackout.scope")
     assert_problem(unknown, 404, "group.not_found")
     assert (tag["tag"], tag["policy"], made.json()["policy"]) == ("x", "cancel", "finish")
     assert made.status_code == 201
@@ -300,7 +302,7 @@ async def test_windows_over_http(api: ApiWorld, pool: Pool) -> None:
     )
     assert [row["id"] for row in listed] == [made.json()["id"]]
     assert others == []
-    assert_problem(refused, 422, "blackout.when")
+    assert_problem(refused, 422, "blackout.period")
     assert_problem(foreign, 404, "blackout.not_found")
     assert removed.status_code == 200
     acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")

@@ -158,7 +158,7 @@ async def test_database_and_tools_judge_alike(pool: Pool, workspace_id: UUID) ->
         )
     ]
     sql = f"""
-SELECT {policy_exclusions.covers("j")}
+SELECT {policy_exclusions.covers_sql("j")}
 FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id,
              jsonb_build_object('host', $2::text) AS spec) j,
      (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id,

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.finalization import Ending
+from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
@@ -69,7 +69,7 @@ async def test_workspace_below_its_share_is_given_slots_while_others_wait(
 
     both = [await first.claim(host, 0), await second.claim(host, 0), await first.claim(host, 1)]
     above = await first.claim(host, 2)
-    await first.world.settle(first.run.dispatches[:1], Ending.RELEASED)
+    await first.world.settle(first.run.dispatches[:1], BatchEnding.RELEASED)
     below = await first.claim(host, 3)
 
     assert (both, above, below) == ([1, 1, 1], 0, 1)

@@ -8,8 +8,8 @@ import pytest
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
-from runlane.registry.jobs.finalization import Ending
-from runlane.registry.policies.concurrency import uses_of
+from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.policies.concurrency import get_limit_usage
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
@@ -72,7 +72,7 @@ async def test_no_more_jobs_are_dispatched_than_a_cap_has_room_for_and_the_next_
     taken = [job for dispatch_id in first for job in await world.take(host, dispatch_id)]
     more = await world.ask()
     await host.stage(await host.delivery(first[0], []))
-    await world.settle(first[:1], Ending.RELEASED)
+    await world.settle(first[:1], BatchEnding.RELEASED)
     after = await world.next()
 
     assert len(first) == len(taken) == 3
@@ -184,7 +184,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_the_one_that_held_the
 
     async with pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
-    await greedy.settle([held], Ending.CANCELLED)
+    await greedy.settle([held], BatchEnding.CANCELLED)
 
     called = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
     assert await pool.fetchval(called, waiting.run_id)
@@ -207,7 +207,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_a_cancel_has_yet_to_r
 
     async with pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
-    await greedy.settle(held, Ending.CANCELLED)
+    await greedy.settle(held, BatchEnding.CANCELLED)
 
     assert await pool.fetchval(
         "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1", waiting.run_id
@@ -226,7 +226,7 @@ async def test_use_of_limits_is_told_in_the_words_of_why(
         await world.take(host, dispatch_id)
 
     async with pool.acquire() as conn:
-        uses = await uses_of(conn, workspace_id, "probe")
+        uses = await get_limit_usage(conn, workspace_id, "probe")
 
     assert [(use.scope, use.used, use.maximum) for use in uses.in_progress] == [
         ("the workspace", 2, 3),

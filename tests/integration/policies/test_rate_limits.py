@@ -132,7 +132,7 @@ async def test_share_is_free_when_its_attempt_has_ended_and_a_lost_hosts_a_momen
 
     async def left() -> int:
         async with pool.acquire() as conn:
-            room = await rate_limits.room_of(conn, workspace_id, "portprobe", asking=False)
+            room = await rate_limits.get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
             return room.rates[workspace_id].remaining
 
     held = await take(host, second)
@@ -207,7 +207,7 @@ async def test_tool_that_cannot_keep_to_a_rate_is_skipped_for_what_has_one_only(
 
     assert (refused, taken) == ([], [None])
     jobs = await pool.fetch("SELECT status, reason FROM jobs ORDER BY created_at, id")
-    assert [tuple(row) for row in jobs] == [("skipped", rate_limits.UNPACED), ("in_progress", None)]
+    assert [tuple(row) for row in jobs] == [("skipped", rate_limits.RATE_UNSUPPORTED), ("in_progress", None)]
 
 
 async def test_tools_that_send_nothing_and_workspaces_without_rates_pay_nothing(
@@ -303,7 +303,9 @@ async def test_no_more_is_dispatched_than_there_are_shares_and_the_next_follow(
 
     assert sum(dispatch.size for dispatch in first.dispatches) == 3  # 50, 50 and 10 a second
     assert asked.dispatches == claimed.dispatches == blocked[0].dispatches == []
-    assert [step.next_due_s for each in (asked, claimed) for step in each.steps] == [rate_limits.LOOK_S] * 2
+    assert [step.next_due_s for each in (asked, claimed) for step in each.steps] == [
+        rate_limits.RECHECK_S
+    ] * 2
     assert "110 of 110 a second given out for the workspace" in blocked[1]
     assert sum(dispatch.size for dispatch in after.dispatches) == 3
 

@@ -75,7 +75,7 @@ async def scene(pool: Pool, workspace_id: UUID) -> Scene:
     large = await pool.fetchval("UPDATE job_histories SET status = 'running', owner = 'w' RETURNING id")
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     await pool.execute("UPDATE dispatches SET closed_at = clock_timestamp()")
-    small = await dispatched(pool, workspace_id, jobs=3 * rate_limits.PASSES)
+    small = await dispatched(pool, workspace_id, jobs=3 * rate_limits.MAX_BYPASSES)
     made = Scene(pool, await enrol(pool, workspace_id), large, deque(small))
     await made.next_small()
     await made.next_small()
@@ -86,7 +86,7 @@ async def test_job_that_needs_much_of_a_rate_gets_its_turn_though_small_ones_nev
     scene: Scene,
 ) -> None:
     """Whatever became free went to a small one at once: it was never enough for the large one."""
-    passed = await scene.pass_by(3 * rate_limits.PASSES - 2)
+    passed = await scene.pass_by(3 * rate_limits.MAX_BYPASSES - 2)
     others = await scene.pool.fetchval("SELECT count(*) FROM jobs WHERE attempt = 0 AND dispatch_id IS NULL")
     while scene.out:
         await scene.end_small()
@@ -94,14 +94,14 @@ async def test_job_that_needs_much_of_a_rate_gets_its_turn_though_small_ones_nev
     shares = await take(scene.host, dispatch_id)
     await scene.pool.execute(END)
 
-    assert passed == rate_limits.PASSES
+    assert passed == rate_limits.MAX_BYPASSES
     assert others == 3  # the other large ones and the small one that was kept from it, uncharged
     assert shares == [274]
     assert await scene.next_small()  # it had its turn, and waits anew
 
 
 async def test_turn_of_what_does_not_look_any_more_lapses(scene: Scene) -> None:
-    await scene.pass_by(3 * rate_limits.PASSES - 2)
+    await scene.pass_by(3 * rate_limits.MAX_BYPASSES - 2)
     kept = await scene.next_small()
     await scene.pool.execute("UPDATE rate_waiters SET checked_at = checked_at - interval '151 s'")
 
@@ -112,7 +112,7 @@ async def test_turn_of_what_does_not_look_any_more_lapses(scene: Scene) -> None:
 async def test_no_turn_is_kept_for_a_step_that_is_closed_or_from_one_of_higher_priority(
     scene: Scene, ends: str
 ) -> None:
-    await scene.pass_by(3 * rate_limits.PASSES - 2)
+    await scene.pass_by(3 * rate_limits.MAX_BYPASSES - 2)
     kept = await scene.next_small()
     if ends == "closed":
         await scene.pool.execute(
@@ -136,14 +136,17 @@ async def test_one_step_of_a_workspace_has_its_turn_at_a_time(scene: Scene, work
         workspace_id,
         other,
         scene.large,
-        rate_limits.PASSES,
+        rate_limits.MAX_BYPASSES,
         target_id,
     )
 
     async with scene.pool.acquire() as conn:
-        turns = [await rate_limits.turn_of(conn, workspace_id, (run, "only")) for run in (other, scene.large)]
+        turns = [
+            await rate_limits.find_reservation(conn, workspace_id, (run, "only"))
+            for run in (other, scene.large)
+        ]
 
-    assert [turn and (turn.step[0], list(turn.keys), turn.is_first) for turn in turns] == [
+    assert [turn and (turn.step[0], list(turn.keys), turn.has_precedence) for turn in turns] == [
         (other, [workspace_id], False),
         (other, [workspace_id], True),
     ]

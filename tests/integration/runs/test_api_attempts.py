@@ -6,7 +6,7 @@ import orjson
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.registry.jobs.staging import Delivery, StagedMember
+from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
@@ -67,7 +67,7 @@ async def test_attempt_says_who_ran_what_without_credentials(
     run = await dispatched_run(pool, caller.workspace_id)
     answer = await host.claim(run.dispatches[0], "key", 10)
     job = answer.jobs[0]
-    member = StagedMember(
+    member = JobOutcome(
         job.job_id,
         job.attempt,
         Outcome.TOOL_FAILED,
@@ -78,7 +78,7 @@ async def test_attempt_says_who_ran_what_without_credentials(
         argv=["nuclei", "-H", "Authorization: Bearer x", "-u", "https://a.test"],
         tool_version="3.4.1",
     )
-    await host.stage(Delivery(host.worker_id, host.incarnation, run.dispatches[0], [member]))
+    await host.stage(ResultSubmission(host.worker_id, host.incarnation, run.dispatches[0], [member]))
 
     (attempt,) = (await caller.http.get(f"/v1/jobs/{job.job_id}/attempts")).json()["items"]
 
@@ -99,13 +99,11 @@ async def test_argument_lists_of_several_members_do_not_fall_into_one_another(
     answer = await host.claim(run.dispatches[0], "key", 10)
     lists = (["a", "b"], ["c", "d"], None)
     members = [
-        StagedMember(
-            job.job_id, 1, Outcome.FATAL, "x", complete=False, reachable=False, coverage={}, argv=argv
-        )
+        JobOutcome(job.job_id, 1, Outcome.FATAL, "x", complete=False, reachable=False, coverage={}, argv=argv)
         for job, argv in zip(answer.jobs, lists, strict=True)
     ]
 
-    await host.stage(Delivery(host.worker_id, host.incarnation, run.dispatches[0], members))
+    await host.stage(ResultSubmission(host.worker_id, host.incarnation, run.dispatches[0], members))
 
     rows = await pool.fetch("SELECT job_id, argv FROM job_attempts")
     assert {row["job_id"]: row["argv"] for row in rows} == {

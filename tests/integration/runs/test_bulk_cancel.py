@@ -8,7 +8,7 @@ from uuid import UUID
 import asyncpg
 import pytest
 
-from activities.job_events import events_of
+from activities.job_events import build_job_events
 from lanes.tasks.backlogs import carry_on, run_operations
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
@@ -52,10 +52,10 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 """
 
 
-async def attempts_read(pool: Pool, dispatch_ids: list[UUID]) -> list[finalization.Attempt]:
+async def attempts_read(pool: Pool, dispatch_ids: list[UUID]) -> list[finalization.OpenAttempt]:
     """Attempts as a settle reads them."""
     async with pool.acquire() as conn:
-        return await finalization.attempts_of(conn, dispatch_ids)
+        return await finalization.list_open_attempts(conn, dispatch_ids)
 
 
 async def as_owner(database: Database, sql: str) -> None:
@@ -136,12 +136,12 @@ async def test_cancel_that_meets_a_verdict_waits_for_it_and_is_refused(
             return await cancel_job(conn, workspace_id, job.job_id)
 
     async with pool.acquire() as conn, conn.transaction():
-        await finalization.lock(conn, [attempt])
+        await finalization.lock_attempts(conn, [attempt])
         cancelling = asyncio.create_task(cancel_it())
         await until(lambda: pool.fetchval(_WAITS))
         decision = finalization.decide(attempt, Outcome.FATAL, "no")
-        await finalization.write(conn, [decision])
-        await outbox.insert(conn, events_of([decision], datetime.now(UTC)))
+        await finalization.write_decisions(conn, [decision])
+        await outbox.insert(conn, build_job_events([decision], datetime.now(UTC)))
 
     with pytest.raises(Conflict) as late:
         await cancelling

@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from activities.job_events import events_of
+from activities.job_events import build_job_events
 from lanes.tasks.backlogs import carry_on
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext, StepRef
@@ -16,8 +16,8 @@ from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.events import Actor
 from runlane.registry.jobs import finalization
-from runlane.registry.jobs.claims import ClaimRequest, claim
-from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
+from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs import cancel as run_cancel
@@ -63,11 +63,11 @@ async def carry_on_to_the_end(pool: Pool) -> int:
     return await carry_on(pool, asyncio.Event())
 
 
-async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> Batches:
+async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> DispatchResult:
     """Asks for batches, as a workflow does that has not heard of the cancel."""
     workflow_id = names.run_workflow_id(run_id)
     owner = OWNER.workflow_run_id
-    call = NextBatches(run_id, workspace_id, workflow_id, owner, owner, 1_000_000, {"only": 4})
+    call = DispatchRequest(run_id, workspace_id, workflow_id, owner, owner, 1_000_000, {"only": 4})
     async with pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
 
@@ -167,7 +167,7 @@ async def test_job_that_was_claimed_between_two_portions_is_cancelled_by_a_later
         await cancel(pool, workspace_id, run.run_id)
         dispatch_id = await pool.fetchval(PENDING_IN)
         request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 1)
-        (job,) = (await claim(conn, request)).jobs
+        (job,) = (await claim_jobs(conn, request)).jobs
     assert await states(pool) == {"cancelled": CHUNK, "in_progress": 1, "pending": 1}
 
     await carry_on_to_the_end(pool)
@@ -186,13 +186,13 @@ async def test_cancel_of_many_waits_for_no_merge_and_the_outcome_that_it_brings_
     await host.claim(run.dispatches[0], "key", 4)
 
     async with pool.acquire() as conn, conn.transaction():
-        attempts = await finalization.lock(
-            conn, (await finalization.attempts_of(conn, run.dispatches))[:CHUNK]
+        attempts = await finalization.lock_attempts(
+            conn, (await finalization.list_open_attempts(conn, run.dispatches))[:CHUNK]
         )
         await cancel(pool, workspace_id, run.run_id)
         decisions = [finalization.decide(attempt, Outcome.FATAL, "no") for attempt in attempts]
-        await finalization.write(conn, decisions)
-        await outbox.insert(conn, events_of(decisions, datetime.now(UTC)))
+        await finalization.write_decisions(conn, decisions)
+        await outbox.insert(conn, build_job_events(decisions, datetime.now(UTC)))
     await carry_on_to_the_end(pool)
 
     assert await states(pool) == {"cancelled": 4 - CHUNK, "failed": CHUNK}

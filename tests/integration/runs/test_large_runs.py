@@ -17,7 +17,7 @@ from benchmarks.large_report import MOST_EVENTS, MOST_PARENT_EVENTS
 from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.dispatch import NextBatches, next_batches
+from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
@@ -99,7 +99,7 @@ async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run
 async def test_batches_are_full_while_more_jobs_are_due_than_are_counted(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "COUNTED", 20)
+    monkeypatch.setattr(dispatch, "MAX_DUE_COUNT", 20)
     await enrol(pool, workspace_id, slots=1_000)
     async with pool.acquire() as conn, conn.transaction():
         rows = await conn.fetch(TARGETS, workspace_id, 60)
@@ -108,7 +108,7 @@ async def test_batches_are_full_while_more_jobs_are_due_than_are_counted(
         )
         await adopt_run(conn, started.run_id, OWNER)
         calls = [
-            NextBatches(started.run_id, workspace_id, "workflow", OWNER.workflow_run_id, *rest)
+            DispatchRequest(started.run_id, workspace_id, "workflow", OWNER.workflow_run_id, *rest)
             for rest in ((OWNER.workflow_run_id, number, {"a": 1}) for number in range(1, 4))
         ]
         batches = [(await next_batches(conn, call)).dispatches for call in calls]

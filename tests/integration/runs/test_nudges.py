@@ -13,7 +13,7 @@ from runlane.core import names
 from runlane.db.commands import nudge, nudge_unheld
 from runlane.db.connection import Connection, Pool
 from runlane.registry.fleet.presence import disconnect_if_gone
-from runlane.registry.fleet.routing import look_after
+from runlane.registry.fleet.routing import recover_jobs
 from runlane.registry.fleet.service import revoke_worker
 from runlane.registry.runs.service import RunState, resync_run
 from tests.support.registry.dispatched_run import dispatched_run
@@ -53,7 +53,7 @@ class Scene:
     async def lose_host(self, conn: Connection) -> int:
         """Takes the host off line and says so."""
         await conn.execute(GONE, self.host.worker_id)
-        return await look_after(conn, [self.host.worker_id])
+        return await recover_jobs(conn, [self.host.worker_id])
 
     async def begin(self, work: Coroutine[object, object, RunState | int]) -> "asyncio.Task[RunState | int]":
         """Begins work that ends at once, or waits for a lock."""

@@ -9,7 +9,7 @@ from temporalio.api.enums.v1 import EventType
 
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.dispatch import PAUSED, PAUSED_LOOK_S
+from runlane.registry.jobs.dispatch import PAUSED, PAUSED_RECHECK_S
 from runlane.registry.lifecycle.states import Outcome, Priority
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
@@ -142,7 +142,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
     run_id = await run_harness.start(graph(a=[]), count=2)
     await run_harness.until(DISPATCHED, run_id, 2)
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        paused = await pauses.pause(conn, NewPause(run_harness.workspace_id, run_id), ACT)
+        paused = await pauses.create_pause(conn, NewPause(run_harness.workspace_id, run_id), ACT)
     await run_harness.relay()
 
     async with run_harness.host(completed):
@@ -150,7 +150,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
         await run_harness.until("SELECT bool_and(closed_at IS NOT NULL) FROM dispatches")
         await run_harness.until_timer(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            await pauses.lift(conn, run_harness.workspace_id, UUID(str(paused.row["id"])), ACT)
+            await pauses.end_pause(conn, run_harness.workspace_id, paused.row.id, ACT)
         await run_harness.relay()
         status = await run_harness.end_of(run_id)
 
@@ -162,8 +162,8 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
         for event in history.events
         if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED
     ]
-    assert PAUSED_LOOK_S in timers
-    assert PAUSED_LOOK_S >= 3600
+    assert PAUSED_RECHECK_S in timers
+    assert PAUSED_RECHECK_S >= 3600
 
 
 @pytest.mark.parametrize("what", ["toolset", "workspace", "platform"])
@@ -175,14 +175,14 @@ async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunWorld, 
     wanted = NewPause(workspace_id, toolset="probe" if what == "toolset" else None)
     dispatch_id = UUID(str(await run_harness.value("SELECT dispatch_id FROM jobs")))
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        paused = await pauses.pause(conn, wanted, ACT)
+        paused = await pauses.create_pause(conn, wanted, ACT)
 
     answer = await host.claim(dispatch_id, "key", 1)
 
     assert answer.jobs == ()
     assert await run_harness.value("SELECT dispatch_id IS NULL AND attempt = 0 FROM jobs")
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        await pauses.lift(conn, workspace_id, UUID(str(paused.row["id"])), ACT)
+        await pauses.end_pause(conn, workspace_id, paused.row.id, ACT)
     concerned = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = 'run/' || $1::uuid"
     assert await run_harness.value(concerned, run_id) == 1
     await run_harness.cancel(run_id)

@@ -8,14 +8,14 @@ from uuid import UUID, uuid4
 import pytest
 from temporalio.client import WorkflowFailureError
 
-from activities.results import EndedBatch, ResultActivities, SettleInput
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.jobs.admission import admit_chunk
-from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
-from runlane.registry.jobs.finalization import Ending
-from runlane.registry.jobs.staging import Staged, stage
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
+from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.jobs.staging import StagingResult, stage_results
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.priority import set_step_priority
@@ -39,21 +39,21 @@ async def adopt(idle_harness: RunWorld, run_id: UUID, owner: RunOwner) -> list[U
 
 def call_of(
     idle_harness: RunWorld, run_id: UUID, owner: RunOwner, number: int = 1, *, room: int = 10, least: int = 1
-) -> NextBatches:
+) -> DispatchRequest:
     """A call for batches of the step `a`."""
-    return NextBatches(
+    return DispatchRequest(
         run_id=run_id,
         workspace_id=idle_harness.workspace_id,
         workflow_id=names.run_workflow_id(run_id),
         workflow_run_id=owner.workflow_run_id,
         owner=owner.workflow_run_id,
         call_number=number,
-        rooms={"a": room},
-        least_batch=least,
+        max_batches={"a": room},
+        min_batch_size=least,
     )
 
 
-async def ask(idle_harness: RunWorld, call: NextBatches) -> Batches:
+async def ask(idle_harness: RunWorld, call: DispatchRequest) -> DispatchResult:
     """Makes one call in a transaction of its own."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
@@ -86,7 +86,7 @@ async def test_late_call_of_a_superseded_workflow_takes_no_rows(idle_harness: Ru
 
     late = await ask(idle_harness, call_of(idle_harness, run_id, FIRST))
 
-    assert late == Batches(is_closed=False, is_superseded=True)
+    assert late == DispatchResult(is_closed=False, is_superseded=True)
     assert await idle_harness.value("SELECT count(*) FROM dispatches") == 0
     assert await idle_harness.value("SELECT bool_and(dispatch_id IS NULL) FROM jobs")
     assert len((await ask(idle_harness, call_of(idle_harness, run_id, SECOND))).dispatches) == 2
@@ -210,7 +210,7 @@ async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: Run
 
     staged = await reborn.stage(await reborn.delivery(dispatch_id, said))
 
-    assert staged == Staged([], [job.job_id for job in host.jobs])
+    assert staged == StagingResult([], [job.job_id for job in host.jobs])
     assert await idle_harness.value("SELECT count(*) FROM job_results") == 0
 
 
@@ -221,7 +221,7 @@ async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness
     first = await host.stage(delivery)
     again = await host.stage(delivery)
 
-    assert first == again == Staged([job.job_id for job in host.jobs], [])
+    assert first == again == StagingResult([job.job_id for job in host.jobs], [])
     assert await idle_harness.value("SELECT count(*) FROM job_results") == 1
 
 
@@ -234,16 +234,16 @@ async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again
         dispatch_id, [(staged, Done(records=[{"name": f"app.{staged.spec['host']}"}]))]
     )
     results = ResultActivities(idle_harness.pool, idle_harness.storage)
-    batch = EndedBatch(str(dispatch_id), Ending.LOST)
+    batch = EndedBatch(str(dispatch_id), BatchEnding.LOST)
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
-        await stage(conn, delivery)
-        settling = asyncio.create_task(results.settle_batches(SettleInput([batch])))
+        await stage_results(conn, delivery)
+        settling = asyncio.create_task(results.finalize_batches(FinalizeInput([batch])))
         await until(lambda: is_waiting_for_a_lock(idle_harness))
     first = await settling
-    second = await results.settle_batches(SettleInput(first.again))
+    second = await results.finalize_batches(FinalizeInput(first.retry))
 
-    assert (first.again, second.again) == ([batch], [])
+    assert (first.retry, second.retry) == ([batch], [])
     rows = await idle_harness.pool.fetch("SELECT job_id, outcome FROM job_attempts")
     assert {row["job_id"]: row["outcome"] for row in rows} == {
         staged.job_id: "completed",

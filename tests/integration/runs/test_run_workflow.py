@@ -8,7 +8,7 @@ from temporalio.client import WorkflowExecutionStatus
 
 from runlane.core import names
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.staging import Staged
+from runlane.registry.jobs.staging import StagingResult
 from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
 from tests.support.registry.run_harness import BEGUN_ANEW, DISCONNECTED, Gate, RunWorld, graph
 from tests.support.scanner.scan_host import Done
@@ -208,7 +208,7 @@ async def test_late_result_after_cancel_is_discarded(deployed_harness: RunWorld,
         status = await deployed_harness.end_of(run_id)
 
     assert status == "cancelled"
-    assert staged == Staged([], [host.jobs[0].job_id])
+    assert staged == StagingResult([], [host.jobs[0].job_id])
     assert await deployed_harness.count_jobs(run_id) == {"cancelled": 1}
     assert await deployed_harness.assets() == ["h1.lab.test"]
     assert await deployed_harness.value("SELECT count(*) FROM job_results") == 0
@@ -293,6 +293,6 @@ async def test_result_of_a_lost_worker_is_refused_after_the_release(deployed_har
         async with deployed_harness.host(app_found):
             status = await deployed_harness.end_of(run_id)
 
-    assert staged == Staged([], [lost.jobs[0].job_id])
+    assert staged == StagingResult([], [lost.jobs[0].job_id])
     assert status == "completed"
     assert await deployed_harness.assets() == ["app.h1.lab.test", "h1.lab.test"]

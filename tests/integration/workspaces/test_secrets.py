@@ -15,7 +15,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Unavailable
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimRequest, claim, with_secrets
+from runlane.registry.jobs.claims import ClaimRequest, attach_secrets, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.settings import Settings
 from runlane.workspaces import secrets
@@ -167,7 +167,7 @@ async def test_claim_gives_the_value_to_a_worker_of_the_workspace_and_rows_keep_
     for host in (shared, own, own):  # the same task asks twice
         request = ClaimRequest(dispatch_id, str(host.worker_id), host.worker_id, host.incarnation, 5)
         async with pool.acquire() as conn, conn.transaction():
-            answers.append(await with_secrets(conn, keyring, request, await claim(conn, request)))
+            answers.append(await attach_secrets(conn, keyring, request, await claim_jobs(conn, request)))
         await pool.execute(
             "UPDATE jobs SET dispatch_id = $1, due_at = clock_timestamp() WHERE status = 'pending'",
             dispatch_id,
@@ -191,7 +191,7 @@ async def test_job_whose_secret_was_removed_fails_at_its_claim_and_nothing_runs(
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
     async with pool.acquire() as conn, conn.transaction():
-        answer = await with_secrets(conn, Keyring(), request, await claim(conn, request))
+        answer = await attach_secrets(conn, Keyring(), request, await claim_jobs(conn, request))
 
     assert answer.jobs == ()
     row = await pool.fetchrow("SELECT staged_outcome, staged_error FROM job_attempts")
@@ -210,8 +210,8 @@ async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
     async with pool.acquire() as conn:
         with pytest.raises(Unavailable, match="RUNLANE_SECRET_KEYS"):
             async with conn.transaction():
-                await with_secrets(
-                    conn, Keyring.from_passphrases(["other " * 8]), request, await claim(conn, request)
+                await attach_secrets(
+                    conn, Keyring.from_passphrases(["other " * 8]), request, await claim_jobs(conn, request)
                 )
 
     assert await pool.fetchval("SELECT status || '/' || attempt FROM jobs") == "pending/0"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimAnswer, ClaimRequest, claim
+from runlane.registry.jobs.claims import ClaimRequest, ClaimResult, claim_jobs
 from tests.support.factories import insert_network
 
 PRIORITIES = st.integers(0, 4)
@@ -252,11 +252,11 @@ class Scene:
                 made.append(dispatch_id)
         return made
 
-    async def claim(self, worker: int, dispatch_id: UUID, slots: int, key: str) -> ClaimAnswer:
+    async def claim(self, worker: int, dispatch_id: UUID, slots: int, key: str) -> ClaimResult:
         """Claims as a worker."""
         worker_id, incarnation = self.workers[worker]
         async with self.pool.acquire() as conn, conn.transaction():
-            return await claim(conn, ClaimRequest(dispatch_id, key, worker_id, incarnation, slots))
+            return await claim_jobs(conn, ClaimRequest(dispatch_id, key, worker_id, incarnation, slots))
 
     async def expected(self, worker: int, dispatch_id: UUID, slots: int) -> list[UUID]:
         """What the model says that a claim is answered now."""
@@ -346,7 +346,7 @@ class Scene:
                 rooms.append(limit.rate - sum(self.claims[each] for each in homes))
         return min(rooms)
 
-    def count(self, home: int, answers: Sequence[ClaimAnswer]) -> None:
+    def count(self, home: int, answers: Sequence[ClaimResult]) -> None:
         """Notes what was given."""
         self.claims[home] += sum(len(answer.jobs) for answer in answers)
 

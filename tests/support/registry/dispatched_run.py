@@ -10,7 +10,7 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.jobs.dispatch import NextBatches, next_batches
+from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 
@@ -54,15 +54,15 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: Shape | None = N
         definition = await read_definition(conn, workspace_id, {"name": "test", "jobs": {"only": step}})
         started = await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
         await adopt_run(conn, started.run_id, OWNER)
-        call = NextBatches(
+        call = DispatchRequest(
             run_id=started.run_id,
             workspace_id=workspace_id,
             workflow_id=names.run_workflow_id(started.run_id),
             workflow_run_id=OWNER.workflow_run_id,
             owner=OWNER.workflow_run_id,
             call_number=next(_CALLS),
-            rooms={"only": shape.batches},
-            least_batch=shape.jobs_each,
+            max_batches={"only": shape.batches},
+            min_batch_size=shape.jobs_each,
         )
         found = await next_batches(conn, call)
     return DispatchedRun(started.run_id, [each.dispatch_id for each in found.dispatches])

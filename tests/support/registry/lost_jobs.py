@@ -7,12 +7,12 @@ from uuid import UUID, uuid4
 
 from temporalio.testing import ActivityEnvironment
 
-from activities.results import EndedBatch, ResultActivities, SettleInput
+from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.dispatch import Batches, Dispatch, NextBatches, next_batches
-from runlane.registry.jobs.finalization import Ending
+from runlane.registry.jobs.dispatch import Dispatch, DispatchRequest, DispatchResult, next_batches
+from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.scanner.scan_host import Done, ScanHost
@@ -30,17 +30,17 @@ class LostJobs:
     workspace_id: UUID
     run_id: UUID
 
-    async def ask(self, room: int = 10, least: int = 1) -> Batches:
+    async def ask(self, room: int = 10, least: int = 1) -> DispatchResult:
         """The answer to one more call for batches."""
-        call = NextBatches(
+        call = DispatchRequest(
             run_id=self.run_id,
             workspace_id=self.workspace_id,
             workflow_id=names.run_workflow_id(self.run_id),
             workflow_run_id=OWNER.workflow_run_id,
             owner=OWNER.workflow_run_id,
             call_number=next(_CALLS),
-            rooms={"only": room},
-            least_batch=least,
+            max_batches={"only": room},
+            min_batch_size=least,
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await next_batches(conn, call)
@@ -58,12 +58,12 @@ class LostJobs:
         """Claims a batch, and completes all of it."""
         said = [(job, Done()) for job in await self.take(host, dispatch_id)]
         await host.stage(await host.delivery(dispatch_id, said))
-        await self.settle([dispatch_id], Ending.ENDED)
+        await self.settle([dispatch_id], BatchEnding.ENDED)
 
     async def lose(self, host: ScanHost, dispatch_id: UUID) -> ScanHost:
         """Claims a batch and loses it with the worker, which then begins a new life."""
         await self.take(host, dispatch_id)
-        await self.settle([dispatch_id], Ending.LOST)
+        await self.settle([dispatch_id], BatchEnding.LOST)
         return await self.reborn(host)
 
     async def reborn(self, host: ScanHost) -> ScanHost:
@@ -76,8 +76,8 @@ class LostJobs:
         )
         return replace(host, incarnation=incarnation)
 
-    async def settle(self, dispatches: Sequence[UUID], ending: Ending) -> None:
+    async def settle(self, dispatches: Sequence[UUID], ending: BatchEnding) -> None:
         """Settles batches that have ended so."""
         results = ResultActivities(self.pool, self.storage)
         batches = [EndedBatch(str(dispatch_id), ending) for dispatch_id in dispatches]
-        await ActivityEnvironment().run(results.settle_batches, SettleInput(batches))
+        await ActivityEnvironment().run(results.finalize_batches, FinalizeInput(batches))

@@ -5,7 +5,7 @@ from uuid import UUID, uuid4
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.dispatch import Batches, NextBatches, next_batches
+from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import ScanHost
@@ -61,10 +61,10 @@ async def set_rate(
     )
 
 
-async def ask(pool: Pool, run_id: UUID, number: int) -> Batches:
+async def ask(pool: Pool, run_id: UUID, number: int) -> DispatchResult:
     """The next batches of its step."""
     workspace_id = await pool.fetchval("SELECT workspace_id FROM job_histories WHERE id = $1", run_id)
-    call = NextBatches(run_id, workspace_id, f"run/{run_id}", "w", "w", number, {"only": 16})
+    call = DispatchRequest(run_id, workspace_id, f"run/{run_id}", "w", "w", number, {"only": 16})
     async with pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
 

@@ -22,7 +22,7 @@ from runlane.core import names
 from runlane.db.commands import nudge, write_start
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import Definition, parse_definition
-from runlane.registry.fleet.routing import look_after
+from runlane.registry.fleet.routing import recover_jobs
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.cancel import CancelResult, cancel_run
 from runlane.registry.runs.start import StartRun, start_run
@@ -102,7 +102,7 @@ class RunWorld:
         results = Worker(
             self.temporal,
             task_queue=names.RESULT_QUEUE,
-            activities=[ResultActivities(self.pool, self.storage).settle_batches],
+            activities=[ResultActivities(self.pool, self.storage).finalize_batches],
             graceful_shutdown_timeout=timedelta(seconds=1),
         )
         async with core, results:
@@ -196,7 +196,7 @@ class RunWorld:
         """Changes a worker's row so that it is lost, and tells the workflows that this concerns."""
         async with self.pool.acquire() as conn, conn.transaction():
             await conn.execute(change, host.worker_id)
-            await look_after(conn, [host.worker_id])
+            await recover_jobs(conn, [host.worker_id])
         await self.relay()
 
     async def end_back_off(self, run_id: UUID) -> None:

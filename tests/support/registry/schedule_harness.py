@@ -10,7 +10,7 @@ from temporalio.client import Client, Schedule
 from temporalio.service import RPCError
 from temporalio.worker import Worker
 
-from activities.schedules import FireActivities
+from activities.schedules import ScheduleActivities
 from lanes.relays.commands import relay_once
 from runlane.core import names
 from runlane.db.connection import Pool
@@ -102,7 +102,7 @@ async def served(world: ScheduleWorld) -> AsyncIterator[None]:
         world.client,
         task_queue=names.CORE_QUEUE,
         workflows=[ScheduleFiringWorkflow],
-        activities=[FireActivities(world.api.pool).decide_fire],
+        activities=[ScheduleActivities(world.api.pool).decide_firing],
         workflow_runner=RUNNER,
     )
     async with worker:

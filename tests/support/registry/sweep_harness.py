@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
-from activities.results import ResultActivities, SettleInput
+from activities.results import FinalizeInput, ResultActivities
 from activities.sweeps import Buckets, SweepActivities, SweepTurn
 from lanes.relays.commands import relay_once
 from runlane.core import names
@@ -37,10 +37,10 @@ class SweepWorld:
                 return report
             cursor = answer.cursor
 
-    async def settle(self, batches: SettleInput) -> None:
+    async def settle(self, batches: FinalizeInput) -> None:
         """Settles batches, as a workflow would ask for."""
         settling = ResultActivities(self.pool, self.buckets.results)
-        await ActivityEnvironment().run(settling.settle_batches, batches)
+        await ActivityEnvironment().run(settling.finalize_batches, batches)
 
     async def relay(self) -> int:
         """Tells Temporal what commands are due; answers how many it took."""

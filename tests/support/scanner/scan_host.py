@@ -20,8 +20,14 @@ from temporalio.worker import Worker
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimAnswer, ClaimedJob, ClaimRequest, claim
-from runlane.registry.jobs.staging import Delivery, ObjectRef, Staged, StagedMember, stage
+from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, ClaimResult, claim_jobs
+from runlane.registry.jobs.staging import (
+    JobOutcome,
+    ObjectRef,
+    ResultSubmission,
+    StagingResult,
+    stage_results,
+)
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.storage import Storage, object_key
@@ -53,16 +59,16 @@ class ScanHost:
     batches: list[BatchInput] = field(default_factory=list)
     jobs: list[ClaimedJob] = field(default_factory=list)
 
-    async def claim(self, dispatch_id: UUID, claim_key: str, slots: int) -> ClaimAnswer:
+    async def claim(self, dispatch_id: UUID, claim_key: str, slots: int) -> ClaimResult:
         """Claims the jobs of a dispatch."""
         request = ClaimRequest(dispatch_id, claim_key, self.worker_id, self.incarnation, slots)
         async with self.pool.acquire() as conn, conn.transaction():
-            return await claim(conn, request)
+            return await claim_jobs(conn, request)
 
-    async def delivery(self, dispatch_id: UUID, said: Sequence[tuple[ClaimedJob, Done]]) -> Delivery:
+    async def delivery(self, dispatch_id: UUID, said: Sequence[tuple[ClaimedJob, Done]]) -> ResultSubmission:
         """What the tool said of these jobs, as one delivery; with a bucket its records are there already."""
         members = [
-            StagedMember(
+            JobOutcome(
                 job.job_id, job.attempt, done.outcome, done.error, complete=True, reachable=True, coverage={}
             )
             for job, done in said
@@ -75,7 +81,7 @@ class ScanHost:
         ]
         body = b"\n".join(lines) or None
         ref = await self._upload(self.storage, dispatch_id, body) if self.storage and body else None
-        return Delivery(
+        return ResultSubmission(
             self.worker_id, self.incarnation, dispatch_id, members, None if ref else body, object_ref=ref
         )
 
@@ -86,14 +92,14 @@ class ScanHost:
         response.raise_for_status()
         return ObjectRef(key, len(body), hashlib.sha256(body).digest())
 
-    async def first(self, done: Done) -> Delivery:
+    async def first(self, done: Done) -> ResultSubmission:
         """A delivery about the first job that it claimed."""
         return await self.delivery(UUID(self.batches[0].dispatch_id), [(self.jobs[0], done)])
 
-    async def stage(self, delivery: Delivery) -> Staged:
+    async def stage(self, delivery: ResultSubmission) -> StagingResult:
         """Stages a delivery."""
         async with self.pool.acquire() as conn, conn.transaction():
-            return await stage(conn, delivery)
+            return await stage_results(conn, delivery)
 
 
 async def enrol(
@@ -140,7 +146,7 @@ async def serve(
         host.jobs.extend(answer.jobs)
         said = [(job, await _said(tool(batch.step_id, job))) for job in answer.jobs]
         delivery = await host.delivery(answer.dispatch_id, said)
-        staged = await host.stage(delivery) if delivery.members else Staged([], [])
+        staged = await host.stage(delivery) if delivery.members else StagingResult([], [])
         return BatchResult(batch.dispatch_id, staged=len(staged.accepted))
 
     async with Worker(

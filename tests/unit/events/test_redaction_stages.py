@@ -16,7 +16,7 @@ from temporalio.api.failure.v1 import Failure
 from temporalio.converter import DefaultPayloadConverter
 from temporalio.exceptions import ApplicationError
 
-from activities.failures import BearingFailureConverter
+from activities.failures import SafeFailureConverter
 from api import problems
 from lanes.consumer.dead_letters import describe
 from runlane.cli.commands import processes
@@ -62,7 +62,7 @@ def an_error() -> Exception:
 def test_a_failure_of_an_activity_is_clean_with_its_causes() -> None:
     failure = Failure()
 
-    BearingFailureConverter().to_failure(an_error(), DefaultPayloadConverter(), failure)
+    SafeFailureConverter().to_failure(an_error(), DefaultPayloadConverter(), failure)
 
     assert is_clean(failure.message)
     assert is_clean(failure.cause.message)

@@ -7,14 +7,14 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from activities.fair_semaphore import FairRoom
+from activities.fair_semaphore import FairSemaphore
 
 
 class Crowd:
     """Owners that hold places until they are let go."""
 
     def __init__(self, places: int) -> None:
-        self.room = FairRoom(places)
+        self.room = FairSemaphore(places)
         self.held: list[str] = []
         self.tasks: list[tuple[str, asyncio.Task[None], asyncio.Event]] = []
 
@@ -36,7 +36,7 @@ class Crowd:
         await asyncio.gather(*(task for _, task, _ in self.tasks), return_exceptions=True)
 
     async def _hold(self, owner: str, leave: asyncio.Event) -> None:
-        async with self.room.place(owner):
+        async with self.room.acquire(owner):
             self.held.append(owner)
             await leave.wait()
             self.held.remove(owner)

@@ -5,9 +5,9 @@ from datetime import UTC, datetime, time
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.registry.policies.blackout_windows import Once, Weekly, check_window, open_until
+from runlane.registry.policies.blackout_windows import OneOffPeriod, WeeklyPeriod, check_window, open_until
 
-NIGHT = Weekly([5], time(22), time(6), "Europe/Berlin")  # Friday to Saturday
+NIGHT = WeeklyPeriod([5], time(22), time(6), "Europe/Berlin")  # Friday to Saturday
 
 
 def at(text: str) -> datetime:
@@ -15,7 +15,7 @@ def at(text: str) -> datetime:
 
 
 def test_window_is_open_from_its_begin_up_to_its_end() -> None:
-    window = Once(at("2026-12-24 12:00"), at("2026-12-27 00:00"))
+    window = OneOffPeriod(at("2026-12-24 12:00"), at("2026-12-27 00:00"))
 
     assert open_until(window, at("2026-12-24 11:59:59")) is None
     assert open_until(window, at("2026-12-24 12:00")) == window.ends_at
@@ -38,7 +38,7 @@ def test_weekly_window_follows_the_clock_of_its_zone_over_midnight(now: str, unt
 
 
 def test_night_of_the_change_of_clocks_is_as_long_as_it_is() -> None:
-    saturday = Weekly([6], time(22), time(6), "Europe/Berlin")
+    saturday = WeeklyPeriod([6], time(22), time(6), "Europe/Berlin")
 
     assert open_until(saturday, at("2026-03-28 21:00")) == at("2026-03-29 04:00")
     assert open_until(saturday, at("2026-10-24 20:00")) == at("2026-10-25 05:00")
@@ -47,14 +47,14 @@ def test_night_of_the_change_of_clocks_is_as_long_as_it_is() -> None:
 @pytest.mark.parametrize(
     ("window", "code"),
     [
-        (Once(at("2026-12-24 12:00"), at("2026-12-24 12:00")), "blackout.order"),
-        (Weekly([], time(1), time(2), "UTC"), "blackout.weekdays"),
-        (Weekly([0, 8], time(1), time(2), "UTC"), "blackout.weekdays"),
-        (Weekly([1], time(1), time(2), "Europe/Nowhere"), "blackout.time_zone"),
-        (Weekly([1], time(1), time(2), "../etc/passwd"), "blackout.time_zone"),
+        (OneOffPeriod(at("2026-12-24 12:00"), at("2026-12-24 12:00")), "blackout.order"),
+        (WeeklyPeriod([], time(1), time(2), "UTC"), "blackout.weekdays"),
+        (WeeklyPeriod([0, 8], time(1), time(2), "UTC"), "blackout.weekdays"),
+        (WeeklyPeriod([1], time(1), time(2), "Europe/Nowhere"), "blackout.time_zone"),
+        (WeeklyPeriod([1], time(1), time(2), "../etc/passwd"), "blackout.time_zone"),
     ],
 )
-def test_window_that_can_never_be_open_is_refused(window: Weekly | Once, code: str) -> None:
+def test_window_that_can_never_be_open_is_refused(window: WeeklyPeriod | OneOffPeriod, code: str) -> None:
     with pytest.raises(Invalid) as refused:
         check_window(window)
 
