@@ -150,7 +150,7 @@ async def _store_screenshots(
     for attempt in attempts:
         first = next(iter(outputs.get(attempt.job_id, NO_OUTPUT).parsed.records), None)
         if isinstance(first, ScreenshotRecord):
-            key = names.picture_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
+            key = names.screenshot_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
             await storage.put(key, first.png)
             keys[attempt.job_id] = key
     return keys
