@@ -8,86 +8,88 @@ from fastapi import APIRouter, Path, Query, Response
 from api.dependencies import Access, AppResources, ReadInventory, WriteInventory
 from api.inventory.schemas import (
     Asset,
+    BulkTriageRequest,
     Finding,
     FindingQuery,
-    FindingsJudged,
     InventoryQuery,
-    Judgement,
-    Judgements,
+    ScopeQuery,
     Screenshot,
-    ScreenshotQuery,
     Service,
+    TriageRequest,
+    TriageResponse,
     Url,
 )
 from api.openapi import binary_response
 from api.problems import problems
 from api.schemas import PageOf
 from runlane.core.errors import Conflict, NotFound
-from runlane.registry.inventory import queries as inventory_queries
-from runlane.registry.inventory.triage import judge
+from runlane.registry.inventory import queries
+from runlane.registry.inventory.triage import set_finding_status
 from runlane.storage import CorruptObject
 
 router = APIRouter(tags=["inventory"])
 
 
-Wanted = Annotated[InventoryQuery, Query()]
+InventoryParams = Annotated[InventoryQuery, Query()]
 
 
 @router.get("/assets")
-async def list_assets(access: ReadInventory, query: Wanted) -> PageOf[Asset]:
-    """Lists names and addresses; sorts by `created_at`, `last_seen` or `value`."""
-    page = await inventory_queries.list_assets(access.conn, access.workspace_id, query.wanted, query.page)
+async def list_assets(access: ReadInventory, query: InventoryParams) -> PageOf[Asset]:
+    """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`."""
+    page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Asset].model_validate(page, from_attributes=True)
 
 
 @router.get("/services")
-async def list_services(access: ReadInventory, query: Wanted) -> PageOf[Service]:
-    """Lists open ports and what answers there; sorts by `created_at`, `last_seen` or `port`."""
-    page = await inventory_queries.list_services(access.conn, access.workspace_id, query.wanted, query.page)
+async def list_services(access: ReadInventory, query: InventoryParams) -> PageOf[Service]:
+    """List open ports and their services. Sort by `created_at`, `last_seen` or `port`."""
+    page = await queries.list_services(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Service].model_validate(page, from_attributes=True)
 
 
 @router.get("/urls")
-async def list_urls(access: ReadInventory, query: Wanted) -> PageOf[Url]:
-    """Lists URLs; sorts by `created_at` or `last_seen`."""
-    page = await inventory_queries.list_urls(access.conn, access.workspace_id, query.wanted, query.page)
+async def list_urls(access: ReadInventory, query: InventoryParams) -> PageOf[Url]:
+    """List crawled URLs. Sort by `created_at` or `last_seen`."""
+    page = await queries.list_urls(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Url].model_validate(page, from_attributes=True)
 
 
 @router.get("/findings")
 async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
-    """Lists findings; sorts by `created_at`, `last_seen` or `severity`."""
-    page = await inventory_queries.list_findings(access.conn, access.workspace_id, query.wanted, query.page)
+    """List vulnerability findings. Sort by `created_at`, `last_seen` or `severity`."""
+    page = await queries.list_findings(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Finding].model_validate(page, from_attributes=True)
 
 
 @router.post("/findings/status", responses=problems(NotFound))
-async def triage_findings(access: WriteInventory, body: Judgements) -> FindingsJudged:
-    """Says how findings are, all of them or, if one is not there, none. Repeatable."""
-    return await _judge(access, body, body.findings)
+async def triage_findings(access: WriteInventory, body: BulkTriageRequest) -> TriageResponse:
+    """Set the status of several findings. If one is not found, none is changed. Idempotent."""
+    return await _triage(access, body, body.findings)
 
 
 @router.post("/findings/{finding_id}/status", responses=problems(NotFound))
 async def triage_finding(
-    access: WriteInventory, finding_id: Annotated[UUID, Path(description="id of a finding")], body: Judgement
-) -> FindingsJudged:
-    """Says how a finding is. Scans that see it again leave it so; what is resolved they open again."""
-    return await _judge(access, body, [finding_id])
+    access: WriteInventory,
+    finding_id: Annotated[UUID, Path(description="The finding's ID.")],
+    body: TriageRequest,
+) -> TriageResponse:
+    """Set a finding's status. Scans keep it, except that a resolved finding reopens if seen again."""
+    return await _triage(access, body, [finding_id])
 
 
-async def _judge(access: Access, body: Judgement, findings: list[UUID]) -> FindingsJudged:
+async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> TriageResponse:
     conn, audit = access.conn, access.act(body.reason)
-    return FindingsJudged(changed=await judge(conn, access.workspace_id, findings, body.status, audit))
+    return TriageResponse(
+        changed=await set_finding_status(conn, access.workspace_id, findings, body.status, audit)
+    )
 
 
 @router.get("/screenshots")
 async def list_screenshots(
-    access: ReadInventory, query: Annotated[ScreenshotQuery, Query()]
+    access: ReadInventory, query: Annotated[ScopeQuery, Query()]
 ) -> PageOf[Screenshot]:
-    """Lists screenshots of web services; sorts by `created_at` or `observed_at`."""
-    page = await inventory_queries.list_screenshots(
-        access.conn, access.workspace_id, query.wanted, query.page
-    )
+    """List screenshots of web services. Sort by `created_at` or `observed_at`."""
+    page = await queries.list_screenshots(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Screenshot].model_validate(page, from_attributes=True)
 
 
@@ -98,15 +100,18 @@ async def list_screenshots(
 )
 async def download_screenshot(
     access: ReadInventory,
-    opened: AppResources,
-    screenshot_id: Annotated[UUID, Path(description="id of a screenshot")],
+    resources: AppResources,
+    screenshot_id: Annotated[UUID, Path(description="The screenshot's ID.")],
 ) -> Response:
-    """Downloads a screenshot."""
-    stored = await inventory_queries.find_screenshot(access.conn, access.workspace_id, screenshot_id)
+    """Download a screenshot as a PNG image."""
+    stored = await queries.get_screenshot(access.conn, access.workspace_id, screenshot_id)
     try:
-        png = await opened.screenshots.load(stored.key, size_bytes=stored.size_bytes, sha256=stored.sha256)
+        png = await resources.screenshots.load(
+            stored.object_key, size_bytes=stored.size_bytes, sha256=stored.sha256
+        )
     except CorruptObject as error:
-        raise Conflict("the screenshot cannot be read", code="screenshot.unreadable") from error
-    # a hostile host has drawn it: it is an image and nothing else
+        detail = f"Screenshot '{screenshot_id}' is missing or corrupt. Run the scan again."
+        raise Conflict(detail, code="screenshot.unreadable") from error
+    # The content is untrusted, so browsers must treat it only as an image.
     headers = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
     return Response(png, media_type="image/png", headers=headers)

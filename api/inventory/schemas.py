@@ -15,42 +15,42 @@ from runlane.registry.inventory.triage import MAX_FINDINGS, FindingStatus
 Severity = Literal["info", "low", "medium", "high", "critical"]
 
 
-class Judged(Answer):
-    """The word of a person."""
+class TriageDecision(Answer):
+    """The most recent manual status change of a finding."""
 
-    by: str | None = Field(description="name of the API key")
+    by: str | None = Field(description="The name of the API key that made the change.")
     reason: str | None
     at: datetime
 
 
-class Judgement(Request):
-    """How a finding is, and why."""
+class TriageRequest(Request):
+    """A new status for a finding, and the reason for it."""
 
     status: FindingStatus
     reason: Annotated[Printable, StringConstraints(min_length=1, max_length=1000)]
 
 
-class Judgements(Judgement):
-    """How findings are, and why."""
+class BulkTriageRequest(TriageRequest):
+    """A new status for several findings, and the reason for it."""
 
-    findings: list[UUID] = Field(min_length=1, max_length=MAX_FINDINGS, description="ids; they must be there")
-
-
-class FindingsJudged(Answer):
-    """What was changed."""
-
-    changed: int = Field(description="findings of which something else was said before")
+    findings: list[UUID] = Field(min_length=1, max_length=MAX_FINDINGS, description="The findings' IDs.")
 
 
-class _Seen(Answer):
+class TriageResponse(Answer):
+    """The result of a triage request."""
+
+    changed: int = Field(description="The number of findings whose status or reason changed.")
+
+
+class _Entry(Answer):
     id: UUID
-    run_id: UUID | None = Field(description="the run that saw it first; null when that run is gone")
+    run_id: UUID | None = Field(description="The run that first found it. Null if that run was deleted.")
     first_seen: datetime
     last_seen: datetime
 
 
-class Asset(_Seen):
-    """A name or address of a target."""
+class Asset(_Entry):
+    """A domain name or IP address that belongs to a target."""
 
     target_id: UUID
     value: str
@@ -62,14 +62,14 @@ class Asset(_Seen):
     gone_at: datetime | None
 
 
-class _OfAsset(_Seen):
+class _AssetEntry(_Entry):
     asset_id: UUID
     target_id: UUID
     host: str
 
 
-class Service(_OfAsset):
-    """An open port of an asset and what answers there."""
+class Service(_AssetEntry):
+    """An open port of an asset and the service behind it."""
 
     port: int
     protocol: str
@@ -87,8 +87,8 @@ class Service(_OfAsset):
     closed_at: datetime | None
 
 
-class Url(_OfAsset):
-    """A URL that was found."""
+class Url(_AssetEntry):
+    """A URL found by a crawl."""
 
     service_id: UUID | None
     url: str
@@ -98,8 +98,8 @@ class Url(_OfAsset):
     gone_at: datetime | None
 
 
-class Finding(_OfAsset):
-    """Something that is wrong, and where."""
+class Finding(_AssetEntry):
+    """A vulnerability or misconfiguration found on an asset."""
 
     service_id: UUID | None
     tool_id: str | None
@@ -113,41 +113,14 @@ class Finding(_OfAsset):
     reference_urls: list[str]
     cwe: list[str]
     status: FindingStatus
-    triage: Judged | None = Field(description="who says that it is so; null: what scans have seen")
+    triage: TriageDecision | None = Field(
+        description="The manual triage decision. Null if a scan set the status."
+    )
     resolved_at: datetime | None
 
 
-class InventoryQuery(PageQuery):
-    """Which part of the inventory."""
-
-    target: UUID | None = Field(None, description="id of a target")
-    asset: UUID | None = Field(None, description="id of an asset")
-    run: UUID | None = Field(None, description="id of the run that saw it first")
-    gone: bool = Field(False, description="also what later scans no longer saw")
-
-    @property
-    def wanted(self) -> InventoryFilter:
-        """The filter as the queries know it."""
-        return InventoryFilter(self.target, self.asset, self.run, self.gone)
-
-
-class FindingQuery(PageQuery):
-    """Which findings."""
-
-    target: UUID | None = Field(None, description="id of a target")
-    asset: UUID | None = Field(None, description="id of an asset")
-    run: UUID | None = Field(None, description="id of the run that saw it first")
-    severity: list[Severity] = Field(default_factory=list, max_length=5, description="may be repeated")
-    status: list[FindingStatus] = Field(default_factory=list, max_length=5, description="may be repeated")
-
-    @property
-    def wanted(self) -> InventoryFilter:
-        """The filter as the queries know it."""
-        return InventoryFilter(self.target, self.asset, self.run, severity=self.severity, status=self.status)
-
-
 class Screenshot(Answer):
-    """A screenshot that a run has taken of a web service."""
+    """The metadata of a screenshot of a web service."""
 
     id: UUID
     run_id: UUID
@@ -163,14 +136,34 @@ class Screenshot(Answer):
     observed_at: datetime
 
 
-class ScreenshotQuery(PageQuery):
-    """Which screenshots."""
+class ScopeQuery(PageQuery):
+    """The filters that every inventory list accepts."""
 
-    target: UUID | None = Field(None, description="id of a target")
-    asset: UUID | None = Field(None, description="id of an asset")
-    run: UUID | None = Field(None, description="id of the run that took it")
+    target: UUID | None = Field(None, description="Filter by target ID.")
+    asset: UUID | None = Field(None, description="Filter by asset ID.")
+    run: UUID | None = Field(None, description="Filter by the ID of the run that first recorded the entry.")
 
     @property
-    def wanted(self) -> InventoryFilter:
-        """The filter as the queries know it."""
+    def filters(self) -> InventoryFilter:
         return InventoryFilter(self.target, self.asset, self.run)
+
+
+class InventoryQuery(ScopeQuery):
+    """Filters for assets, services and URLs."""
+
+    gone: bool = Field(False, description="Include entries that later scans no longer found.")
+
+    @property
+    def filters(self) -> InventoryFilter:
+        return InventoryFilter(self.target, self.asset, self.run, self.gone)
+
+
+class FindingQuery(ScopeQuery):
+    """Filters for findings."""
+
+    severity: list[Severity] = Field([], max_length=5, description="Filter by severity. May be repeated.")
+    status: list[FindingStatus] = Field([], max_length=5, description="Filter by status. May be repeated.")
+
+    @property
+    def filters(self) -> InventoryFilter:
+        return InventoryFilter(self.target, self.asset, self.run, severity=self.severity, status=self.status)

@@ -1,17 +1,18 @@
-"""Events of what a merge found. Ordinals hold the run, so that a repeated transaction repeats their ids.
+"""Builders for the events that inventory merges emit.
 
-Events of what merges found to be gone, or back again.
-
-The same thing may go and come again within one run, so ordinals hold the moment that the result speaks of: a
-repeated transaction repeats it.
+An event's ID is derived from its subject and ordinal, so a retried transaction produces the same IDs.
+Discovery events use the run ID as their ordinal. Close and reopen events use the observation time, because an
+entry can disappear and return within one run. Ports and technologies share their parent's subject, so their
+ordinals also include their own key.
 """
 
-from typing import Final
+from dataclasses import dataclass
+from datetime import datetime
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.events.leaf import PayloadT
 from runlane.events.payloads.inventory import (
     AssetCertificateExpired,
     AssetDiscovered,
@@ -28,235 +29,191 @@ from runlane.events.payloads.inventory import (
     VulnerabilityDetected,
 )
 from runlane.registry.inventory.observations import MergeJob
-from runlane.tools.records import FindingRecord, PortRecord, Technology, UrlRecord
+from runlane.tools.addresses import Address
+from runlane.tools.records import FindingRecord, Severity, Technology, UrlRecord
 
 
-def asset_discovered(workspace_id: UUID, payload: AssetDiscovered) -> Envelope:
-    """`asset.discovered`."""
-    return envelope(
-        EVENT_CATALOG.asset.discovered,
-        payload,
-        workspace_id=workspace_id,
-        subject=names.asset_subject(payload.asset_id),
-        ordinal=str(payload.run_id),
+@dataclass(frozen=True, slots=True)
+class AssetChange:
+    """An asset that disappeared or reappeared at the time `at`."""
+
+    workspace_id: UUID
+    id: UUID
+    target_id: UUID
+    value: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class PortChange:
+    """A port that closed or reopened at the time `at`."""
+
+    workspace_id: UUID
+    asset_id: UUID
+    address: Address
+    port: int
+    protocol: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceChange:
+    """A service whose state changed at the time `at`."""
+
+    workspace_id: UUID
+    id: UUID
+    asset_id: UUID
+    port: int
+    protocol: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class FindingChange:
+    """A finding that was resolved or reopened at the time `at`."""
+
+    workspace_id: UUID
+    id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: Severity
+    at: datetime
+
+
+def asset_discovered(
+    workspace_id: UUID, run_id: UUID, asset_id: UUID, target_id: UUID, value: str
+) -> Envelope:
+    payload = AssetDiscovered(asset_id=asset_id, target_id=target_id, value=value, run_id=run_id)
+    subject = names.asset_subject(asset_id)
+    return _event(EVENT_CATALOG.asset.discovered, payload, workspace_id, subject, run_id)
+
+
+def asset_disappeared(row: AssetChange) -> Envelope:
+    payload = AssetPayload(asset_id=row.id, target_id=row.target_id, value=row.value)
+    subject = names.asset_subject(row.id)
+    return _event(EVENT_CATALOG.asset.disappeared, payload, row.workspace_id, subject, row.at)
+
+
+def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
+    payload = AssetUpdated(
+        asset_id=row.id, target_id=row.target_id, value=row.value, changes=("reappeared",), run_id=run_id
+    )
+    subject = names.asset_subject(row.id)
+    return _event(EVENT_CATALOG.asset.updated, payload, row.workspace_id, subject, "reappeared", row.at)
+
+
+def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
+    """Build the event for a port that run `run_id` discovered or, if that is None, for a reopened port."""
+    payload = AssetPortOpened(
+        asset_id=row.asset_id, address=str(row.address), port=row.port, protocol=row.protocol, run_id=run_id
+    )
+    subject = names.asset_subject(row.asset_id)
+    ordinal = (run_id or row.at, row.address, row.port, row.protocol)
+    return _event(EVENT_CATALOG.asset.port.opened, payload, row.workspace_id, subject, *ordinal)
+
+
+def port_closed(row: PortChange) -> Envelope:
+    payload = AssetPortClosed(
+        asset_id=row.asset_id, address=str(row.address), port=row.port, protocol=row.protocol
+    )
+    subject = names.asset_subject(row.asset_id)
+    ordinal = (row.at, row.address, row.port, row.protocol)
+    return _event(EVENT_CATALOG.asset.port.closed, payload, row.workspace_id, subject, *ordinal)
+
+
+def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
+    """Build the event for a service that run `run_id` discovered or, if that is None, for a reopened one."""
+    payload = AssetServiceDiscovered(
+        service_id=row.id,
+        asset_id=row.asset_id,
+        value=host,
+        port=row.port,
+        protocol=row.protocol,
+        run_id=run_id,
+    )
+    subject = names.service_subject(row.id)
+    return _event(
+        EVENT_CATALOG.asset.service.discovered, payload, row.workspace_id, subject, run_id or row.at
     )
 
 
-def port_opened(job: MergeJob, asset_id: UUID, record: PortRecord) -> Envelope:
-    """`asset.port.opened`. The subject is the asset, so the ordinal also says which port."""
-    return envelope(
-        EVENT_CATALOG.asset.port.opened,
-        AssetPortOpened(
-            asset_id=asset_id,
-            address=record.address,
-            port=record.port,
-            protocol=record.protocol,
-            run_id=job.run_id,
-        ),
-        workspace_id=job.workspace_id,
-        subject=names.asset_subject(asset_id),
-        ordinal=f"{job.run_id}/{record.address}/{record.port}/{record.protocol}",
+def service_closed(row: ServiceChange, host: str) -> Envelope:
+    payload = AssetServicePayload(
+        service_id=row.id, asset_id=row.asset_id, value=host, port=row.port, protocol=row.protocol
     )
+    subject = names.service_subject(row.id)
+    return _event(EVENT_CATALOG.asset.service.closed, payload, row.workspace_id, subject, row.at)
 
 
-def service_discovered(job: MergeJob, payload: AssetServiceDiscovered) -> Envelope:
-    """`asset.service.discovered`."""
-    return envelope(
-        EVENT_CATALOG.asset.service.discovered,
-        payload,
-        workspace_id=job.workspace_id,
-        subject=names.service_subject(payload.service_id),
-        ordinal=str(job.run_id),
+def certificate_expired(row: ServiceChange, name: str, not_after: str, run_id: UUID) -> Envelope:
+    """Build the event that is emitted once per service and expired certificate."""
+    expired_at = datetime.fromisoformat(not_after)
+    payload = AssetCertificateExpired(
+        service_id=row.id, asset_id=row.asset_id, subject=name, expired_at=expired_at, run_id=run_id
     )
+    subject = names.service_subject(row.id)
+    return _event(EVENT_CATALOG.asset.certificate.expired, payload, row.workspace_id, subject, not_after)
 
 
 def technology_detected(job: MergeJob, service_id: UUID, technology: Technology) -> Envelope:
-    """`asset.technology.detected`. The subject is the service, so the ordinal also says which technology."""
-    return envelope(
-        EVENT_CATALOG.asset.technology.detected,
-        AssetTechnologyDetected(
-            service_id=service_id, name=technology.name, version=technology.version, run_id=job.run_id
-        ),
-        workspace_id=job.workspace_id,
-        subject=names.service_subject(service_id),
-        ordinal=f"{job.run_id}/{technology.name}",
+    payload = AssetTechnologyDetected(
+        service_id=service_id, name=technology.name, version=technology.version, run_id=job.run_id
     )
+    subject = names.service_subject(service_id)
+    ordinal = (job.run_id, technology.name)
+    return _event(EVENT_CATALOG.asset.technology.detected, payload, job.workspace_id, subject, *ordinal)
 
 
 def screenshot_captured(job: MergeJob, payload: AssetScreenshotCaptured) -> Envelope:
-    """`asset.screenshot.captured`. The subject is the service; several jobs of a run may take one."""
-    return envelope(
-        EVENT_CATALOG.asset.screenshot.captured,
-        payload,
-        workspace_id=job.workspace_id,
-        subject=names.service_subject(payload.service_id),
-        ordinal=str(job.job_id),
-    )
+    """Build the event with the job ID as its ordinal, since several jobs of a run may capture one service."""
+    subject = names.service_subject(payload.service_id)
+    return _event(EVENT_CATALOG.asset.screenshot.captured, payload, job.workspace_id, subject, job.job_id)
 
 
 def url_discovered(job: MergeJob, url_id: UUID, asset_id: UUID, record: UrlRecord) -> Envelope:
-    """`asset.url.discovered`."""
-    return envelope(
-        EVENT_CATALOG.asset.url.discovered,
-        AssetUrlDiscovered(url_id=url_id, asset_id=asset_id, url=record.url, run_id=job.run_id),
-        workspace_id=job.workspace_id,
-        subject=names.url_subject(url_id),
-        ordinal=str(job.run_id),
-    )
+    payload = AssetUrlDiscovered(url_id=url_id, asset_id=asset_id, url=record.url, run_id=job.run_id)
+    subject = names.url_subject(url_id)
+    return _event(EVENT_CATALOG.asset.url.discovered, payload, job.workspace_id, subject, job.run_id)
 
 
 def vulnerability_detected(
-    job: MergeJob, vulnerability_id: UUID, asset_id: UUID, record: FindingRecord
+    job: MergeJob, finding_id: UUID, asset_id: UUID, record: FindingRecord
 ) -> Envelope:
-    """`vulnerability.detected`."""
-    return envelope(
-        EVENT_CATALOG.vulnerability.detected,
-        VulnerabilityDetected(
-            vulnerability_id=vulnerability_id,
-            asset_id=asset_id,
-            check_id=record.check,
-            severity=record.severity.value,
-            url=record.url,
-            run_id=job.run_id,
-        ),
-        workspace_id=job.workspace_id,
-        subject=names.vulnerability_subject(vulnerability_id),
-        ordinal=str(job.run_id),
+    payload = VulnerabilityDetected(
+        vulnerability_id=finding_id,
+        asset_id=asset_id,
+        check_id=record.check,
+        severity=record.severity.value,
+        url=record.url,
+        run_id=job.run_id,
     )
+    subject = names.vulnerability_subject(finding_id)
+    return _event(EVENT_CATALOG.vulnerability.detected, payload, job.workspace_id, subject, job.run_id)
 
 
-REAPPEARED: Final = "reappeared"
-"""What has changed of an asset that is there again."""
+def vulnerability_reopened(row: FindingChange, run_id: UUID) -> Envelope:
+    return _finding_event(EVENT_CATALOG.vulnerability.reopened, row, run_id)
 
 
-def asset_disappeared(row: Record) -> Envelope:
-    """`asset.disappeared`."""
-    return envelope(
-        EVENT_CATALOG.asset.disappeared,
-        AssetPayload(asset_id=row["id"], target_id=row["target_id"], value=row["value"]),
-        workspace_id=row["workspace_id"],
-        subject=names.asset_subject(row["id"]),
-        ordinal=row["at"].isoformat(),
-    )
+def vulnerability_resolved(row: FindingChange, run_id: UUID) -> Envelope:
+    return _finding_event(EVENT_CATALOG.vulnerability.resolved, row, run_id)
 
 
-def asset_reappeared(row: Record, run_id: UUID) -> Envelope:
-    """`asset.updated` of an asset that was gone."""
-    payload = AssetUpdated(
-        asset_id=row["id"],
-        target_id=row["target_id"],
-        value=row["value"],
-        changes=(REAPPEARED,),
+def _finding_event(leaf: Leaf[VulnerabilityChanged], row: FindingChange, run_id: UUID) -> Envelope:
+    payload = VulnerabilityChanged(
+        vulnerability_id=row.id,
+        asset_id=row.asset_id,
+        check_id=row.check_id,
+        severity=row.severity.value,
         run_id=run_id,
     )
-    return envelope(
-        EVENT_CATALOG.asset.updated,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.asset_subject(row["id"]),
-        ordinal=f"{REAPPEARED}/{row['at'].isoformat()}",
+    return _event(leaf, payload, row.workspace_id, names.vulnerability_subject(row.id), row.at)
+
+
+def _event(
+    leaf: Leaf[PayloadT], payload: PayloadT, workspace_id: UUID, subject: str, *ordinal_parts: object
+) -> Envelope:
+    ordinal = "/".join(
+        part.isoformat() if isinstance(part, datetime) else str(part) for part in ordinal_parts
     )
-
-
-def port_closed(row: Record) -> Envelope:
-    """`asset.port.closed`. The subject is the asset, so the ordinal also says which port."""
-    address, port, protocol = str(row["address"]), row["port"], row["protocol"]
-    return envelope(
-        EVENT_CATALOG.asset.port.closed,
-        AssetPortClosed(asset_id=row["asset_id"], address=address, port=port, protocol=protocol),
-        workspace_id=row["workspace_id"],
-        subject=names.asset_subject(row["asset_id"]),
-        ordinal=f"{row['at'].isoformat()}/{address}/{port}/{protocol}",
-    )
-
-
-def port_reopened(row: Record) -> Envelope:
-    """`asset.port.opened` of a port that was closed."""
-    address, port, protocol = str(row["address"]), row["port"], row["protocol"]
-    return envelope(
-        EVENT_CATALOG.asset.port.opened,
-        AssetPortOpened(asset_id=row["asset_id"], address=address, port=port, protocol=protocol),
-        workspace_id=row["workspace_id"],
-        subject=names.asset_subject(row["asset_id"]),
-        ordinal=f"{row['at'].isoformat()}/{address}/{port}/{protocol}",
-    )
-
-
-def service_closed(row: Record) -> Envelope:
-    """`asset.service.closed`."""
-    payload = AssetServicePayload(
-        service_id=row["id"],
-        asset_id=row["asset_id"],
-        value=row["value"],
-        port=row["port"],
-        protocol=row["protocol"],
-    )
-    return envelope(
-        EVENT_CATALOG.asset.service.closed,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.service_subject(row["id"]),
-        ordinal=row["at"].isoformat(),
-    )
-
-
-def service_reopened(row: Record, value: str) -> Envelope:
-    """`asset.service.discovered` of a service that was closed; `value` is that of its asset."""
-    payload = AssetServiceDiscovered(
-        service_id=row["id"],
-        asset_id=row["asset_id"],
-        value=value,
-        port=row["port"],
-        protocol=row["protocol"],
-    )
-    return envelope(
-        EVENT_CATALOG.asset.service.discovered,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.service_subject(row["id"]),
-        ordinal=row["at"].isoformat(),
-    )
-
-
-def certificate_expired(row: Record, run_id: UUID) -> Envelope:
-    """`asset.certificate.expired`: once for each certificate that a service shows past its time."""
-    payload = AssetCertificateExpired(
-        service_id=row["id"],
-        asset_id=row["asset_id"],
-        subject=row["certificate"] or "",
-        expired_at=row["not_after"],
-        run_id=run_id,
-    )
-    return envelope(
-        EVENT_CATALOG.asset.certificate.expired,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.service_subject(row["id"]),
-        ordinal=row["not_after"],
-    )
-
-
-def vulnerability_reopened(row: Record, run_id: UUID) -> Envelope:
-    """`vulnerability.reopened`."""
-    return _about_finding(EVENT_CATALOG.vulnerability.reopened, row, run_id)
-
-
-def vulnerability_resolved(row: Record) -> Envelope:
-    """`vulnerability.resolved`."""
-    return _about_finding(EVENT_CATALOG.vulnerability.resolved, row, row["run_id"])
-
-
-def _about_finding(leaf: Leaf[VulnerabilityChanged], row: Record, run_id: UUID) -> Envelope:
-    return envelope(
-        leaf,
-        VulnerabilityChanged(
-            vulnerability_id=row["id"],
-            asset_id=row["asset_id"],
-            check_id=row["check_id"],
-            severity=row["severity"],
-            run_id=run_id,
-        ),
-        workspace_id=row["workspace_id"],
-        subject=names.vulnerability_subject(row["id"]),
-        ordinal=row["at"].isoformat(),
-    )
+    return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Merge of findings: vulnerabilities."""
+"""Merging of finding records into the `vulnerabilities` table."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
@@ -7,24 +7,26 @@ from typing import Final, TypeAlias
 import orjson
 
 from runlane.db.connection import Connection
+from runlane.db.query import to_row
 from runlane.events import scrub_text
 from runlane.registry.inventory.events import (
+    FindingChange,
     vulnerability_detected,
     vulnerability_reopened,
     vulnerability_resolved,
 )
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
-    Ledger,
     MergeJob,
-    Sighting,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
     check_coverage,
     chunks,
     columns,
-    fold,
-    speaks_of_absence,
+    deduplicate,
 )
-from runlane.registry.inventory.subjects import Services, find_services, owned, pin_assets
+from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.tools.records import FindingRecord, digest
 
@@ -71,7 +73,7 @@ WITH merged AS (
 SELECT * FROM merged WHERE is_new OR is_back
 """
 
-# Only what is open resolves by itself: a person's word (accepted, false positive) stays.
+# Only open findings resolve automatically. Accepted and false positive ones keep their status.
 _CLOSE: Final = f"""
 WITH missing AS (
   SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
@@ -98,58 +100,65 @@ SELECT * FROM counted WHERE at IS NOT NULL
 _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 
 
-async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges findings on the asset's own hosts; evidence is masked here again, whatever the tool did."""
+async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge findings on the asset's own hosts. Evidence is redacted here even if the tool masked it."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     for chunk in chunks(jobs, FindingRecord):
         seen: list[_Seen] = [
             (digest(str(asset_id), record.key.hex()), job, record)
-            for asset_id, job, record in owned(chunk, assets, ledger)
+            for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
         if seen:
-            await _upsert(conn, fold(seen, _rank), services, ledger)
-            await ledger.tell()
-    await _close(conn, jobs, ledger)
+            await _upsert(conn, deduplicate(seen, _rank), services, tracker)
+            await tracker.flush()
+    await _close(conn, jobs, tracker)
 
 
 async def _upsert(
-    conn: Connection, folded: Mapping[bytes, Sighting[FindingRecord]], services: Services, ledger: Ledger
+    conn: Connection,
+    unique: Mapping[bytes, Observation[FindingRecord]],
+    services: ServiceIds,
+    tracker: MergeTracker,
 ) -> None:
-    values = [_row(fingerprint, each, services) for fingerprint, each in folded.items()]
+    values = [_row(fingerprint, observed, services) for fingerprint, observed in unique.items()]
     for row in await conn.fetch(_UPSERT, *columns(values)):
-        each = folded[row["fingerprint"]]
+        observed = unique[row["fingerprint"]]
         if not row["is_new"]:
-            ledger.envelopes.append(vulnerability_reopened(row, each.newest.run_id))
+            tracker.events.append(vulnerability_reopened(to_row(row, FindingChange), observed.newest.run_id))
             continue
-        ledger.found(each.oldest)
-        ledger.envelopes.append(vulnerability_detected(each.oldest, row["id"], row["asset_id"], each.record))
+        tracker.count_new(observed.oldest)
+        tracker.events.append(
+            vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
+        )
 
 
-async def _close(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
+async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     rows: list[tuple[object, ...]] = []
     for job in jobs:
-        looked = check_coverage(job.coverage) if speaks_of_absence(job) else None
-        if looked is not None:
+        coverage = check_coverage(job.coverage) if can_prove_absence(job) else None
+        if coverage is not None:
             ids = (job.workspace_id, job.asset_id, job.tool_id)
-            rows.append((*ids, looked.scope, _json(looked.checks), job.observed_at, job.run_id))
+            rows.append((*ids, coverage.scope, _json(coverage.checks), job.observed_at, job.run_id))
     if rows:
-        resolved = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
-        ledger.envelopes += map(vulnerability_resolved, resolved)
+        for row in await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE):
+            tracker.events.append(vulnerability_resolved(to_row(row, FindingChange), row["run_id"]))
 
 
 def _rank(record: FindingRecord) -> tuple[object, ...]:
     return (record.url, record.severity.value, record.name, record.evidence or "")
 
 
-def _row(fingerprint: bytes, sighting: Sighting[FindingRecord], services: Services) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
+def _row(
+    fingerprint: bytes, observed: Observation[FindingRecord], services: ServiceIds
+) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
     service_id = None if job.asset_id is None else services.get((job.asset_id, record.port))
     return (
         job.workspace_id,
         job.asset_id,
         service_id,
-        sighting.oldest.run_id,
+        observed.oldest.run_id,
         job.tool_id,
         record.check,
         record.name,
@@ -161,7 +170,7 @@ def _row(fingerprint: bytes, sighting: Sighting[FindingRecord], services: Servic
         record.remediation,
         _json(record.references),
         _json(record.cwe),
-        sighting.oldest.observed_at,
+        observed.oldest.observed_at,
         job.observed_at,
     )
 

@@ -1,10 +1,7 @@
-"""What the absence of a record means: the rules of closing. Pure.
+"""The pure parts of a merge: its input and counters, deduplication of records, and scan coverage.
 
-A scan that did not look, looked at a part only, or reached nothing must close nothing: a port that vanishes
-from the inventory by mistake is a finding that nobody reads any more. So a result speaks about absence only
-if it is complete, saw the target answer, and says in terms we understand what it looked at.
-
-What a merge is given and what it answers; many sightings of one thing folded into one. Pure.
+Closing an entry by mistake hides a real exposure. A missing record therefore counts as evidence only if the
+result is complete, the target responded and the coverage can be parsed.
 """
 
 from collections import Counter
@@ -19,15 +16,19 @@ from runlane.events import Envelope
 from runlane.tools import Record
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
-from runlane.tools.portlists import MalformedPorts, Ranges, parse_ranges
+from runlane.tools.portlists import PROTOCOLS, MalformedPorts, Ranges, parse_ranges
 from runlane.tools.urls import MalformedUrl, parse_url
 
-CHUNK: Final = 1_000
-"""Records of one statement: memory follows the chunk, not the result, and so does the time for which the
-heartbeats wait. With chunks ten times as large, a merge on a crowded machine missed them and began anew."""
+CHUNK_SIZE: Final = 1_000
+"""Records per statement. Bounds memory and heartbeat delay; 10,000 caused heartbeat timeouts under load."""
 
-Announce: TypeAlias = Callable[[Sequence[Envelope]], Awaitable[None]]
-"""Writes events in the transaction of their merge."""
+MISSES_TO_CLOSE: Final = 2
+"""Consecutive scans that must miss an entry before it is closed. A single miss may be transient."""
+
+MAX_CHECKS: Final = 10_000
+
+PublishEvents: TypeAlias = Callable[[Sequence[Envelope]], Awaitable[None]]
+"""Writes events in the merge's transaction."""
 
 KeyT = TypeVar("KeyT", bound=Hashable)
 RecordT = TypeVar("RecordT")
@@ -35,76 +36,76 @@ RecordT = TypeVar("RecordT")
 
 @dataclass(frozen=True, slots=True)
 class MergeJob:
-    """The result of one attempt, read and cleaned, with what it speaks of."""
+    """The parsed result of one job attempt, with its subject and coverage."""
 
     job_id: UUID
     attempt: int
     workspace_id: UUID
     run_id: UUID
     target_id: UUID | None
-    """None when the target was deleted meanwhile; then there is nothing to merge into. So with the asset."""
+    """None if the target has been deleted, in which case nothing is merged.
+
+    The same applies to `asset_id`.
+    """
     asset_id: UUID | None
     service_id: UUID | None
     tool_id: str
     observed_at: datetime
-    """The moment that the result speaks of: its claim, by the database's clock."""
+    """The time of the claim, by the database's clock."""
     complete: bool
-    """Whether the tool looked at all of `coverage`; a partial result closes nothing."""
+    """Whether the tool scanned all of `coverage`."""
     reachable: bool
-    """Whether the tool saw the target answer at all; a host without network finds nothing anywhere."""
+    """Whether the target responded. A worker without connectivity would otherwise close everything."""
     coverage: Mapping[str, object]
-    """What was looked at, as the tool says; see `runlane.registry.inventory.observations`."""
+    """The scope that the tool claims to have scanned; see the `*_coverage` functions."""
     records: Collection[Record]
 
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """What became of one job's records: `records` = `new` + `updated` + `outside`."""
+    """Counts of one job's records: `records` = `new` + `updated` + `outside`."""
 
     records: int
     new: int
-    """The inventory did not have them. Of several jobs of one merge the earliest is the finder."""
+    """If several jobs in a merge report a new entry, it counts for the earliest."""
     updated: int
-    """The inventory had them already, or had one that is newer."""
+    """Records that matched an existing entry, even a newer one."""
     outside: int = 0
-    """Not about the job's own target or asset, and so left out."""
+    """Records skipped because they are not about the job's target or asset."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting(Generic[RecordT]):
-    """One thing as a set of jobs saw it."""
+class Observation(Generic[RecordT]):
+    """The latest record of one inventory entry, and the newest and oldest jobs that reported it."""
 
     record: RecordT
-    """As the newest job has it."""
     newest: MergeJob
     oldest: MergeJob
 
 
 @dataclass(slots=True)
-class Ledger:
-    """Counts of a merge that is under way, and the events that it has not told yet."""
+class MergeTracker:
+    """The counters and unpublished events of a merge in progress."""
 
     jobs: Sequence[MergeJob]
-    announce: Announce
-    envelopes: list[Envelope] = field(default_factory=list)
+    publish: PublishEvents
+    events: list[Envelope] = field(default_factory=list)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
 
-    def found(self, job: MergeJob) -> None:
-        """Counts one record of `job` as new."""
+    def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
 
-    def left_out(self, job: MergeJob, count: int = 1) -> None:
-        """Counts records of `job` that do not belong to its subject."""
+    def count_outside(self, job: MergeJob, count: int = 1) -> None:
+        """Count records that do not belong to the job's subject."""
         self._outside[job.job_id] += count
 
-    async def tell(self) -> None:
-        """Announces the events so far: those of a large result are not kept until its end."""
-        envelopes, self.envelopes = self.envelopes, []
-        await self.announce(envelopes)
+    async def flush(self) -> None:
+        """Publish the buffered events, so that a large result does not accumulate them in memory."""
+        events, self.events = self.events, []
+        await self.publish(events)
 
     def summaries(self) -> dict[UUID, MergeSummary]:
-        """What became of the records of each job."""
         return {job.job_id: self._summary(job) for job in self.jobs}
 
     def _summary(self, job: MergeJob) -> MergeSummary:
@@ -112,46 +113,42 @@ class Ledger:
         return MergeSummary(records, new, records - new - outside, outside)
 
 
-def fold(
+def deduplicate(
     seen: Iterable[tuple[KeyT, MergeJob, RecordT]], rank: Callable[[RecordT], tuple[object, ...]]
-) -> dict[KeyT, Sighting[RecordT]]:
-    """One sighting per key, whatever the order of `seen`: one statement may touch a row only once.
+) -> dict[KeyT, Observation[RecordT]]:
+    """Reduce records to one observation per key, because an upsert may affect each row only once.
 
-    `rank` decides between records of the same moment: the greatest stays.
+    The result is independent of input order. Among records with equal times, the highest `rank` wins.
     """
-    folded: dict[KeyT, Sighting[RecordT]] = {}
+    unique: dict[KeyT, Observation[RecordT]] = {}
     for key, job, record in seen:
-        known = folded.get(key)
-        folded[key] = Sighting(record, job, job) if known is None else _join(known, job, record, rank)
-    return folded
+        known = unique.get(key)
+        unique[key] = Observation(record, job, job) if known is None else _combine(known, job, record, rank)
+    return unique
 
 
-def _join(
-    known: Sighting[RecordT],
+def _combine(
+    known: Observation[RecordT],
     job: MergeJob,
     record: RecordT,
     rank: Callable[[RecordT], tuple[object, ...]],
-) -> Sighting[RecordT]:
-    oldest = min(known.oldest, job, key=lambda each: (each.observed_at, each.job_id))
+) -> Observation[RecordT]:
+    oldest = min(known.oldest, job, key=lambda candidate: (candidate.observed_at, candidate.job_id))
     before = (known.newest.observed_at, *rank(known.record), known.newest.job_id)
     if (job.observed_at, *rank(record), job.job_id) > before:
-        return Sighting(record, job, oldest)
-    return Sighting(known.record, known.newest, oldest)
+        return Observation(record, job, oldest)
+    return Observation(known.record, known.newest, oldest)
 
 
 def chunks(
-    jobs: Iterable[MergeJob], kind: type[RecordT], size: int = CHUNK
+    jobs: Iterable[MergeJob], record_type: type[RecordT], size: int = CHUNK_SIZE
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
-    """The records of all jobs, at most `size` at a time; nothing is yielded for no records.
-
-    Raises:
-        Defect: a record is not of the category's kind.
-    """
+    """Yield the records of all jobs in non-empty chunks. Raises `Defect` for a record of another type."""
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
         for record in job.records:
-            if not isinstance(record, kind):
-                raise Defect(f"{type(record).__name__} in a merge of {kind.__name__}")
+            if not isinstance(record, record_type):
+                raise Defect(f"Cannot merge a {type(record).__name__} as a {record_type.__name__}.")
             chunk.append((job, record))
             if len(chunk) >= size:
                 yield chunk
@@ -161,28 +158,18 @@ def chunks(
 
 
 def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
-    """Rows as columns, for `unnest`. There must be at least one row."""
+    """Transpose one or more rows into column arrays for `unnest`."""
     return [list(column) for column in zip(*rows, strict=True)]
 
 
-MISSES_TO_CLOSE: Final = 2
-"""Results in a row that looked and did not see, until a thing counts as gone: one may have been bad luck."""
-
-MAX_CHECKS: Final = 10_000
-
-_PROTOCOLS: Final = frozenset({"tcp", "udp"})
-_LISTING: Final = "axfr"
-"""The one method of name discovery that lists a zone; a word list says nothing of other words."""
-
-
-def speaks_of_absence(job: MergeJob) -> bool:
-    """Whether what this result does not mention may be taken as not there."""
+def can_prove_absence(job: MergeJob) -> bool:
+    """Return whether entries missing from this result may be counted as absent."""
     return job.complete and job.reachable
 
 
 @dataclass(frozen=True, slots=True)
 class PortCoverage:
-    """Ports that were tried at one address."""
+    """The ports scanned at one address."""
 
     address: str
     protocol: str
@@ -195,11 +182,11 @@ class PortCoverage:
 
 
 def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
-    """Reads `{"address": "192.0.2.7", "ports": "1-1024,8080"}`; None when any part of it cannot be read."""
+    """Parse `{"address": "192.0.2.7", "ports": "1-1024,8080"}`, or return None if it is invalid."""
     address, protocol = coverage.get("address"), coverage.get("protocol", "tcp")
     if not isinstance(address, str) or parse_address(address) is None:
         return None
-    if not isinstance(protocol, str) or protocol not in _PROTOCOLS:
+    if not isinstance(protocol, str) or protocol not in PROTOCOLS:
         return None
     try:
         ranges = parse_ranges(coverage.get("ports"))
@@ -209,9 +196,9 @@ def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Reads `{"zone": "example.com", "method": ["axfr"]}`: a zone that was listed, else None."""
+    """Return the zone of `{"zone": …, "method": ["axfr"]}`, or None. Only a transfer lists every name."""
     zone, methods = coverage.get("zone"), coverage.get("method")
-    if not isinstance(zone, str) or not isinstance(methods, list) or _LISTING not in methods:
+    if not isinstance(zone, str) or not isinstance(methods, list) or "axfr" not in methods:
         return None
     try:
         return normalize_name(zone, underscores=True)
@@ -220,20 +207,20 @@ def zone_coverage(coverage: Mapping[str, object]) -> str | None:
 
 
 def url_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Reads `{"scope": "http://a.example.com/"}`: the URL under which all was visited, else None."""
+    """Return the fully crawled URL prefix in `{"scope": "http://a.example.com/"}`, or None."""
     return _read_scope(coverage.get("scope"))
 
 
 @dataclass(frozen=True, slots=True)
 class CheckCoverage:
-    """Checks that were made under one URL."""
+    """The checks that ran under one URL prefix."""
 
     scope: str
     checks: tuple[str, ...]
 
 
 def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
-    """Reads `{"url": "http://a.example.com/", "checks": ["exposed-git"]}`; None when it cannot be read."""
+    """Parse `{"url": "http://a.example.com/", "checks": ["exposed-git"]}`, or return None if invalid."""
     scope, checks = _read_scope(coverage.get("url")), coverage.get("checks")
     if scope is None or not isinstance(checks, list) or len(checks) > MAX_CHECKS:
         return None
@@ -248,5 +235,5 @@ def _read_scope(value: object) -> str | None:
         url = parse_url(value)
     except MalformedUrl:
         return None
-    # A prefix must end at a border: `http://a/x` would hold `http://a/xyz` too.
+    # The prefix must end with a slash, or `http://a/x` would also match `http://a/xyz`.
     return str(url) if url.path.endswith("/") and not url.query else None

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Merge of port scans: open ports, the services behind them, and what each job saw."""
+"""Merging of port scans into ports, services and per-job observations."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,27 +8,27 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.events.payloads.inventory import AssetServiceDiscovered
+from runlane.db.query import to_row
 from runlane.registry.inventory.events import (
+    PortChange,
+    ServiceChange,
     port_closed,
     port_opened,
-    port_reopened,
     service_closed,
     service_discovered,
-    service_reopened,
 )
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
-    Ledger,
     MergeJob,
-    Sighting,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
     chunks,
     columns,
-    fold,
+    deduplicate,
     port_coverage,
-    speaks_of_absence,
 )
-from runlane.registry.inventory.subjects import given_addresses, pin_assets
+from runlane.registry.inventory.subjects import fetch_job_addresses, pin_assets
 from runlane.tools.records import PortRecord
 
 _UPSERT_PORTS: Final = """
@@ -90,10 +90,10 @@ WHERE excluded.observed_at >= o.observed_at
 """
 
 
-def _closing(table: str, place: str) -> str:
-    """Counts a miss of each open row of a table that scans looked for and did not see; `$7` misses close it.
+def _close_sql(table: str, address_match: str) -> str:
+    """Build SQL that counts a miss for each covered row not seen, and closes the row after `$7` misses.
 
-    `place` says of the row `o` that the address that was looked at speaks for it.
+    `address_match` is the condition under which the scanned address covers row `o`.
     """
     return f"""
 WITH looked AS MATERIALIZED (
@@ -108,7 +108,7 @@ WITH looked AS MATERIALIZED (
   JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id
   WHERE o.closed_at IS NULL AND o.protocol = looked.protocol AND looked.ports @> o.port
     AND o.last_seen < looked.observed_at
-    AND ({place})
+    AND ({address_match})
   GROUP BY o.id
 ), counted AS (
   UPDATE {table} o
@@ -123,152 +123,143 @@ WHERE c.at IS NOT NULL
 """
 
 
-# An address that the asset no longer has is not scanned again, so a scan of one that it has speaks for it.
+# An asset's former addresses are never scanned again, so a scan of a current address also covers them.
 _AT_ADDRESS: Final = "o.address = looked.address OR a.addresses <> '{}' AND o.address <> ALL (a.addresses)"
 
-_CLOSE_PORTS: Final = _closing("ports", _AT_ADDRESS)
+_CLOSE_PORTS: Final = _close_sql("ports", _AT_ADDRESS)
 
-_CLOSE_SERVICES: Final = _closing("asset_services", f"o.address IS NULL OR {_AT_ADDRESS}")
+_CLOSE_SERVICES: Final = _close_sql("asset_services", f"o.address IS NULL OR {_AT_ADDRESS}")
 
 _Port: TypeAlias = tuple[UUID, str, int, str]
 _Service: TypeAlias = tuple[UUID, int, str]
 
 
 @dataclass(slots=True)
-class _Place:
-    """Where a job looked, as far as we know."""
+class _ScannedHost:
+    """The asset that a job scanned, and its known addresses."""
 
     asset_id: UUID
     value: str
     addresses: frozenset[str]
     ports: set[int] = field(default_factory=set)
-    """Open ports that the job saw there."""
+    """The open ports that the job reported."""
 
-    def holds(self, address: str) -> bool:
-        """Whether a record about this address may be the asset's."""
+    def accepts(self, address: str) -> bool:
+        """Return whether a record for this address may belong to the asset."""
         return not self.addresses or address in self.addresses
 
-    def known(self, address: str) -> str | None:
-        """The address if it is known to be the asset's: later jobs are sent to no other."""
-        return address if address in self.addresses else None
+
+_Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
 
 
-_Seen: TypeAlias = tuple[_Place, MergeJob, PortRecord]
+async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge open ports. Each port of an asset is one service, regardless of how many addresses it has.
 
-
-async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges open ports; a port of an asset is one service, however many addresses answer.
-
-    Addresses of the asset are those that its name led to when it was last resolved, and the one that the job
-    was given: between the two the name may have been resolved anew. What was seen at any other is left out:
-    a host that is not trusted must not send later jobs to somebody else's address. If no address is known,
-    the tool has resolved the name itself; then the ports are taken as told, and services keep no address.
+    Records are accepted for the asset's current addresses and for the address assigned to the job, since DNS
+    may have changed in between. Others are skipped, so that an untrusted worker cannot direct later jobs to a
+    third party. If no address is known, the tool resolved the name itself: its ports are accepted, but the
+    services store no address.
     """
-    places = await _places(conn, jobs)
+    hosts = await _load_hosts(conn, jobs)
     for chunk in chunks(jobs, PortRecord):
         seen: list[_Seen] = []
         for job, record in chunk:
-            place = places.get(job.job_id)
-            if place is not None and place.holds(record.address):
-                seen.append((place, job, record))
-                place.ports.add(record.port)
+            host = hosts.get(job.job_id)
+            if host is not None and host.accepts(record.address):
+                seen.append((host, job, record))
+                host.ports.add(record.port)
             else:
-                ledger.left_out(job)
+                tracker.count_outside(job)
         if seen:
-            await _upsert_ports(conn, seen, ledger)
-            await _upsert_services(conn, seen, places, ledger)
-            await ledger.tell()
-    await _observe(conn, jobs, places)
-    await _close(conn, jobs, places, ledger)
+            await _upsert_ports(conn, seen, tracker)
+            await _upsert_services(conn, seen, hosts, tracker)
+            await tracker.flush()
+    await _record_observations(conn, jobs, hosts)
+    await _close(conn, jobs, hosts, tracker)
 
 
-async def _places(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, _Place]:
+async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, _ScannedHost]:
     assets = await pin_assets(conn, jobs)
-    given = await given_addresses(conn, jobs)
-    places: dict[UUID, _Place] = {}
+    assigned = await fetch_job_addresses(conn, jobs)
+    hosts: dict[UUID, _ScannedHost] = {}
     for job in jobs:
         if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
-            own = {given[job.job_id]} if job.job_id in given else set()
-            places[job.job_id] = _Place(job.asset_id, asset.value, asset.addresses | own)
-    return places
+            own = {assigned[job.job_id]} if job.job_id in assigned else set()
+            hosts[job.job_id] = _ScannedHost(job.asset_id, asset.value, asset.addresses | own)
+    return hosts
 
 
-async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], ledger: Ledger) -> None:
-    keyed = (((at.asset_id, each.address, each.port, each.protocol), job, each) for at, job, each in seen)
-    folded: dict[_Port, Sighting[PortRecord]] = fold(keyed, _rank)
-    values = [_port_row(asset_id, each) for (asset_id, *_), each in folded.items()]
+async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeTracker) -> None:
+    keyed = (((host.asset_id, port.address, port.port, port.protocol), job, port) for host, job, port in seen)
+    unique: dict[_Port, Observation[PortRecord]] = deduplicate(keyed, _rank)
+    values = [_port_row(asset_id, observed) for (asset_id, *_), observed in unique.items()]
     for row in await conn.fetch(_UPSERT_PORTS, *columns(values)):
+        change = to_row(row, PortChange)
         if not row["is_new"]:
-            ledger.envelopes.append(port_reopened(row))
+            tracker.events.append(port_opened(change))
             continue
-        each = folded[row["asset_id"], str(row["address"]), row["port"], row["protocol"]]
-        ledger.found(each.oldest)
-        ledger.envelopes.append(port_opened(each.oldest, row["asset_id"], each.record))
+        job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
+        tracker.count_new(job)
+        tracker.events.append(port_opened(change, job.run_id))
 
 
 async def _upsert_services(
-    conn: Connection, seen: Sequence[_Seen], places: Mapping[UUID, _Place], ledger: Ledger
+    conn: Connection, seen: Sequence[_Seen], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
 ) -> None:
-    keyed = (((at.asset_id, each.port, each.protocol), job, each) for at, job, each in seen)
-    folded: dict[_Service, Sighting[PortRecord]] = fold(keyed, _rank)
-    values = [_service_row(places[each.newest.job_id], each) for each in folded.values()]
+    keyed = (((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen)
+    unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
+    values = [_service_row(hosts[observed.newest.job_id], observed) for observed in unique.values()]
     for row in await conn.fetch(_UPSERT_SERVICES, *columns(values)):
-        job = folded[row["asset_id"], row["port"], row["protocol"]].oldest
-        if not row["is_new"]:
-            ledger.envelopes.append(service_reopened(row, places[job.job_id].value))
-            continue
-        payload = AssetServiceDiscovered(
-            service_id=row["id"],
-            asset_id=row["asset_id"],
-            value=places[job.job_id].value,
-            port=row["port"],
-            protocol=row["protocol"],
-            run_id=job.run_id,
-        )
-        ledger.envelopes.append(service_discovered(job, payload))
+        job = unique[row["asset_id"], row["port"], row["protocol"]].oldest
+        run_id = job.run_id if row["is_new"] else None
+        tracker.events.append(service_discovered(to_row(row, ServiceChange), hosts[job.job_id].value, run_id))
 
 
-async def _observe(conn: Connection, jobs: Sequence[MergeJob], places: Mapping[UUID, _Place]) -> None:
+async def _record_observations(
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[UUID, _ScannedHost]
+) -> None:
     rows: list[tuple[object, ...]] = []
     for job in jobs:
-        if (place := places.get(job.job_id)) is not None:
-            literal = "{" + ",".join(map(str, sorted(place.ports))) + "}"
-            ids = (job.workspace_id, job.run_id, place.asset_id, job.job_id)
+        if (host := hosts.get(job.job_id)) is not None:
+            literal = "{" + ",".join(map(str, sorted(host.ports))) + "}"
+            ids = (job.workspace_id, job.run_id, host.asset_id, job.job_id)
             rows.append((*ids, literal, job.complete, job.observed_at))
     if rows:
         await conn.execute(_OBSERVE, *columns(rows))
 
 
 async def _close(
-    conn: Connection, jobs: Sequence[MergeJob], places: Mapping[UUID, _Place], ledger: Ledger
+    conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
 ) -> None:
     rows: list[tuple[UUID, UUID, str, str, str, datetime]] = []
     for job in jobs:
-        looked = port_coverage(job.coverage) if speaks_of_absence(job) else None
-        place = places.get(job.job_id)
-        if looked is not None and place is not None and place.holds(looked.address):
-            where = (looked.address, looked.protocol, looked.multirange)
-            rows.append((job.workspace_id, place.asset_id, *where, job.observed_at))
+        coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
+        host = hosts.get(job.job_id)
+        if coverage is not None and host is not None and host.accepts(coverage.address):
+            where = (coverage.address, coverage.protocol, coverage.multirange)
+            rows.append((job.workspace_id, host.asset_id, *where, job.observed_at))
     if rows:
         ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
         services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)
-        ledger.envelopes += [*map(port_closed, ports), *map(service_closed, services)]
+        tracker.events += [port_closed(to_row(row, PortChange)) for row in ports]
+        tracker.events += [service_closed(to_row(row, ServiceChange), row["value"]) for row in services]
 
 
 def _rank(record: PortRecord) -> tuple[object, ...]:
     return (record.banner is not None, record.address, record.banner or "", record.tls is True)
 
 
-def _port_row(asset_id: UUID, sighting: Sighting[PortRecord]) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
-    ids = (job.workspace_id, asset_id, sighting.oldest.run_id)
-    seen = (sighting.oldest.observed_at, job.observed_at)
+def _port_row(asset_id: UUID, observed: Observation[PortRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    ids = (job.workspace_id, asset_id, observed.oldest.run_id)
+    seen = (observed.oldest.observed_at, job.observed_at)
     return (*ids, record.address, record.port, record.protocol, *seen)
 
 
-def _service_row(place: _Place, sighting: Sighting[PortRecord]) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
-    ids = (job.workspace_id, place.asset_id, sighting.oldest.run_id)
-    address = place.known(record.address)
-    seen = (sighting.oldest.observed_at, job.observed_at)
+def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    ids = (job.workspace_id, host.asset_id, observed.oldest.run_id)
+    # Later jobs connect to this address, so it must be known to belong to the asset.
+    address = record.address if record.address in host.addresses else None
+    seen = (observed.oldest.observed_at, job.observed_at)
     return (*ids, record.port, record.protocol, address, record.banner, record.tls, *seen)

@@ -1,22 +1,22 @@
-"""What a person reads of the inventory: assets, services, URLs, findings; what is gone only if asked for.
-
-What a person reads of the screenshots that runs have taken.
-"""
+"""Paginated queries for assets, services, URLs, findings and screenshots."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from datetime import datetime
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, case, func, select
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Text
 
-from runlane.core.errors import NotFound
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_services, assets, screenshots, technologies, urls, vulnerabilities
+from runlane.registry.inventory.triage import FindingStatus
+from runlane.tools.addresses import Address
 from runlane.tools.records import Severity
 
 _SEVERITY_RANK: Final = case(
@@ -39,158 +39,215 @@ FINDING_ORDERS: Final[Orders] = {
     "last_seen": (vulnerabilities.c.last_seen, vulnerabilities.c.id),
     "severity": (_SEVERITY_RANK, vulnerabilities.c.id),
 }
+SCREENSHOT_ORDERS: Final[Orders] = {
+    "created_at": (screenshots.c.id,),
+    "observed_at": (screenshots.c.observed_at, screenshots.c.id),
+}
 
 
 @dataclass(frozen=True, slots=True)
 class InventoryFilter:
-    """Which part of the inventory a reader asks for; an empty field is no condition."""
+    """Conditions for an inventory query. Unset fields match everything."""
 
     target_id: UUID | None = None
     asset_id: UUID | None = None
     run_id: UUID | None = None
-    """The run that saw it first."""
-    with_gone: bool = False
+    """The run that first found the entry."""
+    include_gone: bool = False
     severity: Sequence[str] = ()
     status: Sequence[str] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class _EntryRow:
+    id: UUID
+    target_id: UUID
+    run_id: UUID | None
+    first_seen: datetime
+    last_seen: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class AssetRow(_EntryRow):
+    value: str
+    is_primary: bool
+    enabled: bool
+    records: dict[str, list[str]]
+    addresses: list[Address]
+    created_at: datetime
+    gone_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    port: int
+    protocol: str
+    address: Address | None
+    banner: str | None
+    is_tls: bool | None
+    scheme: str | None
+    url: str | None
+    status: int | None
+    title: str | None
+    server: str | None
+    tls: dict[str, object] | None
+    technologies: list[str]
+    web_seen_at: datetime | None
+    closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class UrlRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    service_id: UUID | None
+    url: str
+    status: int | None
+    content_type: str | None
+    source: str | None
+    gone_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class FindingRow(_EntryRow):
+    asset_id: UUID
+    host: str
+    service_id: UUID | None
+    tool_id: str | None
+    check_id: str
+    name: str
+    severity: str
+    url: str | None
+    description: str | None
+    evidence: str | None
+    remediation: str | None
+    reference_urls: list[str]
+    cwe: list[str]
+    status: FindingStatus
+    triage: dict[str, object] | None
+    resolved_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class ScreenshotRow:
+    id: UUID
+    run_id: UUID
+    service_id: UUID
+    job_id: UUID
+    asset_id: UUID
+    target_id: UUID
+    host: str
+    url: str
+    width: int
+    height: int
+    size_bytes: int
+    observed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class StoredScreenshot:
+    """An image's key in object storage, and the size and hash to verify on download."""
+
+    object_key: str
+    size_bytes: int
+    sha256: bytes
+
+
 async def list_assets(
-    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Names and addresses of a workspace."""
-    columns = [c for c in assets.c if c.name not in {"workspace_id", "missed"}]
-    statement = select(*columns).where(assets.c.workspace_id == workspace_id)
-    statement = _narrow(statement, assets, wanted)
-    if wanted.asset_id is not None:
-        statement = statement.where(assets.c.id == wanted.asset_id)
-    if not wanted.with_gone:
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[AssetRow]:
+    statement = select(*query.columns(assets, AssetRow)).where(*_conditions(assets, workspace_id, filters))
+    if not filters.include_gone:
         statement = statement.where(assets.c.gone_at.is_(None))
-    return await fetch_page(conn, statement, ASSET_ORDERS, page)
+    return await fetch_page(conn, statement, ASSET_ORDERS, page, AssetRow)
 
 
 async def list_services(
-    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Open ports of a workspace with what answers there, the asset's name as `host`, and `technologies`."""
-    columns = [c for c in asset_services.c if c.name not in {"workspace_id", "missed"}]
-    statement = _with_asset(select(*columns, _technologies().label("technologies")), asset_services)
-    statement = _narrow(
-        statement.where(asset_services.c.workspace_id == workspace_id), asset_services, wanted
-    )
-    if not wanted.with_gone:
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[ServiceRow]:
+    statement = _select_with_asset(asset_services, ServiceRow, technologies=_technologies())
+    statement = statement.where(*_conditions(asset_services, workspace_id, filters))
+    if not filters.include_gone:
         statement = statement.where(asset_services.c.closed_at.is_(None))
-    return await fetch_page(conn, statement, SERVICE_ORDERS, page)
+    return await fetch_page(conn, statement, SERVICE_ORDERS, page, ServiceRow)
 
 
 async def list_urls(
-    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """URLs of a workspace, with the asset's name as `host`."""
-    columns = [c for c in urls.c if c.name not in {"workspace_id", "missed", "url_sha256"}]
-    statement = _with_asset(select(*columns), urls).where(urls.c.workspace_id == workspace_id)
-    statement = _narrow(statement, urls, wanted)
-    if not wanted.with_gone:
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[UrlRow]:
+    statement = _select_with_asset(urls, UrlRow).where(*_conditions(urls, workspace_id, filters))
+    if not filters.include_gone:
         statement = statement.where(urls.c.gone_at.is_(None))
-    return await fetch_page(conn, statement, URL_ORDERS, page)
+    return await fetch_page(conn, statement, URL_ORDERS, page, UrlRow)
 
 
 async def list_findings(
-    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Findings of a workspace in every status unless narrowed, with the asset's name as `host`."""
-    columns = [c for c in vulnerabilities.c if c.name not in {"workspace_id", "missed", "fingerprint"}]
-    statement = _with_asset(select(*columns), vulnerabilities)
-    statement = statement.where(vulnerabilities.c.workspace_id == workspace_id)
-    statement = _narrow(statement, vulnerabilities, wanted)
-    if wanted.severity:
-        statement = statement.where(vulnerabilities.c.severity.in_(wanted.severity))
-    if wanted.status:
-        statement = statement.where(vulnerabilities.c.status.in_(wanted.status))
-    return await fetch_page(conn, statement, FINDING_ORDERS, page)
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[FindingRow]:
+    """List findings, including resolved ones unless `filters.status` excludes them."""
+    statement = _select_with_asset(vulnerabilities, FindingRow)
+    statement = statement.where(*_conditions(vulnerabilities, workspace_id, filters))
+    if filters.severity:
+        statement = statement.where(vulnerabilities.c.severity.in_(filters.severity))
+    if filters.status:
+        statement = statement.where(vulnerabilities.c.status.in_(filters.status))
+    return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow)
 
 
-def _with_asset(statement: Statement, table: FromClause) -> Statement:
-    same_asset = (assets.c.workspace_id == table.c.workspace_id) & (assets.c.id == table.c.asset_id)
-    return statement.add_columns(assets.c.value.label("host"), assets.c.target_id).join(assets, same_asset)
+async def list_screenshots(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[ScreenshotRow]:
+    columns = query.columns(
+        screenshots, ScreenshotRow, asset_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
+    )
+    statement = (
+        select(*columns)
+        .join_from(screenshots, asset_services, _references(screenshots, "service_id", asset_services))
+        .join(assets, _references(asset_services, "asset_id", assets))
+        .where(*_conditions(screenshots, workspace_id, filters))
+    )
+    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page, ScreenshotRow)
 
 
-def _narrow(statement: Statement, table: FromClause, wanted: InventoryFilter) -> Statement:
-    if wanted.target_id is not None:
-        statement = statement.where(assets.c.target_id == wanted.target_id)
-    if wanted.asset_id is not None and "asset_id" in table.c:
-        statement = statement.where(table.c.asset_id == wanted.asset_id)
-    if wanted.run_id is not None:
-        statement = statement.where(table.c.run_id == wanted.run_id)
-    return statement
+async def get_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UUID) -> StoredScreenshot:
+    """Return the location of a screenshot's image, or raise `NotFound`."""
+    statement = select(*query.columns(screenshots, StoredScreenshot)).where(
+        screenshots.c.workspace_id == workspace_id, screenshots.c.id == screenshot_id
+    )
+    row = await query.fetch_optional(conn, statement, StoredScreenshot)
+    return require_found(row, "screenshot", screenshot_id)
+
+
+def _select_with_asset(table: FromClause, row_type: type, **computed: ColumnElement[Any]) -> Statement:
+    columns = query.columns(table, row_type, host=assets.c.value, target_id=assets.c.target_id, **computed)
+    return select(*columns).join_from(table, assets, _references(table, "asset_id", assets))
+
+
+def _references(child: FromClause, column: str, parent: FromClause) -> query.Condition:
+    return (parent.c.workspace_id == child.c.workspace_id) & (parent.c.id == child.c[column])
+
+
+def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter) -> list[query.Condition]:
+    """Build the tenant and filter conditions for a statement that includes `assets`."""
+    optional = (
+        (assets.c.target_id, filters.target_id),
+        (assets.c.id, filters.asset_id),
+        (table.c.run_id, filters.run_id),
+    )
+    conditions = [column == value for column, value in optional if value is not None]
+    return [table.c.workspace_id == workspace_id, *conditions]
 
 
 def _technologies() -> ColumnElement[list[str]]:
-    shown = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
-    listed = func.array_agg(aggregate_order_by(shown, technologies.c.name), type_=ARRAY(Text))
+    label = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
+    labels = func.array_agg(aggregate_order_by(label, technologies.c.name), type_=ARRAY(Text))
     return (
-        select(func.coalesce(listed, array([], type_=Text)))
+        select(func.coalesce(labels, array([], type_=Text)))
         .where(
             technologies.c.workspace_id == asset_services.c.workspace_id,
             technologies.c.service_id == asset_services.c.id,
         )
         .scalar_subquery()
     )
-
-
-SCREENSHOT_ORDERS: Final[Orders] = {
-    "created_at": (screenshots.c.id,),
-    "observed_at": (screenshots.c.observed_at, screenshots.c.id),
-}
-_HIDDEN: Final = frozenset({"workspace_id", "object_key", "sha256"})
-
-
-@dataclass(frozen=True, slots=True)
-class StoredScreenshot:
-    """Where a screenshot is, and what it must be."""
-
-    key: str
-    size_bytes: int
-    sha256: bytes
-
-
-async def list_screenshots(
-    conn: Connection, workspace_id: UUID, wanted: InventoryFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Screenshots of a workspace with the asset's name as `host`; `wanted.run_id` is the run that took them."""
-    columns = [column for column in screenshots.c if column.name not in _HIDDEN]
-    of_service = (asset_services.c.workspace_id == screenshots.c.workspace_id) & (
-        asset_services.c.id == screenshots.c.service_id
-    )
-    of_asset = (assets.c.workspace_id == asset_services.c.workspace_id) & (
-        assets.c.id == asset_services.c.asset_id
-    )
-    statement = (
-        select(*columns, assets.c.id.label("asset_id"), assets.c.value.label("host"), assets.c.target_id)
-        .join(asset_services, of_service)
-        .join(assets, of_asset)
-        .where(screenshots.c.workspace_id == workspace_id)
-    )
-    for column, value in (
-        (assets.c.target_id, wanted.target_id),
-        (assets.c.id, wanted.asset_id),
-        (screenshots.c.run_id, wanted.run_id),
-    ):
-        if value is not None:
-            statement = statement.where(column == value)
-    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page)
-
-
-async def find_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UUID) -> StoredScreenshot:
-    """Where a screenshot is.
-
-    Raises:
-        NotFound: `screenshot.not_found`.
-    """
-    columns = (screenshots.c.object_key, screenshots.c.size_bytes, screenshots.c.sha256)
-    statement = select(*columns).where(
-        screenshots.c.workspace_id == workspace_id, screenshots.c.id == screenshot_id
-    )
-    row = await conn.fetchrow(*query.to_sql(statement))
-    if row is None:
-        raise NotFound("no such screenshot", code="screenshot.not_found")
-    return StoredScreenshot(*row)

@@ -1,4 +1,4 @@
-"""Merge of screenshots: what a run saw of a web service. The screenshots themselves are objects, written before."""
+"""Merging of screenshot metadata. The images are written to object storage beforehand."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -8,8 +8,8 @@ from runlane.core import names
 from runlane.db.connection import Connection
 from runlane.events.payloads.inventory import AssetScreenshotCaptured
 from runlane.registry.inventory.events import screenshot_captured
-from runlane.registry.inventory.observations import Ledger, MergeJob, chunks, columns
-from runlane.registry.inventory.subjects import find_services, owned, pin_assets
+from runlane.registry.inventory.observations import MergeJob, MergeTracker, chunks, columns
+from runlane.registry.inventory.subjects import filter_own_records, find_services, pin_assets
 from runlane.tools.records import ScreenshotRecord
 
 _OBSERVE: Final = """
@@ -30,26 +30,26 @@ RETURNING o.job_id, old.id IS NULL AS is_new
 """
 
 
-async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges the first screenshot of each job, if it is of a service of the job's own asset."""
+async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge the first screenshot of each job that shows a known service of its asset."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
-    taken: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}
+    accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}
     for chunk in chunks(jobs, ScreenshotRecord):
-        for asset_id, job, record in owned(chunk, assets, ledger):
+        for asset_id, job, record in filter_own_records(chunk, assets, tracker):
             service_id = services.get((asset_id, record.port))
-            if service_id is None or job.job_id in taken:
-                ledger.left_out(job)
+            if service_id is None or job.job_id in accepted:
+                tracker.count_outside(job)
             else:
-                said = AssetScreenshotCaptured(service_id=service_id, asset_id=asset_id, run_id=job.run_id)
-                taken[job.job_id] = (job, said, _row(job, service_id, record))
-    if not taken:
+                payload = AssetScreenshotCaptured(service_id=service_id, asset_id=asset_id, run_id=job.run_id)
+                accepted[job.job_id] = (job, payload, _row(job, service_id, record))
+    if not accepted:
         return
-    for row in await conn.fetch(_OBSERVE, *columns([values for _, _, values in taken.values()])):
+    for row in await conn.fetch(_OBSERVE, *columns([values for _, _, values in accepted.values()])):
         if row["is_new"]:
-            job, said, _ = taken[row["job_id"]]
-            ledger.found(job)
-            ledger.envelopes.append(screenshot_captured(job, said))
+            job, payload, _ = accepted[row["job_id"]]
+            tracker.count_new(job)
+            tracker.events.append(screenshot_captured(job, payload))
 
 
 def _row(job: MergeJob, service_id: UUID, record: ScreenshotRecord) -> tuple[object, ...]:

@@ -1,4 +1,4 @@
-"""Assets that a target has without any scan: its own name, or the addresses of its network."""
+"""The assets that a target has before any scan: its own name or address, or its network's addresses."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -6,7 +6,6 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.events import Envelope
-from runlane.events.payloads.inventory import AssetDiscovered
 from runlane.registry.inventory.events import asset_discovered
 
 _ENSURE: Final = """
@@ -41,22 +40,16 @@ RETURNING id, target_id, value
 async def ensure_primary_assets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
 ) -> list[Envelope]:
-    """Makes the assets that targets have by themselves, so that a step over assets has subjects at once.
+    """Create the targets' initial assets, so that a step that fans out over assets has work immediately.
 
-    A domain or address is its own primary asset; a network has one asset per address, none of them primary.
-    They count as made when the run was: however late that is, they are in the scope of its steps. What is
-    there stays as it is; works under row-level security too. The answer is one event per new asset,
-    for the caller's outbox; none without a `run_id` to name as their cause.
+    A domain or IP address is its own primary asset; a CIDR gets one non-primary asset per address. New assets
+    take the run's creation time, which keeps them in the scope of its steps. Existing assets are unchanged.
+    Works under row-level security.
+
+    Returns:
+        One event per new asset, for the caller's outbox. Empty if `run_id` is None.
     """
     rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
     if run_id is None:
         return []
-    return [
-        asset_discovered(
-            workspace_id,
-            AssetDiscovered(
-                asset_id=row["id"], target_id=row["target_id"], value=row["value"], run_id=run_id
-            ),
-        )
-        for row in rows
-    ]
+    return [asset_discovered(workspace_id, run_id, row["id"], row["target_id"], row["value"]) for row in rows]

@@ -1,4 +1,4 @@
-"""Merge of names found under a target's domain: assets."""
+"""Merging of subdomain records into assets."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -7,22 +7,27 @@ from uuid import UUID
 
 import orjson
 
+from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.events.payloads.inventory import AssetDiscovered
-from runlane.registry.inventory.events import asset_disappeared, asset_discovered, asset_reappeared
+from runlane.registry.inventory.events import (
+    AssetChange,
+    asset_disappeared,
+    asset_discovered,
+    asset_reappeared,
+)
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
-    Ledger,
     MergeJob,
-    Sighting,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
     chunks,
     columns,
-    fold,
-    speaks_of_absence,
+    deduplicate,
     zone_coverage,
 )
 from runlane.registry.inventory.seed import ensure_primary_assets
-from runlane.registry.inventory.subjects import Target, pin_targets
+from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
 from runlane.tools.records import SubdomainRecord
@@ -78,10 +83,10 @@ SELECT * FROM counted WHERE at IS NOT NULL
 _Key: TypeAlias = tuple[UUID, str]
 
 
-async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges names into assets; the target's own name is its primary asset, listed or not.
+async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge names into assets. The target's own name becomes its primary asset even if it is not reported.
 
-    A name outside the target's domain is left out: a host that is not trusted must not widen what is scanned.
+    Names outside the target's domain are skipped, so that an untrusted worker cannot widen the scan's scope.
     """
     targets = await pin_targets(conn, jobs)
     for chunk in chunks(jobs, SubdomainRecord):
@@ -91,47 +96,45 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], ledger: L
             if job.target_id is not None and target is not None and _is_inside(record, target):
                 seen.append(((job.target_id, record.name), job, record))
             else:
-                ledger.left_out(job)
+                tracker.count_outside(job)
         if seen:
-            await _upsert(conn, fold(seen, _rank), targets, ledger)
-            await ledger.tell()
+            await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
+            await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
-        ledger.envelopes += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
-    await _close(conn, jobs, ledger)
+        tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
+    await _close(conn, jobs, tracker)
 
 
 async def _upsert(
     conn: Connection,
-    folded: dict[_Key, Sighting[SubdomainRecord]],
-    targets: dict[UUID, Target],
-    ledger: Ledger,
+    unique: dict[_Key, Observation[SubdomainRecord]],
+    targets: dict[UUID, PinnedTarget],
+    tracker: MergeTracker,
 ) -> None:
-    values = [_row(key, each, targets[key[0]].value) for key, each in folded.items()]
+    values = [_row(key, observed, targets[key[0]].value) for key, observed in unique.items()]
     for row in await conn.fetch(_UPSERT, *columns(values)):
-        sighting = folded[row["target_id"], row["value"]]
+        observed = unique[row["target_id"], row["value"]]
         if not row["is_new"]:
-            ledger.envelopes.append(asset_reappeared(row, sighting.newest.run_id))
+            tracker.events.append(asset_reappeared(query.to_row(row, AssetChange), observed.newest.run_id))
             continue
-        job = sighting.oldest
-        ledger.found(job)
-        payload = AssetDiscovered(
-            asset_id=row["id"], target_id=row["target_id"], value=row["value"], run_id=job.run_id
-        )
-        ledger.envelopes.append(asset_discovered(job.workspace_id, payload))
+        job = observed.oldest
+        tracker.count_new(job)
+        event = asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
+        tracker.events.append(event)
 
 
-async def _close(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
+async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     rows: list[tuple[UUID, UUID, str, datetime]] = []
     for job in jobs:
-        zone = zone_coverage(job.coverage) if speaks_of_absence(job) else None
+        zone = zone_coverage(job.coverage) if can_prove_absence(job) else None
         if zone is not None and job.target_id is not None:
             rows.append((job.workspace_id, job.target_id, zone, job.observed_at))
     if rows:
-        gone = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
-        ledger.envelopes += map(asset_disappeared, gone)
+        gone = await query.fetch_all(conn, _CLOSE, AssetChange, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += map(asset_disappeared, gone)
 
 
-def _is_inside(record: SubdomainRecord, target: Target) -> bool:
+def _is_inside(record: SubdomainRecord, target: PinnedTarget) -> bool:
     return target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
 
 
@@ -139,28 +142,30 @@ def _rank(record: SubdomainRecord) -> tuple[object, ...]:
     return (sorted(record.records.items()),)
 
 
-def _row(key: _Key, sighting: Sighting[SubdomainRecord], primary: str) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
+def _row(key: _Key, observed: Observation[SubdomainRecord], primary: str) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
     return (
         job.workspace_id,
         key[0],
-        sighting.oldest.run_id,
+        observed.oldest.run_id,
         record.name,
         record.name == primary,
         orjson.dumps(record.records).decode(),
         _addresses(record),
-        sighting.oldest.observed_at,
+        observed.oldest.observed_at,
         job.observed_at,
     )
 
 
 def _addresses(record: SubdomainRecord) -> str:
-    """Array literal of the values that are addresses: a zone may answer anything for A."""
+    """Build an array literal of the valid addresses. Reported A and AAAA values can be any text."""
     parsed = (parse_address(value) for value in record.addresses)
     return "{" + ",".join(str(address) for address in parsed if address is not None) + "}"
 
 
-def _by_run(jobs: Sequence[MergeJob], targets: dict[UUID, Target]) -> list[tuple[UUID, UUID, list[UUID]]]:
+def _by_run(
+    jobs: Sequence[MergeJob], targets: dict[UUID, PinnedTarget]
+) -> list[tuple[UUID, UUID, list[UUID]]]:
     grouped: dict[tuple[UUID, UUID], set[UUID]] = {}
     for job in jobs:
         if job.target_id in targets:

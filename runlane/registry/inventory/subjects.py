@@ -1,9 +1,8 @@
-"""Whose inventory a merge changes: serialises merges per subject and says which hosts belong to it.
+"""Locking and lookup of merge subjects: the target for subdomain results, and the asset for all others.
 
-Every row of the inventory belongs to one target (assets) or one asset (all else). A merge takes the lock of
-all its subjects first, in one order, so merges of the same asset follow each other and no two of them can
-wait for each other, whatever rows they touch. The row itself is only pinned (`FOR KEY SHARE`): locking it
-would cross the order in which a merge of names updates assets.
+A merge first takes advisory locks on all of its subjects in a fixed order, so merges of one subject are
+serialized and cannot deadlock. The subject's row is only pinned with `FOR KEY SHARE`, because a stronger lock
+would conflict with the order in which subdomain merges update assets.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,7 +12,7 @@ from uuid import UUID
 
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
-from runlane.registry.inventory.observations import Ledger, MergeJob
+from runlane.registry.inventory.observations import MergeJob, MergeTracker
 from runlane.tools import Category
 from runlane.tools.hosts import normalize_host
 
@@ -33,7 +32,7 @@ ORDER BY a.id
 FOR KEY SHARE OF a
 """
 
-_GIVEN: Final = """
+_JOB_ADDRESSES: Final = """
 SELECT j.id, j.spec ->> 'address' AS address
 FROM jobs j
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON j.workspace_id = s.workspace_id AND j.id = s.id
@@ -48,106 +47,101 @@ JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, id)
 WHERE s.protocol = 'tcp'
 """
 
-Services: TypeAlias = Mapping[tuple[UUID, int], UUID]
-"""Service of an asset by TCP port."""
+ServiceIds: TypeAlias = Mapping[tuple[UUID, int], UUID]
+"""Service IDs by asset ID and TCP port."""
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
-    """A target that is there."""
+class PinnedTarget:
+    """A target that cannot be deleted until the transaction ends."""
 
     kind: str
     value: str
 
 
 @dataclass(frozen=True, slots=True)
-class Asset:
-    """An asset that is there."""
+class PinnedAsset:
+    """An asset that cannot be deleted until the transaction ends."""
 
     value: str
     addresses: frozenset[str]
-    """Where its name led when it was last resolved, or what it is itself. Empty: not resolved yet."""
+    """The most recently resolved addresses, or the asset itself if it is one. Empty if unresolved."""
     hosts: frozenset[str]
-    """Its name and its addresses: a record about any other host is not about this asset."""
+    """The name and addresses that records about this asset may refer to."""
 
 
 class HasHost(Protocol):
-    """A record that says which host it is about."""
+    """A record about one normalized host."""
 
     @property
-    def host(self) -> str:
-        """Name or address, normalised."""
+    def host(self) -> str: ...
 
 
 RecordT = TypeVar("RecordT", bound=HasHost)
 
 
 class HasSubject(Protocol):
-    """A job, before or after its result was read."""
+    """A job with a target or asset as its subject."""
 
     @property
-    def workspace_id(self) -> UUID:
-        """Its tenant."""
+    def workspace_id(self) -> UUID: ...
 
     @property
-    def target_id(self) -> UUID | None:
-        """What a job of names is about."""
+    def target_id(self) -> UUID | None: ...
 
     @property
-    def asset_id(self) -> UUID | None:
-        """What any other job is about."""
+    def asset_id(self) -> UUID | None: ...
 
 
 async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[HasSubject]]) -> None:
-    """Takes the locks of several merges of one transaction at once, until its end. Repeating it is free.
+    """Lock the subjects of the given jobs until the transaction ends. The locks are reentrant.
 
-    A transaction with more than one merge must call it first with all of them: locks taken piece by piece
-    have no common order.
+    A transaction with several merges must call this once for all of them first, to keep a global lock order.
     """
     ids = {subject_id for category, jobs in groups.items() for _, subject_id in _subjects(category, jobs)}
     await locks.lock_inventory(conn, ids)
 
 
-async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, Target]:
-    """The targets of the jobs that still exist; they cannot be deleted before this transaction ends."""
+async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
+    """Pin and return the jobs' targets that still exist."""
     keys = sorted(_subjects(Category.SUBDOMAINS, jobs))
     rows = await conn.fetch(_PIN_TARGETS, [key[0] for key in keys], [key[1] for key in keys])
-    return {row["id"]: Target(row["kind"], row["value"]) for row in rows}
+    return {row["id"]: PinnedTarget(row["kind"], row["value"]) for row in rows}
 
 
-async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, Asset]:
-    """The assets of the jobs that still exist; they cannot be deleted before this transaction ends."""
+async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:
+    """Pin and return the jobs' assets that still exist."""
     keys = sorted(_subjects(Category.PORTS_SCANNER, jobs))
     rows = await conn.fetch(_PIN_ASSETS, [key[0] for key in keys], [key[1] for key in keys])
     return {row["id"]: _asset(row) for row in rows}
 
 
-def _asset(row: Record) -> Asset:
+def _asset(row: Record) -> PinnedAsset:
     addresses = frozenset(normalize_host(str(address)) for address in row["addresses"])
-    return Asset(row["value"], addresses, addresses | {row["value"]})
+    return PinnedAsset(row["value"], addresses, addresses | {row["value"]})
 
 
-async def given_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str]:
-    """The addresses that jobs were given to look at, by job; the name may lead elsewhere by now."""
+async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str]:
+    """Return the address assigned to each job, by job ID. The name may since resolve differently."""
     keys = [(job.workspace_id, job.job_id) for job in jobs]
-    rows = await conn.fetch(_GIVEN, [key[0] for key in keys], [key[1] for key in keys])
+    rows = await conn.fetch(_JOB_ADDRESSES, [key[0] for key in keys], [key[1] for key in keys])
     return {row["id"]: normalize_host(row["address"]) for row in rows}
 
 
-def owned(
-    chunk: Iterable[tuple[MergeJob, RecordT]], assets: Mapping[UUID, Asset], ledger: Ledger
+def filter_own_records(
+    chunk: Iterable[tuple[MergeJob, RecordT]], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> Iterator[tuple[UUID, MergeJob, RecordT]]:
-    """Records about a host of their job's own asset, with that asset; the others are counted as left out."""
+    """Yield `(asset_id, job, record)` for records about the job's own asset, and count the others."""
     for job, record in chunk:
         asset = assets.get(job.asset_id) if job.asset_id is not None else None
         if job.asset_id is not None and asset is not None and record.host in asset.hosts:
             yield job.asset_id, job, record
         else:
-            ledger.left_out(job)
+            tracker.count_outside(job)
 
 
-async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> Services:
-    """The TCP services of the jobs' assets, closed ones too."""
+async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> ServiceIds:
+    """Return the TCP services of the jobs' assets, including closed ones."""
     keys = sorted(_subjects(Category.PORTS_SCANNER, jobs))
     rows = await conn.fetch(_SERVICES, [key[0] for key in keys], [key[1] for key in keys])
     return {(row["asset_id"], row["port"]): row["id"] for row in rows}

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What a person says of findings: which of them are open, and why others are not.
+"""Manual triage of findings.
 
-A word of a person stays when scans see the finding again, with one exception: what is said to be resolved is
-open again when it is seen after that. Each finding that changes has its event; many at once have one more.
+Scans keep a manually set status, except that a resolved finding reopens if it is seen again. Each changed
+finding emits an event, and a bulk update also emits a summary event.
 """
 
 from collections.abc import Collection, Sequence
@@ -19,28 +19,28 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import VulnerabilitiesUpdated, VulnerabilityStatusUpdated
 
 MAX_FINDINGS: Final = 1_000
-"""Findings that one request judges."""
+"""The limit per triage request."""
 
 CAUSE_BULK: Final = "bulk"
-"""Value of the `cause` attribute of events of findings that were judged together."""
+"""The `cause` attribute of events from a bulk update."""
 
 
 class FindingStatus(StrEnum):
-    """How a finding is."""
+    """The triage status of a finding."""
 
     OPEN = "open"
     CONFIRMED = "confirmed"
-    """Open, and a person has seen that it is so."""
+    """Open and verified by a user."""
     RESOLVED = "resolved"
     ACCEPTED = "accepted"
     FALSE_POSITIVE = "false_positive"
 
 
 IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
-"""SQL: the finding `v` is there, as far as anybody knows; write `v.` before it."""
+"""The SQL condition for an open finding. Prefix it with the table alias."""
 
-# Locked in the order in which a merge writes findings.
-_JUDGE: Final = f"""
+# Locks rows in the same order as a merge, to avoid deadlocks.
+_SET_STATUS: Final = f"""
 WITH wanted AS MATERIALIZED (
   SELECT id, status FROM vulnerabilities WHERE workspace_id = $1 AND id = ANY($2::uuid[])
   ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
@@ -52,36 +52,35 @@ WITH wanted AS MATERIALIZED (
   FROM wanted w
   WHERE v.workspace_id = $1 AND v.id = w.id
     AND (v.status <> $3 OR v.triage ->> 'reason' IS DISTINCT FROM $5)
-  RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.triage ->> 'at' AS judged_at
+  RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.triage ->> 'at' AS triaged_at
 )
 SELECT (SELECT count(*) FROM wanted) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
 """
 
 
-async def judge(
+async def set_finding_status(
     conn: Connection,
     workspace_id: UUID,
     finding_ids: Collection[UUID],
     status: FindingStatus,
     audit: AuditContext,
 ) -> int:
-    """Judges findings of a workspace, all or none; returns how many were judged otherwise before.
-
-    Repeated, it changes nothing and tells nothing.
+    """Set the status of all given findings and return how many changed. Idempotent.
 
     Raises:
-        NotFound: `finding.not_found`.
+        NotFound: A finding is not in the workspace. The caller must roll back.
     """
-    wanted = set(finding_ids)
-    rows = await conn.fetch(_JUDGE, workspace_id, list(wanted), status, audit.name, audit.clean_reason)
-    if rows[0]["found"] != len(wanted):
-        raise NotFound("there is no such finding", code="finding.not_found")
+    ids = set(finding_ids)
+    rows = await conn.fetch(_SET_STATUS, workspace_id, list(ids), status, audit.name, audit.clean_reason)
+    if rows[0]["found"] != len(ids):
+        detail = f"Only {rows[0]['found']} of {len(ids)} findings exist in this workspace. Check the IDs."
+        raise NotFound(detail, code="finding.not_found")
     changed = [row for row in rows if row["id"] is not None]
-    cause = CAUSE_BULK if len(wanted) > 1 else None
-    told = [_status_updated(row, workspace_id, status, audit, cause) for row in changed]
+    cause = CAUSE_BULK if len(ids) > 1 else None
+    events = [_status_updated(row, workspace_id, status, audit, cause) for row in changed]
     if cause and changed:
-        told.append(_bulk_updated(changed, workspace_id, status, audit))
-    await outbox.insert(conn, told)
+        events.append(_bulk_updated(changed, workspace_id, status, audit))
+    await outbox.insert(conn, events)
     return len(changed)
 
 
@@ -102,7 +101,7 @@ def _status_updated(
         payload,
         workspace_id=workspace_id,
         subject=names.vulnerability_subject(row["id"]),
-        ordinal=row["judged_at"],
+        ordinal=row["triaged_at"],
         cause=cause,
         actor=audit.actor,
     )
@@ -117,6 +116,6 @@ def _bulk_updated(
         payload,
         workspace_id=workspace_id,
         subject=names.workspace_subject(workspace_id),
-        ordinal=f"{changed[0]['id']}/{changed[0]['judged_at']}",
+        ordinal=f"{changed[0]['id']}/{changed[0]['triaged_at']}",
         actor=audit.actor,
     )

@@ -1,4 +1,4 @@
-"""Merge of crawls: URLs, and which run saw them."""
+"""Merging of crawl results into URLs and per-run observations."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
@@ -9,16 +9,16 @@ from runlane.db.connection import Connection
 from runlane.registry.inventory.events import url_discovered
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
-    Ledger,
     MergeJob,
-    Sighting,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
     chunks,
     columns,
-    fold,
-    speaks_of_absence,
+    deduplicate,
     url_coverage,
 )
-from runlane.registry.inventory.subjects import Services, find_services, owned, pin_assets
+from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.tools.records import UrlRecord
 
 _UPSERT: Final = """
@@ -82,50 +82,56 @@ _Url: TypeAlias = tuple[UUID, bytes]
 _Seen: TypeAlias = tuple[_Url, MergeJob, UrlRecord]
 
 
-async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges URLs of the asset's own hosts; a link that leads elsewhere is left out."""
+async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge URLs on the asset's own hosts and skip all others."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     for chunk in chunks(jobs, UrlRecord):
         seen: list[_Seen] = [
-            ((asset_id, record.key), job, record) for asset_id, job, record in owned(chunk, assets, ledger)
+            ((asset_id, record.key), job, record)
+            for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
         if seen:
-            ids = await _upsert(conn, fold(seen, _rank), services, ledger)
-            await _observe(conn, seen, ids)
-            await ledger.tell()
+            ids = await _upsert(conn, deduplicate(seen, _rank), services, tracker)
+            await _record_observations(conn, seen, ids)
+            await tracker.flush()
     await _close(conn, jobs)
 
 
 async def _upsert(
-    conn: Connection, folded: Mapping[_Url, Sighting[UrlRecord]], services: Services, ledger: Ledger
+    conn: Connection,
+    unique: Mapping[_Url, Observation[UrlRecord]],
+    services: ServiceIds,
+    tracker: MergeTracker,
 ) -> dict[_Url, UUID]:
     ids: dict[_Url, UUID] = {}
-    values = [_row(asset_id, each, services) for (asset_id, _), each in folded.items()]
+    values = [_row(asset_id, observed, services) for (asset_id, _), observed in unique.items()]
     for row in await conn.fetch(_UPSERT, *columns(values)):
         key = (row["asset_id"], row["url_sha256"])
         ids[key] = row["id"]
         if row["is_new"]:
-            each = folded[key]
-            ledger.found(each.oldest)
-            ledger.envelopes.append(url_discovered(each.oldest, row["id"], row["asset_id"], each.record))
+            observed = unique[key]
+            tracker.count_new(observed.oldest)
+            tracker.events.append(
+                url_discovered(observed.oldest, row["id"], row["asset_id"], observed.record)
+            )
     return ids
 
 
-async def _observe(conn: Connection, seen: Iterable[_Seen], ids: Mapping[_Url, UUID]) -> None:
+async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Mapping[_Url, UUID]) -> None:
     keyed = (((job.run_id, ids[key]), job, record) for key, job, record in seen)
     rows: list[tuple[object, ...]] = []
-    for (run_id, url_id), each in fold(keyed, _rank).items():
-        job, record = each.newest, each.record
-        seen_as = (record.status, record.depth, record.source)
-        rows.append((job.workspace_id, run_id, url_id, job.job_id, *seen_as, job.observed_at))
+    for (run_id, url_id), observed in deduplicate(keyed, _rank).items():
+        job, record = observed.newest, observed.record
+        details = (record.status, record.depth, record.source)
+        rows.append((job.workspace_id, run_id, url_id, job.job_id, *details, job.observed_at))
     await conn.execute(_OBSERVE, *columns(rows))
 
 
 async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
     rows: list[tuple[UUID, UUID, str, datetime]] = []
     for job in jobs:
-        scope = url_coverage(job.coverage) if speaks_of_absence(job) else None
+        scope = url_coverage(job.coverage) if can_prove_absence(job) else None
         if scope is not None and job.asset_id is not None:
             rows.append((job.workspace_id, job.asset_id, scope, job.observed_at))
     if rows:
@@ -133,12 +139,12 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
 
 
 def _rank(record: UrlRecord) -> tuple[object, ...]:
-    # an answer says more than a mere link; then what is nearest to the start page
+    # Prefer a requested URL over a bare link, then the smallest depth.
     return (record.status is not None, -record.depth, record.source, record.status or 0)
 
 
-def _row(asset_id: UUID, sighting: Sighting[UrlRecord], services: Services) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
-    ids = (job.workspace_id, asset_id, services.get((asset_id, record.port)), sighting.oldest.run_id)
-    seen_as = (record.status, record.content_type, record.source)
-    return (*ids, record.url, record.key, *seen_as, sighting.oldest.observed_at, job.observed_at)
+def _row(asset_id: UUID, observed: Observation[UrlRecord], services: ServiceIds) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
+    ids = (job.workspace_id, asset_id, services.get((asset_id, record.port)), observed.oldest.run_id)
+    details = (record.status, record.content_type, record.source)
+    return (*ids, record.url, record.key, *details, observed.oldest.observed_at, job.observed_at)

@@ -1,4 +1,4 @@
-"""Merge of web answers: the web half of services, what they run, and each answer as it was."""
+"""Merging of HTTP probe results into services, technologies and stored responses."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
@@ -8,19 +8,26 @@ from uuid import UUID
 import orjson
 
 from runlane.db.connection import Connection
-from runlane.events.payloads.inventory import AssetServiceDiscovered
+from runlane.db.query import to_row
 from runlane.registry.inventory.events import (
+    ServiceChange,
     certificate_expired,
     service_discovered,
-    service_reopened,
     technology_detected,
 )
-from runlane.registry.inventory.observations import Ledger, MergeJob, Sighting, chunks, columns, fold
-from runlane.registry.inventory.subjects import Asset, owned, pin_assets
+from runlane.registry.inventory.observations import (
+    MergeJob,
+    MergeTracker,
+    Observation,
+    chunks,
+    columns,
+    deduplicate,
+)
+from runlane.registry.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.tools.records import HttpRecord, Technology
 
-CHUNK: Final = 500
-"""Answers of one statement: each may hold hundreds of kilobytes of headers and names."""
+CHUNK_SIZE: Final = 500
+"""Smaller than the default, because one response can hold hundreds of kilobytes of headers and names."""
 
 _UPSERT: Final = """
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
@@ -87,92 +94,87 @@ _Service: TypeAlias = tuple[UUID, int]
 _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 
 
-async def merge_web(conn: Connection, jobs: Sequence[MergeJob], ledger: Ledger) -> None:
-    """Merges answers into the services of their asset; new is a service that never answered HTTP before.
-
-    An answer of a host that is neither the asset's name nor one of its addresses is left out.
-    """
+async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Merge responses from the asset's own hosts. A service's first HTTP response counts as new."""
     assets = await pin_assets(conn, jobs)
-    for chunk in chunks(jobs, HttpRecord, CHUNK):
+    for chunk in chunks(jobs, HttpRecord, CHUNK_SIZE):
         seen: list[_Seen] = [
-            ((asset_id, record.port), job, record) for asset_id, job, record in owned(chunk, assets, ledger)
+            ((asset_id, record.port), job, record)
+            for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
         if seen:
-            services = await _upsert(conn, fold(seen, _rank), assets, ledger)
-            await _observe(conn, seen, services)
-            await _upsert_technologies(conn, seen, services, ledger)
-            await ledger.tell()
+            services = await _upsert(conn, deduplicate(seen, _rank), assets, tracker)
+            await _record_responses(conn, seen, services)
+            await _upsert_technologies(conn, seen, services, tracker)
+            await tracker.flush()
 
 
 async def _upsert(
     conn: Connection,
-    folded: Mapping[_Service, Sighting[HttpRecord]],
-    assets: Mapping[UUID, Asset],
-    ledger: Ledger,
+    unique: Mapping[_Service, Observation[HttpRecord]],
+    assets: Mapping[UUID, PinnedAsset],
+    tracker: MergeTracker,
 ) -> dict[_Service, UUID]:
     services: dict[_Service, UUID] = {}
-    for row in await conn.fetch(_UPSERT, *columns([_row(key[0], each) for key, each in folded.items()])):
+    for row in await conn.fetch(
+        _UPSERT, *columns([_row(key[0], observed) for key, observed in unique.items()])
+    ):
         key = (row["asset_id"], row["port"])
         services[key] = row["id"]
-        job = folded[key].oldest
+        job = unique[key].oldest
         if row["is_first_answer"]:
-            ledger.found(job)
-        if row["is_back"]:
-            ledger.envelopes.append(service_reopened(row, assets[row["asset_id"]].value))
-        if row["is_new"]:
-            payload = AssetServiceDiscovered(
-                service_id=row["id"],
-                asset_id=row["asset_id"],
-                value=assets[row["asset_id"]].value,
-                port=row["port"],
-                protocol="tcp",
-                run_id=job.run_id,
-            )
-            ledger.envelopes.append(service_discovered(job, payload))
+            tracker.count_new(job)
+        if row["is_new"] or row["is_back"]:
+            host, run_id = assets[row["asset_id"]].value, job.run_id if row["is_new"] else None
+            tracker.events.append(service_discovered(to_row(row, ServiceChange), host, run_id))
         if row["is_expired"]:
-            ledger.envelopes.append(certificate_expired(row, folded[key].newest.run_id))
+            service, run_id = to_row(row, ServiceChange), unique[key].newest.run_id
+            event = certificate_expired(service, row["certificate"] or "", row["not_after"], run_id)
+            tracker.events.append(event)
     return services
 
 
-async def _observe(conn: Connection, seen: Iterable[_Seen], services: Mapping[_Service, UUID]) -> None:
+async def _record_responses(
+    conn: Connection, seen: Iterable[_Seen], services: Mapping[_Service, UUID]
+) -> None:
     keyed = (((job.job_id, services[key]), job, record) for key, job, record in seen)
     rows: list[tuple[object, ...]] = []
-    for (job_id, service_id), each in fold(keyed, _rank).items():
-        job, record = each.newest, each.record
+    for (job_id, service_id), observed in deduplicate(keyed, _rank).items():
+        job, record = observed.newest, observed.record
         ids = (job.workspace_id, job.run_id, service_id, job_id)
         rows.append((*ids, record.url, record.status, _response(record), job.observed_at))
     await conn.execute(_OBSERVE, *columns(rows))
 
 
 async def _upsert_technologies(
-    conn: Connection, seen: Iterable[_Seen], services: Mapping[_Service, UUID], ledger: Ledger
+    conn: Connection, seen: Iterable[_Seen], services: Mapping[_Service, UUID], tracker: MergeTracker
 ) -> None:
     keyed = (
         ((services[key], technology.name), job, technology)
         for key, job, record in seen
         for technology in record.technologies
     )
-    folded: dict[tuple[UUID, str], Sighting[Technology]] = fold(keyed, _rank_technology)
+    unique: dict[tuple[UUID, str], Observation[Technology]] = deduplicate(keyed, _rank_technology)
     rows: list[tuple[object, ...]] = [
         (
-            each.newest.workspace_id,
+            observed.newest.workspace_id,
             service_id,
             name,
-            each.record.version,
-            each.oldest.observed_at,
-            each.newest.observed_at,
+            observed.record.version,
+            observed.oldest.observed_at,
+            observed.newest.observed_at,
         )
-        for (service_id, name), each in folded.items()
+        for (service_id, name), observed in unique.items()
     ]
     if not rows:
         return
     for row in await conn.fetch(_UPSERT_TECHNOLOGIES, *columns(rows)):
-        each = folded[row["service_id"], row["name"]]
-        ledger.envelopes.append(technology_detected(each.oldest, row["service_id"], each.record))
+        observed = unique[row["service_id"], row["name"]]
+        tracker.events.append(technology_detected(observed.oldest, row["service_id"], observed.record))
 
 
 def _rank(record: HttpRecord) -> tuple[object, ...]:
-    # of two schemes on one port the encrypted one says more
+    # Prefer https over http on the same port.
     return (record.scheme, record.url, record.status)
 
 
@@ -180,13 +182,13 @@ def _rank_technology(technology: Technology) -> tuple[object, ...]:
     return (technology.version is not None, technology.version or "")
 
 
-def _row(asset_id: UUID, sighting: Sighting[HttpRecord]) -> tuple[object, ...]:
-    record, job = sighting.record, sighting.newest
+def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...]:
+    record, job = observed.record, observed.newest
     tls = None if record.tls is None else _json(record.tls)
     return (
         job.workspace_id,
         asset_id,
-        sighting.oldest.run_id,
+        observed.oldest.run_id,
         record.port,
         record.scheme,
         record.url,
@@ -194,16 +196,16 @@ def _row(asset_id: UUID, sighting: Sighting[HttpRecord]) -> tuple[object, ...]:
         record.title,
         record.server,
         tls,
-        sighting.oldest.observed_at,
+        observed.oldest.observed_at,
         job.observed_at,
     )
 
 
 def _response(record: HttpRecord) -> str:
-    """The whole answer; without the key, which is only a hash of the URL."""
-    return _json({each.name: getattr(record, each.name) for each in fields(record) if each.name != "key"})
+    """Serialize the record without its key, which is only a hash of the URL."""
+    return _json({field.name: getattr(record, field.name) for field in fields(record) if field.name != "key"})
 
 
 def _json(value: object) -> str:
-    """Dataclasses become objects, times ISO 8601, hashes hex."""
+    """Serialize to JSON, with times in ISO 8601 and hashes in hex."""
     return orjson.dumps(value, default=bytes.hex).decode()

@@ -9,17 +9,17 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Defect
-from runlane.registry.inventory.merge import MERGES
+from runlane.registry.inventory.merge import MERGERS
 from runlane.registry.inventory.observations import (
-    Ledger,
     MergeJob,
-    Sighting,
+    MergeTracker,
+    Observation,
+    can_prove_absence,
     check_coverage,
     chunks,
     columns,
-    fold,
+    deduplicate,
     port_coverage,
-    speaks_of_absence,
     url_coverage,
     zone_coverage,
 )
@@ -71,18 +71,18 @@ def test_fold_does_not_depend_on_order(rows: list[tuple[str, MergeJob, int]], di
     shuffled = list(rows)
     dice.shuffle(shuffled)  # type: ignore[attr-defined]  # a random.Random, which hypothesis does not say
 
-    def moments(folded: dict[str, Sighting[int]]) -> dict[str, tuple[object, ...]]:
+    def moments(folded: dict[str, Observation[int]]) -> dict[str, tuple[object, ...]]:
         return {
             key: (each.record, each.newest.observed_at, each.oldest.observed_at, each.oldest.job_id)
             for key, each in folded.items()
         }
 
-    assert moments(fold(rows, rank)) == moments(fold(shuffled, rank))
+    assert moments(deduplicate(rows, rank)) == moments(deduplicate(shuffled, rank))
 
 
 @given(seen)
 def test_fold_keeps_the_newest_record_and_the_oldest_finder(rows: list[tuple[str, MergeJob, int]]) -> None:
-    folded = fold(rows, rank)
+    folded = deduplicate(rows, rank)
 
     assert folded.keys() == {key for key, _, _ in rows}
     for key, each in folded.items():
@@ -122,10 +122,10 @@ def test_columns_are_the_transposed_rows(rows: list[tuple[object, ...]]) -> None
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
 def test_summary_adds_up(new: int, outside: int, rest: int) -> None:
     one = replace(BASE, records=[some_port(1)] * (new + outside + rest))
-    ledger = Ledger([one], untold)
+    ledger = MergeTracker([one], untold)
     for _ in range(new):
-        ledger.found(one)
-    ledger.left_out(one, outside)
+        ledger.count_new(one)
+    ledger.count_outside(one, outside)
 
     summary = ledger.summaries()[one.job_id]
 
@@ -219,8 +219,8 @@ def test_scope_is_normalised() -> None:
 def test_only_a_complete_result_that_reached_its_target_speaks_of_absence(
     complete: bool, reachable: bool, speaks: bool
 ) -> None:
-    assert speaks_of_absence(replace(BASE, complete=complete, reachable=reachable)) is speaks
+    assert can_prove_absence(replace(BASE, complete=complete, reachable=reachable)) is speaks
 
 
 def test_every_category_has_a_merge() -> None:
-    assert MERGES.keys() == set(Category)
+    assert MERGERS.keys() == set(Category)
