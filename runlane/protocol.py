@@ -1,9 +1,7 @@
-"""Which versions of the worker protocol go together.
+"""Messages between scan workers and the API, and protocol version compatibility.
 
-Servers are upgraded first, scan hosts after them and one by one: an API speaks its own version and the one
-before. A worker that is ahead of its API is refused, since nobody knows yet what it will say.
-
-The messages that a scan worker exchanges with the API.
+Servers are upgraded before workers, so the API accepts its own protocol version and the previous one. It
+rejects workers with a newer version.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,16 +25,15 @@ from runlane.registry.lifecycle.states import Outcome
 
 
 class Skew(StrEnum):
-    """How the protocol of a worker stands to that of the API."""
+    """A worker's protocol version relative to the API's."""
 
     NONE = "none"
-    BEHIND = "behind"  # works, and is to be upgraded before the next version of the API
+    BEHIND = "behind"  # Supported, but must be upgraded before the next API upgrade.
     TOO_OLD = "too old"
     TOO_NEW = "too new"
 
 
 def skew_of(worker: int, api: int) -> Skew:
-    """Judges the version that a worker speaks by the one that the API speaks."""
     match api - worker:
         case 0:
             return Skew.NONE
@@ -58,7 +55,7 @@ class JoinRequest:
     name: str
     toolsets: tuple[str, ...]
     slots: Mapping[str, int]
-    """Concurrent batches per tool set."""
+    """Concurrent batches per toolset."""
     version: str
     protocol: int
     incarnation: str
@@ -81,7 +78,7 @@ class Joined:
 
     worker_id: str
     token: str | None = field(repr=False)
-    """Returned only once, at enrolment."""
+    """Returned only once, at enrollment."""
     heartbeat_s: StrictFloat
     queues: tuple[Queue, ...]
     temporal_address: Annotated[str, Field(validation_alias=AliasPath("temporal", "address"))]

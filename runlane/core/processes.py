@@ -1,7 +1,7 @@
-"""Processes that have left their parent, their group or their session, and how they are found again.
+"""Helpers for starting child processes and killing them with all their descendants.
 
-A mark in the environment is inherited by whatever a process starts. Only Linux shows that of others
-and has orphans adopted: elsewhere nothing is found here, and a process group has to do.
+Descendants that leave their process group are found by a mark, an inherited environment variable. Marks and
+orphan adoption need Linux; elsewhere only the process group can be killed.
 """
 
 import ctypes
@@ -27,14 +27,29 @@ def python_argv(module: str, *arguments: str, unbuffered: bool = False) -> tuple
     return (sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 
 
+def kill_process(pid: int, number: signal.Signals = signal.SIGKILL) -> None:
+    """Signal a process, ignoring one that has exited or belongs to another user."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
+
+
+def kill_group(pid: int, number: signal.Signals = signal.SIGKILL) -> bool:
+    """Signal the process group led by `pid` and return whether the signal was sent."""
+    try:
+        os.killpg(pid, number)
+    except (ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies are left.
+        return False
+    return True
+
+
 def adopt_orphans() -> None:
-    """Makes processes whose parent died children of this one, so that none can hide by forking twice."""
+    """Become the subreaper of all descendants, so that none can escape by forking twice."""
     if _IS_LINUX:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def mark_of(pid: int, variable: str) -> str | None:
-    """What a variable of a process says; None if it has none, is gone, or belongs to someone else."""
+    """Read a variable from a process's environment, or return None if it is unset or unreadable."""
     try:
         block = Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
@@ -47,7 +62,7 @@ def mark_of(pid: int, variable: str) -> str | None:
 
 
 def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
-    """Every process of this user that has the variable: pid and mark. Empty where there is no /proc."""
+    """Yield the PID and mark of each of this user's processes that has the variable."""
     for directory in Path("/proc").glob("[0-9]*"):
         mark = mark_of(int(directory.name), variable)
         if mark is not None:
@@ -55,26 +70,24 @@ def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
 
 
 def kill_marked(variable: str, mark: str) -> None:
-    """Kills every other process with the mark, and what these start meanwhile; gives up after a while."""
+    """Kill all other processes with the mark, repeating a bounded number of times to catch new forks."""
     for _ in range(_ROUNDS):
         found = [pid for pid, its in marked_processes(variable) if its == mark and pid != os.getpid()]
         if not found:
             return
         for pid in found:
-            with suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
+            kill_process(pid)
 
 
 def kill_descendants() -> None:
-    """Kills what this process has started or adopted, and what these have started, with a mark or without."""
+    """Kill all descendants of this process, including adopted and unmarked ones."""
     children: dict[int, list[int]] = {}
     for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, IndexError):  # it has ended meanwhile
+        with suppress(OSError, IndexError):  # The process has exited.
             parent = int((directory / "stat").read_bytes().rpartition(b")")[2].split()[1])
             children.setdefault(parent, []).append(int(directory.name))
     found = children.pop(os.getpid(), [])
     while found:
         pid = found.pop()
         found += children.pop(pid, [])
-        with suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, signal.SIGKILL)
+        kill_process(pid)

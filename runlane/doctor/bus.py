@@ -1,39 +1,28 @@
-"""Examines the bus: events that do not get on the stream, and lanes that lag without any other sign."""
 
-from typing import Final
-
-import asyncpg
 
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, read_bus
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.doctor.results import ANSWER_TIMEOUT_S, Check, Level
+from runlane.doctor.results import Check, Level
+from runlane.doctor.servers import connect
 from runlane.settings import Settings
-
-_NAME: Final = "event bus"
 
 
 async def check_bus(settings: Settings) -> list[Check]:
-    """Whether events get on the stream and lanes handle them; nothing while PostgreSQL is away."""
+    """Check for unpublished events and lagging lanes. Skipped if PostgreSQL is unreachable."""
     if not settings.database_system_url:
         return []
     try:
-        connection = await asyncpg.connect(
-            settings.database_system_url, timeout=ANSWER_TIMEOUT_S, command_timeout=ANSWER_TIMEOUT_S
-        )
-        try:
+        async with connect(settings.database_system_url) as connection:
             bus = await read_bus(connection)
-        finally:
-            await connection.close()
     except (*DRIVER_ERRORS, ValueError):
-        return []  # the check of PostgreSQL itself says so
+        return []  # Reported by check_postgres.
     return [judge(bus)]
 
 
 def judge(bus: BusStatus) -> Check:
-    """What is to be said of the bus."""
     faults = []
     if bus.oldest_unpublished_s > LAGGING_AFTER_S:
-        waits = f"{bus.unpublished} events are not on the stream yet, the oldest for"
+        waits = f"{bus.unpublished} events are unpublished, the oldest for"
         faults.append(f"{waits} {bus.oldest_unpublished_s:.0f} s")
     faults += [
         f"lane {lane.lane} is {lane.health}, {lane.lag_events} events behind"
@@ -41,5 +30,5 @@ def judge(bus: BusStatus) -> Check:
         if lane.health != "ok"
     ]
     if faults:
-        return Check(_NAME, Level.WARN, f"{'; '.join(faults)}; see `runlane lane status`")
-    return Check(_NAME, Level.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
+        return Check("event bus", Level.WARN, f"{'; '.join(faults)}. See `runlane lane status`.")
+    return Check("event bus", Level.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")

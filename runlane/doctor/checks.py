@@ -1,4 +1,4 @@
-"""Examines an installation: what is there, what is missing, and what each missing thing costs."""
+"""The entry point that runs all diagnostic checks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,7 +13,7 @@ from runlane.doctor.transactions import check_transactions
 from runlane.settings import Settings
 
 Examine = Callable[[Settings], Awaitable[list[Check]]]
-"""One examination. It reports trouble as checks and raises nothing for a server that is away."""
+"""A diagnostic. It reports problems, including unreachable servers, as results instead of raising."""
 
 SERVERS: tuple[Examine, ...] = (
     check_postgres,
@@ -27,9 +27,9 @@ SERVERS: tuple[Examine, ...] = (
 
 
 async def run_checks(settings: Settings, more: Sequence[Examine] = ()) -> list[Check]:
-    """Runs every check, and `more` if asked; all at the same time, answered in a fixed order.
+    """Run the standard checks and `more` concurrently, returning the results in a fixed order.
 
-    Writes one object into the bucket and a few workflows into Temporal, and removes them again.
+    The checks create and then delete one S3 object and a few Temporal workflows.
     """
     answers = await asyncio.gather(
         asyncio.to_thread(check_program),

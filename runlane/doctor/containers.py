@@ -1,4 +1,4 @@
-"""Examines the container engine of this host: connectors run in it, if any image is allowed."""
+"""Checks of the container engine that runs connectors."""
 
 from collections.abc import Collection
 from typing import Final
@@ -12,10 +12,11 @@ from runlane.settings import Settings
 
 _ENGINE: Final = "container engine"
 _IMAGES: Final = "connectors"
+_DISABLED: Final = "Not in use, because RUNLANE_CONTAINER_ALLOWED_IMAGES is empty."
 
 
 async def check_containers(settings: Settings) -> list[Check]:
-    """The engine, limits that it keeps, the network for connectors, and whether allowed images are there."""
+    """Check the engine's resource limits, the connector network and the allowed images."""
     try:
         allowed = read_digests(settings.container_allowed_images)
     except Invalid as error:
@@ -24,14 +25,8 @@ async def check_containers(settings: Settings) -> list[Check]:
         engine = await Engine.open(settings.engine_url, 1)
     except Unavailable as error:
         if allowed:
-            return [Check(_ENGINE, Level.WARN, f"{error.detail}: no connectors run on this host")]
-        return [
-            Check(
-                _ENGINE,
-                Level.OK,
-                "none, and none is needed: RUNLANE_CONTAINER_ALLOWED_IMAGES allows no image",
-            )
-        ]
+            return [Check(_ENGINE, Level.WARN, f"Connectors cannot run. {error.detail}")]
+        return [Check(_ENGINE, Level.OK, _DISABLED)]
     try:
         return [await _engine(engine, settings.engine_url), await _images(engine, settings, allowed)]
     except (Invalid, Unavailable) as error:
@@ -50,24 +45,17 @@ async def _engine(engine: Engine, url: str) -> Check:
 
 async def _images(engine: Engine, settings: Settings, allowed: Collection[str]) -> Check:
     if not allowed:
-        return Check(
-            _IMAGES, Level.OK, "RUNLANE_CONTAINER_ALLOWED_IMAGES allows no image: none run on this host"
-        )
-    driver = await engine.network_driver(settings.container_network)
+        return Check(_IMAGES, Level.OK, _DISABLED)
+    network = settings.container_network
+    driver = await engine.network_driver(network)
     if driver == "host":
-        detail = (
-            f"RUNLANE_CONTAINER_NETWORK {settings.container_network} is the host's own: the worker refuses it"
-        )
+        detail = f"Network {network!r} uses the host driver. Set RUNLANE_CONTAINER_NETWORK to a bridge."
         return Check(_IMAGES, Level.FAIL, detail)
     absent = [short(digest) for digest in sorted(allowed) if await engine.image(digest) is None]
     if absent and not settings.container_pull_images:
-        # one that is named by a registry's digest is found by its repository, which only a manifest knows
-        return Check(_IMAGES, Level.WARN, f"not found by their id on this host: {', '.join(absent)}")
+        # Only a warning: looking up a registry digest needs the repository name from the manifest.
+        return Check(_IMAGES, Level.WARN, f"No local image has these IDs: {', '.join(absent)}.")
     if driver is None:
-        detail = (
-            f"there is no network {settings.container_network}: connectors that contact targets are sent back"
-        )
+        detail = f"Network {network!r} does not exist, so connectors that need it cannot run."
         return Check(_IMAGES, Level.WARN, detail)
-    return Check(
-        _IMAGES, Level.OK, f"{len(allowed)} images may run, on the network {settings.container_network}"
-    )
+    return Check(_IMAGES, Level.OK, f"{len(allowed)} allowed images, network {network}")

@@ -1,4 +1,4 @@
-"""Examines the machine and the program: packages, settings, secrets, disk space, programs on PATH."""
+"""Checks of the local host: packages, settings, secrets, disk space and executables."""
 
 import importlib
 import shutil
@@ -17,18 +17,22 @@ from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 OPTIONAL_TOOLS: Final = {
-    **{program.name: f"the tool set {each}" for each in Toolset for program in required_programs(each)},
+    **{
+        program.name: f"the {toolset} toolset"
+        for toolset in Toolset
+        for program in required_programs(toolset)
+    },
     "dockerd": "a private container engine for tests",
 }
 OTHER_NAMES: Final = {
-    program.name: program.aliases for each in Toolset for program in required_programs(each)
+    program.name: program.aliases for toolset in Toolset for program in required_programs(toolset)
 }
 FREE_BYTES: Final = 1 << 30
 VERSION_TIMEOUT_S: Final = 20
 
 
 def check_program() -> list[Check]:
-    """Our own packages, settings in the environment that nobody reads, and programs on PATH."""
+    """Check Runlane's packages, unknown environment variables and the available executables."""
     return [
         _packages(),
         _variables(),
@@ -38,17 +42,12 @@ def check_program() -> list[Check]:
 
 
 def check_machine(settings: Settings) -> list[Check]:
-    """Secrets, disk space, and settings that are said twice and not alike."""
+    """Check the key pepper, free disk space and conflicting setting aliases."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
-    detail = (
-        "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters, {MIN_PEPPER_LENGTH} are needed"
-    )
-    folder = next(
-        each
-        for each in (settings.state_dir.absolute(), *settings.state_dir.absolute().parents)
-        if each.exists()
-    )
+    detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."
+    state_dir = settings.state_dir.absolute()
+    folder = next(path for path in (state_dir, *state_dir.parents) if path.exists())
     free = shutil.disk_usage(folder).free
     level = Level.OK if free > FREE_BYTES else Level.WARN
     return [
@@ -59,7 +58,7 @@ def check_machine(settings: Settings) -> list[Check]:
 
 
 def _packages() -> Check:
-    """Other distributions have packages of the same names; a mixed installation runs half of each."""
+    """Check that no other distribution shadows one of Runlane's top-level packages."""
     folders: set[Path] = set()
     for name in PACKAGES:
         try:
@@ -67,24 +66,22 @@ def _packages() -> Check:
         except ImportError as error:
             return Check("packages", Level.FAIL, f"{name}: {error}")
         if origin is None:
-            return Check("packages", Level.FAIL, f"{name} is somebody else's namespace package")
+            return Check("packages", Level.FAIL, f"{name} is shadowed by a namespace package.")
         folders.add(Path(origin).resolve().parent.parent)
     if len(folders) > 1:
-        return Check(
-            "packages", Level.FAIL, f"mixed with another distribution: {', '.join(map(str, sorted(folders)))}"
-        )
+        locations = ", ".join(map(str, sorted(folders)))
+        return Check("packages", Level.FAIL, f"Loaded from several locations: {locations}. Use a clean venv.")
     return Check("packages", Level.OK, f"all in {folders.pop()}")
 
 
 def _variables() -> Check:
     unknown = unknown_variables()
     if unknown:
-        return Check("settings", Level.WARN, f"not read by anything (misspelt?): {', '.join(unknown)}")
-    return Check("settings", Level.OK, "every RUNLANE_* variable is known")
+        return Check("settings", Level.WARN, f"Unknown variables (check the spelling): {', '.join(unknown)}")
+    return Check("settings", Level.OK, "All RUNLANE_* variables are recognized.")
 
 
 def _embedded() -> list[Check]:
-    """Programs of the embedded stack. Absent ones only matter to `runlane up`."""
     finders: dict[str, Callable[[], list[str]]] = {
         "postgres": lambda: [str(binaries.postgres_bin({}) / "postgres"), "--version"],
         "valkey": lambda: [str(binaries.valkey_server()), "--version"],
@@ -100,12 +97,12 @@ def _embedded_program(name: str, find: Callable[[], list[str]]) -> Check:
         argv = find()
         done = subprocess.run(argv, capture_output=True, text=True, timeout=VERSION_TIMEOUT_S, check=True)
     except StackError as error:
-        return Check(title, Level.OK, f"not installed, only `runlane up` needs it ({error.detail})")
+        return Check(title, Level.OK, f"Needed only by `runlane up`. {error.detail}")
     except (OSError, subprocess.SubprocessError) as error:
-        return Check(title, Level.FAIL, f"does not run: {error}")
+        return Check(title, Level.FAIL, f"Failed to run: {error}")
     return Check(title, Level.OK, f"{done.stdout.strip().splitlines()[0]} ({argv[0]})")
 
 
 def _tool(name: str, use: str) -> Check:
     found = next(filter(None, map(shutil.which, (name, *OTHER_NAMES.get(name, ())))), None)
-    return Check(f"optional {name}", Level.OK, found or f"not on PATH; only needed for {use}")
+    return Check(f"optional {name}", Level.OK, found or f"Not on PATH. Needed only for {use}.")

@@ -1,9 +1,10 @@
-"""Examines the servers behind the settings: PostgreSQL, Redis, S3 and Temporal."""
+"""Checks of PostgreSQL, Redis, S3 and the event bus."""
 
 import asyncio
 import io
 import secrets
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -16,75 +17,77 @@ from minio.error import MinioException
 
 from runlane.core import names
 from runlane.db import migrate
+from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.results import ANSWER_TIMEOUT_S, Check, Level
 from runlane.maintenance.db_health import describe_role
 from runlane.settings import Settings
 
 MINIMUM_POSTGRES: Final = 18
-"""uuidv7() and column lists in SET NULL."""
+"""Required for uuidv7() and column lists in SET NULL."""
 MINIMUM_REDIS: Final = (7, 0)
-"""The commands that the bus uses."""
-UNSET: Final = "not set; start with `runlane up`, or give its address"
+UNSET: Final = "is not set. Set it, or start the embedded servers with `runlane up`."
+
+
+@asynccontextmanager
+async def connect(url: str) -> AsyncIterator[Connection]:
+    connection = await asyncpg.connect(url, timeout=ANSWER_TIMEOUT_S, command_timeout=ANSWER_TIMEOUT_S)
+    try:
+        yield connection
+    finally:
+        await connection.close()
 
 
 async def check_postgres(settings: Settings) -> list[Check]:
-    """Reachability and rights of the three roles, the version, and the revision of the schema."""
-    roles = {
-        "owner": (settings.database_url, False),
-        "runlane_api": (settings.database_api_url, False),
-        "runlane_system": (settings.database_system_url, True),
-    }
-    answers = await asyncio.gather(
-        *(_role(name, url, may_bypass=bypass) for name, (url, bypass) in roles.items())
+    """Check the server version, the privileges of the three roles and the schema revision."""
+    roles = await asyncio.gather(
+        _role("owner", settings.database_url, may_bypass=False),
+        _role("runlane_api", settings.database_api_url, may_bypass=False),
+        _role("runlane_system", settings.database_system_url, may_bypass=True),
     )
-    checks = [check for answer in answers for check in answer]
-    return [*checks, *await _schema(settings)]
+    return [*roles, *await _schema(settings)]
 
 
 async def check_redis(settings: Settings) -> list[Check]:
-    """One primary that never evicts and keeps what it was told."""
+    """Check that Redis is a single primary with persistence and without eviction."""
     if not settings.redis_url:
         return [Check("redis", Level.FAIL, f"RUNLANE_REDIS_URL {UNSET}")]
     client = redis.asyncio.Redis.from_url(settings.redis_url, socket_timeout=ANSWER_TIMEOUT_S)
     try:
         info = await client.info()
     except (redis.exceptions.RedisError, OSError) as error:
-        return [Check("redis", Level.FAIL, f"unreachable: {error}")]
+        return [Check("redis", Level.FAIL, f"Cannot connect: {error}")]
     finally:
         await client.aclose()
     return _judge_redis({str(name): str(value) for name, value in info.items()})
 
 
 async def check_s3(settings: Settings) -> list[Check]:
-    """Writes, reads and deletes one object."""
+    """Write, read and delete a test object."""
     if not settings.s3_endpoint:
         return [Check("s3", Level.FAIL, f"RUNLANE_S3_ENDPOINT {UNSET}")]
     try:
         await asyncio.to_thread(_round_trip, settings)
     except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError) as error:
-        return [Check("s3", Level.FAIL, f"bucket {names.RESULTS_BUCKET}: {error}")]
-    return [Check("s3", Level.OK, f"bucket {names.RESULTS_BUCKET} can be written at {settings.s3_endpoint}")]
+        return [Check("s3", Level.FAIL, f"Cannot use bucket {names.RESULTS_BUCKET}: {error}")]
+    return [Check("s3", Level.OK, f"Bucket {names.RESULTS_BUCKET} is writable at {settings.s3_endpoint}")]
 
 
-async def _role(name: str, url: str, *, may_bypass: bool) -> list[Check]:
+async def _role(name: str, url: str, *, may_bypass: bool) -> Check:
     title = f"postgres as {name}"
     if not url:
-        return [Check(title, Level.FAIL, UNSET)]
+        return Check(title, Level.FAIL, f"The database URL {UNSET}")
     try:
-        connection = await asyncpg.connect(url, timeout=ANSWER_TIMEOUT_S)
+        async with connect(url) as connection:
+            role = await describe_role(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
-        return [Check(title, Level.FAIL, f"unreachable: {error}")]
-    try:
-        role = await describe_role(connection)
-    finally:
-        await connection.close()
+        return Check(title, Level.FAIL, f"Cannot connect: {error}")
     if role.server_major < MINIMUM_POSTGRES:
-        return [Check(title, Level.FAIL, f"PostgreSQL {MINIMUM_POSTGRES} or later is needed")]
+        return Check(title, Level.FAIL, f"Upgrade PostgreSQL {role.server_major} to {MINIMUM_POSTGRES}+.")
     if role.may_bypass != may_bypass:
-        wrong = "does not see every workspace" if may_bypass else "row-level security does not bind it"
-        return [Check(title, Level.FAIL, f"wrong rights: {wrong} (BYPASSRLS)")]
-    return [Check(title, Level.OK, role.server_version)]
+        requirement = "must" if may_bypass else "must not"
+        return Check(title, Level.FAIL, f"The role {requirement} bypass row-level security (BYPASSRLS).")
+    return Check(title, Level.OK, role.server_version)
 
 
 async def _schema(settings: Settings) -> list[Check]:
@@ -92,17 +95,16 @@ async def _schema(settings: Settings) -> list[Check]:
         return []
     head = migrate.head()
     try:
-        connection = await asyncpg.connect(settings.database_url, timeout=ANSWER_TIMEOUT_S)
-        try:
+        async with connect(settings.database_url) as connection:
             found = await migrate.revision_of(connection)
-        finally:
-            await connection.close()
     except (*DRIVER_ERRORS, ValueError) as error:
-        return [Check("schema", Level.FAIL, f"unknown: {error}")]
+        return [Check("schema", Level.FAIL, f"Cannot read the revision: {error}")]
     if found is None:
-        return [Check("schema", Level.FAIL, "empty database; run `runlane migrate`")]
+        return [Check("schema", Level.FAIL, "The database is empty. Run `runlane migrate`.")]
     if found != head:
-        return [Check("schema", Level.FAIL, f"at {found}, not {head}; run `runlane migrate`")]
+        return [
+            Check("schema", Level.FAIL, f"Found revision {found}, expected {head}. Run `runlane migrate`.")
+        ]
     return [Check("schema", Level.OK, f"at {head}")]
 
 
@@ -110,23 +112,20 @@ def _judge_redis(info: Mapping[str, str]) -> list[Check]:
     version = info.get("valkey_version") or info.get("redis_version", "0")
     compatible = tuple(int(part) for part in info.get("redis_version", "0.0").split(".")[:2])
     faults = {
-        "redis cluster": (
-            info.get("cluster_enabled") == "1",
-            "Redis Cluster is not supported",
-        ),
-        "redis role": (info.get("role") != "master", "this is a replica: events cannot be published here"),
+        "redis cluster": (info.get("cluster_enabled") == "1", "Redis Cluster is not supported."),
+        "redis role": (info.get("role") != "master", "This server is a replica. Connect to the primary."),
         "redis version": (
             compatible < MINIMUM_REDIS,
-            f"{version} is older than {'.'.join(map(str, MINIMUM_REDIS))}",
+            f"Upgrade Redis {version} to {'.'.join(map(str, MINIMUM_REDIS))} or later.",
         ),
         "redis memory": (
             info.get("maxmemory_policy") != "noeviction",
-            f"maxmemory-policy is {info.get('maxmemory_policy')}: events may be evicted; set noeviction",
+            f"maxmemory-policy {info.get('maxmemory_policy')} may evict events. Set it to noeviction.",
         ),
     }
     checks = [Check(name, Level.FAIL, detail) for name, (is_fault, detail) in faults.items() if is_fault]
     if info.get("aof_enabled") != "1":
-        detail = "no append-only file: after a crash the stream is refilled from the outbox, which takes time"
+        detail = "Enable appendonly. Without it, a crash forces a slow refill of the stream from the outbox."
         checks.append(Check("redis durability", Level.WARN, detail))
     return checks or [Check("redis", Level.OK, f"version {version}, noeviction, append-only file")]
 
@@ -145,15 +144,8 @@ def _round_trip(settings: Settings) -> None:
         )
         client.put_object(names.RESULTS_BUCKET, key, io.BytesIO(body), len(body))
         try:
-            if _read_object(client, key) != body:
-                raise ValueError("an object came back changed")
+            with client.get_object(names.RESULTS_BUCKET, key) as response:
+                if response.read() != body:
+                    raise ValueError("The test object was read back with different content.")
         finally:
             client.remove_object(names.RESULTS_BUCKET, key)
-
-
-def _read_object(client: Minio, key: str) -> bytes:
-    response = client.get_object(names.RESULTS_BUCKET, key)
-    try:
-        return bytes(response.read())
-    finally:
-        response.release_conn()

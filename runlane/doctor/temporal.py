@@ -1,4 +1,4 @@
-"""Examines Temporal: abilities, search attributes, and settings that it accepts and silently ignores."""
+"""Checks of Temporal's configuration, the sweep schedules and the gateway."""
 
 import asyncio
 import secrets
@@ -27,25 +27,26 @@ from runlane.settings import Settings
 CONNECT_TIMEOUT_S: Final = 5.0
 CAPABILITIES: Final[Mapping[str, str]] = {
     "worker_commands": (
-        "frontend.WorkerCommandsEnabled and system.enableCancelActivityWorkerCommand are off: "
-        "a cancel reaches a tool with its next heartbeat (up to 24 s) instead of at once"
+        "Cancellations wait for the next heartbeat (up to 24 s). Enable frontend.WorkerCommandsEnabled and "
+        "system.enableCancelActivityWorkerCommand."
     ),
-    "poller_autoscaling": "workers keep a fixed number of polls: more load on the server",
-    "reported_problems_search_attribute": "workflows with failing tasks cannot be searched for",
+    "poller_autoscaling": "Workers use a fixed number of polls, which increases server load.",
+    "reported_problems_search_attribute": "Searching for workflows with failing tasks is unavailable.",
 }
-"""Ability of the namespace → what its absence costs."""
+"""The warning for each missing namespace capability."""
 SETTLE_S: Final = (0.15, 0.5, 1.5)
-"""Pauses for the tasks to arrive, one for each try (seconds)."""
+"""Time allowed for tasks to reach the queue in each attempt of the fairness check."""
 CROWD: Final = 12
-"""Tasks of one fairness key put in front of a single one of another."""
 FAIR_PLACE: Final = 4
-"""A fair server serves the single task second."""
+"""A fair server delivers the test task second; this allows some slack."""
 
 
 async def check_temporal(settings: Settings) -> list[Check]:
-    """Everything that can be learnt about the server and its namespace within a second."""
+    """Check the namespace's capabilities, search attributes, partitions and fairness."""
     if not settings.temporal_address:
-        return [Check("temporal", Level.FAIL, "RUNLANE_TEMPORAL_ADDRESS not set; start with `runlane up`")]
+        return [
+            Check("temporal", Level.FAIL, "RUNLANE_TEMPORAL_ADDRESS is not set. Set it or run `runlane up`.")
+        ]
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
@@ -79,11 +80,8 @@ async def _attributes(client: Client) -> list[Check]:
     )
     missing = sorted(set(SEARCH_ATTRIBUTES) - set(answer.custom_attributes))
     if missing:
-        return [
-            Check(
-                "temporal search attributes", Level.FAIL, f"missing: {', '.join(missing)}; no run can start"
-            )
-        ]
+        detail = f"Runs cannot start until these are registered: {', '.join(missing)}."
+        return [Check("temporal search attributes", Level.FAIL, detail)]
     return [Check("temporal search attributes", Level.OK, ", ".join(SEARCH_ATTRIBUTES))]
 
 
@@ -96,25 +94,26 @@ async def _count_partitions(client: Client) -> int:
 
 def _judge_partitions(count: int) -> Check:
     if count > 1:
-        detail = f"{count} partitions (matching.numTaskqueue*Partitions): priority is only approximate"
+        detail = (
+            f"Priority is approximate with {count} partitions. Set matching.numTaskqueue*Partitions to 1."
+        )
         return Check("temporal partitions", Level.WARN, detail)
-    return Check("temporal partitions", Level.OK, "one: priority is exact")
+    return Check("temporal partitions", Level.OK, "One partition, so priority is exact.")
 
 
 async def _fairness(client: Client, partitions: int) -> Check:
-    """Puts one task behind a crowd and looks when it is served: no interface tells the setting.
+    """Detect fairness by queuing one task behind another key's backlog, since no API reports the setting.
 
-    A started workflow's task arrives a little later, and order is only decided among those that wait; hence
-    the pauses. An unfair server with one partition never serves the single task early: one early answer is
-    proof.
+    Tasks reach the queue asynchronously, hence the delays. An unfair server with one partition never delivers
+    the task early, so one early delivery is proof.
     """
     if partitions > 1:
-        detail = "cannot be told with several partitions; see matching.enableFairness"
+        detail = "Fairness cannot be tested with several partitions. Check matching.enableFairness."
         return Check("temporal fairness", Level.WARN, detail)
     for pause_s in SETTLE_S:
         if await _place_in_crowd(client, pause_s) <= FAIR_PLACE:
             return Check("temporal fairness", Level.OK, "on")
-    detail = "matching.enableFairness is off: one busy workspace or run starves the others on shared queues"
+    detail = "One busy workspace or run can starve the others. Enable matching.enableFairness."
     return Check("temporal fairness", Level.WARN, detail)
 
 
@@ -122,7 +121,7 @@ async def _place_in_crowd(client: Client, pause_s: float) -> int:
     queue = f"runlane-doctor-{secrets.token_hex(8)}"
     ids = [f"{queue}/{number}" for number in range(CROWD + 1)]
     try:
-        await _enqueue(client, queue, ids[:-1], "crowd")
+        await _enqueue(client, queue, ids[:-1], "backlog")
         await asyncio.sleep(pause_s)
         await _enqueue(client, queue, ids[-1:], "single")
         await asyncio.sleep(pause_s)
@@ -162,4 +161,4 @@ async def _delete(client: Client, ids: list[str]) -> None:
         try:
             await client.workflow_service.delete_workflow_execution(request)
         except RPCError:
-            return  # the server went away; what is left ends by its own time limit
+            return  # The server is unavailable. The remaining workflows will time out.

@@ -1,1 +1,1 @@
-"""Real servers and the product's processes on one machine, without Docker and without root."""
+"""The embedded stack: Runlane and its servers on one machine, without Docker or root."""

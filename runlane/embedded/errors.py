@@ -1,4 +1,4 @@
-"""What can go wrong while real servers are started, on top of `runlane.core.errors`."""
+"""Errors of the embedded stack."""
 
 from typing import ClassVar
 
@@ -6,13 +6,13 @@ from runlane.core import errors
 
 
 class StackError(errors.Unavailable):
-    """A server or process could not be started; `detail` says which, why, and where its log is."""
+    """A server or process could not be started or controlled."""
 
     default_code: ClassVar[str] = "stack"
 
 
 class ProcessDied(StackError):
-    """A process ended before it was ready; starting it again may help."""
+    """A process exited before it was ready. A retry may succeed."""
 
 
 class StackBusy(errors.Conflict):

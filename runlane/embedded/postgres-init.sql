@@ -1,6 +1,6 @@
--- Database and roles of Runlane. Roles belong to the cluster, so they are made here and not by a migration.
--- Run by psql as a superuser, from the embedded stack and from compose; may be run again at any time.
--- Passwords come from the environment, where no list of processes shows them.
+-- Runlane's database and roles. Roles are cluster-wide, so they are created here instead of in a migration.
+-- The embedded stack and Compose run this idempotent script with psql as a superuser.
+-- Passwords are read from the environment to keep them out of the process list.
 \set ON_ERROR_STOP on
 \getenv owner_password RUNLANE_POSTGRES_OWNER_PASSWORD
 \getenv api_password RUNLANE_POSTGRES_API_PASSWORD
@@ -22,5 +22,5 @@ ALTER DATABASE runlane OWNER TO runlane;
 ALTER DATABASE runlane SET timezone TO 'UTC';
 REVOKE ALL ON DATABASE runlane FROM PUBLIC;
 GRANT CONNECT ON DATABASE runlane TO runlane_api, runlane_system;
--- `runlane doctor` names whoever keeps a transaction open.
+-- Lets `runlane doctor` report long-running transactions of other roles.
 GRANT pg_read_all_stats TO runlane_system;

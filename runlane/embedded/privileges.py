@@ -1,11 +1,4 @@
-"""How to run PostgreSQL, which refuses to run as root, whoever we are.
-
-Three cases, in this order:
-
-1. We are not root: run it.
-2. We are root and the unprivileged user can reach the binaries and the data: run it as that user.
-3. We are root and it cannot (a folder above is 0700): run it in a user namespace in which we are that user.
-"""
+"""Privilege dropping for PostgreSQL, which refuses to run as root."""
 
 import os
 import pwd
@@ -24,15 +17,15 @@ CHECK_TIMEOUT_S: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """How a program that refuses root is started."""
+    """The user, or user namespace, in which to run a program."""
 
     user: int | None = None
-    """User and group id to switch to."""
+    """User and group ID to switch to."""
     prefix: tuple[str, ...] = ()
-    """Programs in front of it that replace themselves by it."""
+    """Wrapper command that execs the program."""
 
     def own(self, path: Path) -> None:
-        """Gives a file or a whole folder to the user that the program will run as, unless it has it."""
+        """Recursively give a path to the user who runs the program, unless they already own it."""
         owner = os.geteuid() if self.user is None else self.user
         if path.stat().st_uid == owner:
             return
@@ -41,36 +34,37 @@ class Identity:
 
 
 def unprivileged_identity(program: Path, folder: Path) -> Identity:
-    """Finds the first case in which `program --version` runs with `folder` as its working directory.
+    """Choose a non-root identity that can run `program` in `folder`.
+
+    An ordinary user stays unchanged. Root switches to `nobody` if that user can reach the program and the
+    folder, and otherwise maps itself to `nobody` in a user namespace.
 
     Raises:
-        StackError: we are root and neither way works; the message says what to do.
+        StackError: Running as root, and neither method works.
     """
     if os.geteuid() != 0:
         return Identity()
     account = pwd.getpwnam(UNPRIVILEGED_USER)
     as_user = Identity(user=account.pw_uid)
-    # Looked at first: a child that starts inside a folder needs no right to enter it, until it names it.
+    # A trial run would miss this: a child can start in a folder that it cannot reach by path.
     closed = next(
         (each for each in (folder, *folder.parents) if not each.stat().st_mode & stat.S_IXOTH), None
     )
-    refusal = f"may not enter {closed}" if closed else _try(as_user, program, folder)
+    refusal = f"no permission to enter {closed}" if closed else _try(as_user, program, folder)
     if refusal is None:
         return as_user
     unshare = shutil.which("unshare")
     if unshare is None:
-        raise StackError(
-            f"{program} cannot run as {UNPRIVILEGED_USER} ({refusal}) and there is no `unshare` program"
-        )
-    # The account must exist inside the namespace too: PostgreSQL looks its own user id up.
+        raise StackError(f"{program} cannot run as {UNPRIVILEGED_USER} ({refusal}). Install `unshare`.")
+    # Map to a real account, because PostgreSQL looks up its own user ID.
     mapping = (f"--map-user={account.pw_uid}", f"--map-group={account.pw_gid}")
     in_namespace = Identity(prefix=(unshare, "--user", *mapping, "--"))
     second_refusal = _try(in_namespace, program, folder)
     if second_refusal is None:
         return in_namespace
     raise StackError(
-        f"PostgreSQL refuses root. As {UNPRIVILEGED_USER}: {refusal}. In a user namespace: {second_refusal}. "
-        "Run as an ordinary user, or move the checkout to a folder that everybody may enter"
+        f"PostgreSQL cannot run as root, as {UNPRIVILEGED_USER} ({refusal}) or in a user namespace "
+        f"({second_refusal}). Run as an ordinary user, or move Runlane to a world-readable folder."
     )
 
 

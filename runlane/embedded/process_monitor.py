@@ -1,4 +1,4 @@
-"""Keeps one process running: starts or adopts it, restarts it when it dies, stops it when told."""
+"""Supervision of one process: start or adopt it, restart it after a crash, and stop it."""
 
 import asyncio
 import os
@@ -19,38 +19,34 @@ from runlane.embedded.state import State, find_by_argv
 FIRST_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 5.0
 STABLE_S: Final = 10.0
-"""A process that lived this long starts again with the first delay."""
+"""Uptime after which the restart backoff is reset."""
 LEFTOVER_GRACE_S: Final = 15.0
 
 log = structlog.get_logger(__name__)
 
 
 class ProcessState(StrEnum):
-    """What a kept process is doing."""
-
     STARTING = "starting"
     READY = "ready"
     RESTARTING = "restarting"
     STOPPED = "stopped"
     EXTERNAL = "external"
-    """Not ours: its URL was given in the environment."""
+    """Not managed here, because its URL is set in the environment."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessStatus:
-    """One line of `Stack.status()`."""
-
     name: str
     state: ProcessState
     pid: int | None
     restarts: int
-    """Times it died and was started again since this supervisor began."""
+    """Crashes since this supervisor started."""
     adopted: bool
-    """It was started by an earlier supervisor."""
+    """Whether an earlier supervisor started the process."""
 
 
 class Keeper:
-    """Keeps one process running from `start()` to `stop()`."""
+    """Monitor that keeps one process running between `start()` and `stop()`."""
 
     def __init__(self, name: str, make_spec: Callable[[], ProcessSpec], state: State, log_path: Path) -> None:
         self.name = name
@@ -68,30 +64,25 @@ class Keeper:
 
     @property
     def pid(self) -> int:
-        """Pid of the live process.
-
-        Raises:
-            StackError: there is none at the moment.
-        """
+        """The current PID. Raises `StackError` if the process is not running."""
         if self._process is None or self._process.exit_code() is not None:
-            raise StackError(f"{self.name} does not run now")
+            raise StackError(f"Process {self.name!r} is not running.")
         return self._process.pid
 
     def status(self) -> ProcessStatus:
-        """Says how the process is."""
         alive = self._process is not None and self._process.exit_code() is None
         pid = self._process.pid if self._process is not None and alive else None
         return ProcessStatus(self.name, self._phase, pid, self._restarts, self._adopted)
 
     async def adopt(self, timeout_s: float = 10.0) -> bool:
-        """Takes over a live process of an earlier supervisor. One that does not answer is stopped.
+        """Take over a process left by an earlier supervisor and return whether that succeeded.
 
-        Returns whether it was taken over and is now kept.
+        A process that is unresponsive or has a different command line is stopped instead.
         """
         spec = self._make_spec()
         record = self._state.processes.get(self.name)
         if record is None or not record.is_alive():
-            # A supervisor that was killed between start and record left one that nothing names but its argv.
+            # The supervisor may have been killed after starting the process but before recording it.
             record = find_by_argv(spec.argv, spec.stop_signal)
         if record is None:
             return False
@@ -111,33 +102,33 @@ class Keeper:
         return True
 
     async def start(self) -> None:
-        """Starts the process and waits until it is ready; from then on it is kept.
+        """Start the process, wait until it is ready and begin monitoring it.
 
         Raises:
-            StackError: it died or was not ready in time. Nothing is left running.
+            StackError: The process exited or timed out. Nothing is left running.
         """
         async with self._busy:
             await self._launch_or_end()
 
     async def stop(self) -> None:
-        """Stops the process for good; harmless when it does not run."""
+        """Stop the process without restarting it. Idempotent."""
         async with self._busy:
             await self._end()
 
     async def restart(self) -> None:
-        """Stops the process orderly and starts it again; returns when it is ready."""
+        """Restart the process gracefully and wait until it is ready."""
         async with self._busy:
             await self._end()
             await self._launch_or_end()
 
     def kill(self) -> int:
-        """Kills the process as a crash would; it will be restarted. Returns the pid that was killed."""
+        """Simulate a crash with SIGKILL and return the killed PID."""
         pid = self.pid
         os.kill(pid, signal.SIGKILL)
         return pid
 
     async def recovered(self, old_pid: int) -> int:
-        """Waits until another process than `old_pid` is ready; returns its pid."""
+        """Wait until a replacement for `old_pid` is ready and return its PID."""
         while True:
             status = self.status()
             if status.state is ProcessState.READY and status.pid not in (None, old_pid):
@@ -145,7 +136,7 @@ class Keeper:
             await self._changed.wait()
 
     async def detach(self) -> None:
-        """Stops keeping the process and leaves it running."""
+        """Stop monitoring and leave the process running."""
         async with self._busy:
             await self._cancel_keeping()
             if self._process is not None:
@@ -154,7 +145,7 @@ class Keeper:
     async def _launch_or_end(self) -> None:
         try:
             await self._launch(READY_TIMEOUT_S)
-        except BaseException:  # a cancelled start leaves nothing running either
+        except BaseException:  # Also clean up on cancellation.
             await self._end()
             raise
         self._begin()
@@ -174,7 +165,7 @@ class Keeper:
 
     def _begin(self) -> None:
         self._enter(ProcessState.READY)
-        self._task = asyncio.create_task(self._keep(), name=f"keep-{self.name}")
+        self._task = asyncio.create_task(self._keep(), name=f"monitor-{self.name}")
 
     async def _keep(self) -> None:
         while (process := self._process) is not None:
@@ -192,7 +183,7 @@ class Keeper:
             await asyncio.sleep(self._delay_s)
             self._delay_s = min(MAX_DELAY_S, self._delay_s * 2)
             try:
-                # No limit: a database may take long to recover, and killing it then makes it longer.
+                # No timeout: database recovery can be slow, and interrupting it only prolongs it.
                 await self._launch(None)
             except (StackError, OSError) as error:
                 log.warning(
@@ -215,16 +206,16 @@ class Keeper:
         if self._task is not None:
             task, self._task = self._task, None
             task.cancel()
-            await asyncio.wait([task])  # unlike `await task` it cannot confuse its cancellation with ours
+            await asyncio.wait([task])  # `await task` would confuse its cancellation with our own.
 
     def _enter(self, phase: ProcessState) -> None:
         self._phase = phase
-        self._changed.set()  # wakes those who wait now
+        self._changed.set()  # Wakes only the current waiters.
         self._changed.clear()
 
 
 async def stop_leftover(state: State, name: str, grace_s: float = LEFTOVER_GRACE_S) -> bool:
-    """Stops and forgets a recorded process of an earlier supervisor, if it is still that very process."""
+    """Stop and forget a process recorded by an earlier supervisor. Return whether it was running."""
     record = state.processes.get(name)
     stopped = False
     if record is not None and record.is_alive():

@@ -1,4 +1,4 @@
-"""One operating-system process: how to start it, how to know that it is ready, how it ends."""
+"""Launch, readiness checks and termination of a stack process."""
 
 import asyncio
 import os
@@ -14,6 +14,7 @@ import psutil
 import structlog
 
 from runlane.core import errors
+from runlane.core.processes import kill_group, kill_process
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.state import ProcessRecord
 
@@ -27,21 +28,21 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """How to run one process of the stack."""
+    """The command, environment and lifecycle hooks of a stack process."""
 
     name: str
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
-    """For a server the whole environment; for a product process what is added to the stack's."""
+    """The full environment for a server, or additions to the stack's for a Runlane process."""
     ready: Callable[[], Awaitable[None]] | None = None
-    """Returns when the process serves, raises `errors.Unavailable` until then. None: alive is ready."""
+    """Readiness probe that raises `Unavailable` until ready. If None, a running process is ready."""
     clear: Callable[[], None] | None = None
-    """Called before every start: removes what a killed predecessor left in the way."""
+    """Called before every start to clean up after a crash."""
     stop_signal: signal.Signals = signal.SIGTERM
     stop_grace_s: float = 15.0
-    """How long after the stop signal the whole process group is killed."""
+    """Time between the stop signal and killing the process group."""
     prefix: tuple[str, ...] = ()
-    """Programs that replace themselves by `argv` (a user namespace, for example)."""
+    """Wrapper command that execs `argv`, such as `unshare`."""
     user: int | None = None
     """User and group id to run as; None keeps the caller's."""
     cwd: Path | None = None
@@ -56,48 +57,45 @@ class RunningProcess:
 
     @property
     def pid(self) -> int:
-        """Process id; also the id of its process group."""
+        """The process ID, which is also its process group ID."""
         return self.record.pid
 
     def exit_code(self) -> int | None:
-        """Exit code (negative: signal), -1 for an adopted process that is gone, None while it runs."""
+        """Return None while running, else the exit code: -n for signal n, or -1 if it was adopted."""
         if self._child is not None:
             return self._child.poll()
         return None if self.record.is_alive() else -1
 
     async def wait(self) -> int:
-        """Waits for the end and returns the exit code as `exit_code()` does."""
         if hasattr(os, "pidfd_open"):  # Some Linux builds of Python lack it too, such as conda-forge's.
-            with suppress(OSError):  # gone already, or a kernel without pidfd: the loop below finds out
+            with suppress(OSError):  # Already exited, or the kernel lacks pidfd. Fall back to polling.
                 await _readable(os.pidfd_open(self.pid))
-        while (code := self.exit_code()) is None:  # noqa: ASYNC110  # nothing announces another's child
+        while (code := self.exit_code()) is None:  # noqa: ASYNC110  # Adopted processes send no SIGCHLD.
             await asyncio.sleep(POLL_S)
         return code
 
     async def stop(self, sign: signal.Signals, grace_s: float) -> int:
-        """Sends the signal, waits, and kills the whole group after the grace. Harmless when already gone."""
+        """Send the stop signal, kill the process group after `grace_s`, and return the exit code."""
         if self.exit_code() is None:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, sign)
+            kill_process(self.pid, sign)
             try:
                 return await asyncio.wait_for(self.wait(), grace_s)
             except TimeoutError:
                 log.warning("process_killed", pid=self.pid, grace_s=grace_s)
-            with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)
+            kill_group(self.pid)
         return await self.wait()
 
     def detach(self) -> None:
-        """Leaves the process to itself; it outlives us."""
+        """Let the process outlive this one."""
         if self._child is not None and self._child.returncode is None:
-            self._child.returncode = 0  # else the interpreter warns of a child nobody waited for
+            self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
 
 
 def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
-    """Starts the process in its own session with output appended to its log.
+    """Start a process in its own session, appending its output to the log.
 
     Raises:
-        StackError: the program cannot be executed.
+        StackError: The program cannot be executed or exits immediately.
     """
     if log_path.exists() and log_path.stat().st_size > LOG_ROTATE_BYTES:
         log_path.replace(log_path.with_suffix(".log.1"))
@@ -120,16 +118,16 @@ def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
                 umask=0o077,
             )
         except OSError as error:
-            raise StackError(f"{spec.name} cannot be started: {argv[0]}: {error}") from error
+            raise StackError(f"Cannot start {spec.name} ({argv[0]}): {error}") from error
     record = ProcessRecord.of(child.pid, spec.stop_signal)
     if record is None:
         code = child.wait()
-        raise ProcessDied(f"{spec.name} ended at once with {code}\n{tail(log_path)}")
+        raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{tail(log_path)}")
     return RunningProcess(record, child)
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
-    """Takes over a process of an earlier supervisor if it is that very process and runs the same command."""
+    """Return a handle to a recorded process if it is still running the same command."""
     if not record.is_alive():
         return None
     try:
@@ -142,12 +140,12 @@ def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
 async def wait_ready(
     spec: ProcessSpec, process: RunningProcess, log_path: Path, timeout_s: float | None = READY_TIMEOUT_S
 ) -> None:
-    """Waits until the probe succeeds against this very process.
+    """Wait until the process passes its readiness probe.
 
     Raises:
-        StackError: the process ended, or the probe still failed after `timeout_s`.
+        StackError: The process exited or was not ready within `timeout_s`.
     """
-    reason = "no probe"
+    reason = "The readiness probe did not finish."
     try:
         async with asyncio.timeout(timeout_s):
             while (fault := await _probe(spec, process, log_path)) is not None:
@@ -156,14 +154,16 @@ async def wait_ready(
     except TimeoutError as error:
         raise StackError(f"{spec.name} not ready after {timeout_s} s: {reason}\n{tail(log_path)}") from error
     if (code := process.exit_code()) is not None:
-        # The probe was answered by somebody else on the same port.
-        raise ProcessDied(f"{spec.name} ended with {code} while it was probed\n{tail(log_path)}")
+        # Another process on the same port answered the probe.
+        raise ProcessDied(
+            f"{spec.name} exited with code {code} during its readiness probe.\n{tail(log_path)}"
+        )
 
 
 async def _probe(spec: ProcessSpec, process: RunningProcess, log_path: Path) -> str | None:
-    """Why the process does not serve yet; None if it does."""
+    """Return the reason why the process is not ready, or None if it is."""
     if (code := process.exit_code()) is not None:
-        raise ProcessDied(f"{spec.name} ended with {code} before it was ready\n{tail(log_path)}")
+        raise ProcessDied(f"{spec.name} exited with code {code} before it was ready.\n{tail(log_path)}")
     if spec.ready is None:
         return None
     try:
@@ -174,7 +174,7 @@ async def _probe(spec: ProcessSpec, process: RunningProcess, log_path: Path) -> 
 
 
 def tail(log_path: Path) -> str:
-    """Returns the end of a log, preceded by its path."""
+    """Return a log's path and last lines for use in an error message."""
     try:
         content = log_path.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
     except FileNotFoundError:

@@ -1,11 +1,11 @@
-"""What every server of the stack has in common."""
+"""The base class of the embedded servers."""
 
 import asyncio
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Protocol
+from typing import ClassVar, Final
 
 from runlane.core import errors
 from runlane.embedded.processes import ProcessSpec
@@ -14,63 +14,45 @@ from runlane.embedded.state import LOOPBACK, State
 PROBE_TIMEOUT_S: Final = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class Site:
-    """Where a server lives: its own folder below the state folder, and the kept ports and secrets."""
+class Service(ABC):
+    """An embedded server with its own subfolder of the state folder."""
 
-    folder: Path
-    state: State
-    env: Mapping[str, str]
-    """Environment of the supervisor; a server gets only what `server_environment` lets through."""
+    name: ClassVar[str]
+    port_names: ClassVar[tuple[str, ...]]
 
-
-class Service(Protocol):
-    """A server of the stack."""
-
-    @property
-    def name(self) -> str:
-        """Name in `status()`, logs and folders."""
-
-    @property
-    def port_names(self) -> tuple[str, ...]:
-        """Names of the ports that it listens on."""
+    def __init__(self, folder: Path, state: State, env: Mapping[str, str]) -> None:
+        self.folder = folder
+        self.state = state
+        self.env = env
 
     async def prepare(self) -> None:
-        """Makes folders and configuration; may be repeated."""
+        """Create folders and configuration before the server starts. Idempotent."""
+        self.folder.mkdir(mode=0o700, exist_ok=True)
 
+    @abstractmethod
     def spec(self) -> ProcessSpec:
-        """Tells how to start the server, with its ports of the moment."""
+        """Describe the server process, using the currently assigned ports."""
 
-    async def finish(self) -> None:
-        """Makes what clients expect to find in a running server (roles, buckets); may be repeated."""
+    async def finish(self) -> None:  # noqa: B027  # An optional hook.
+        """Set up the running server, for example its roles or buckets. Idempotent."""
 
+    @abstractmethod
     def environment(self) -> dict[str, str]:
-        """RUNLANE_* variables that lead a client to this server."""
+        """Return the RUNLANE_* variables that clients need to connect."""
 
-
-def server_environment(env: Mapping[str, str], folder: Path) -> dict[str, str]:
-    """Environment of a server: nothing of the supervisor's settings and secrets."""
-    kept = {name: env[name] for name in ("PATH", "TMPDIR") if name in env}
-    return {
-        "PATH": os.defpath,
-        **kept,
-        "HOME": str(folder),
-        "LANG": "C.UTF-8",
-        "LC_ALL": "C.UTF-8",
-        "TZ": "UTC",
-    }
+    def _process_env(self) -> dict[str, str]:
+        """Build the server's environment, without the supervisor's settings and secrets."""
+        inherited = {name: self.env[name] for name in ("PATH", "TMPDIR") if name in self.env}
+        locale = {"LANG": "C.UTF-8", "LC_ALL": "C.UTF-8", "TZ": "UTC"}
+        return {"PATH": os.defpath, "HOME": str(self.folder), **inherited, **locale}
 
 
 async def check_listening(port: int) -> None:
-    """Checks that something accepts connections; spares slow clients a server that is not there yet.
-
-    Raises:
-        errors.Unavailable: nothing does.
-    """
+    """Raise `Unavailable` unless the port accepts connections. Fails faster than a full client."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(LOOPBACK, port)
             writer.close()
             await writer.wait_closed()
     except (OSError, TimeoutError) as error:
-        raise errors.Unavailable(f"port {port}: {error}") from error
+        raise errors.Unavailable(f"Port {port} is not accepting connections: {error}") from error

@@ -1,14 +1,12 @@
-"""Stopping a stack from outside, whoever started it and however that one ended."""
+"""Shutdown of a stack from another process, whether or not its supervisor is still running."""
 
 import asyncio
-import os
 import signal
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from runlane.core.processes import python_argv
+from runlane.core.processes import kill_process, python_argv
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import stop_leftover
 from runlane.embedded.processes import POLL_S
@@ -19,12 +17,10 @@ DOWN_TIMEOUT_S: Final = 90.0
 
 
 async def down(state_dir: Path) -> list[str]:
-    """Stops the stack of a folder: its supervisor, then whatever that left. Data stays.
-
-    Returns the names of what was running. Harmless when nothing was.
+    """Stop a stack's supervisor and processes, keeping its data. Return the names of those processes.
 
     Raises:
-        StackError: the supervisor did not end in time.
+        StackError: The supervisor did not exit in time.
     """
     if not (state_dir / "state.json").exists():
         return []
@@ -34,7 +30,7 @@ async def down(state_dir: Path) -> list[str]:
         async with asyncio.timeout(DOWN_TIMEOUT_S):
             await _take_over(folder)
     except TimeoutError as error:
-        raise StackError(f"the supervisor of {folder} does not end") from error
+        raise StackError(f"The supervisor of {folder} did not exit within {DOWN_TIMEOUT_S:g} s.") from error
     return running
 
 
@@ -48,14 +44,9 @@ async def _take_over(folder: Path) -> None:
         except StackBusy:
             holder = lock_holder(folder)
             if holder is not None and holder != told:
-                _ask_to_end(holder)
+                kill_process(holder.pid, signal.SIGTERM)
                 told = holder
             await asyncio.sleep(POLL_S)
-
-
-def _ask_to_end(supervisor: ProcessRecord) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(supervisor.pid, signal.SIGTERM)
 
 
 async def _stop_all(folder: Path) -> None:
@@ -65,33 +56,11 @@ async def _stop_all(folder: Path) -> None:
     environment_file(folder).unlink(missing_ok=True)
 
 
-class Guard:
-    """A small process that takes the stack down when its supervisor is killed.
-
-    For stacks nobody will come back to (tests). It notices by the end of a pipe, which the kernel closes
-    for the dead.
-    """
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self._process = process
-
-    @classmethod
-    async def start(cls, folder: Path) -> "Guard":
-        """Starts guarding a folder."""
-        argv = python_argv(__name__, str(folder))
-        pipe = asyncio.subprocess.PIPE
-        return cls(await asyncio.create_subprocess_exec(*argv, stdin=pipe, start_new_session=True))
-
-    async def dismiss(self) -> None:
-        """Ends the guard after an orderly stop."""
-        await self._process.communicate(b"\n")
+async def start_watchdog(folder: Path) -> asyncio.subprocess.Process:
+    """Start a process that stops the stack if this one is killed. Write a line to its stdin to dismiss it."""
+    argv = python_argv(__name__, str(folder))
+    return await asyncio.create_subprocess_exec(*argv, stdin=asyncio.subprocess.PIPE, start_new_session=True)
 
 
-def main() -> None:
-    """Waits for a line (dismissed) or for the end of the pipe (the supervisor was killed)."""
-    if not sys.stdin.buffer.readline():
-        asyncio.run(down(Path(sys.argv[1])))
-
-
-if __name__ == "__main__":
-    main()
+if __name__ == "__main__" and not sys.stdin.buffer.readline():  # EOF means that the supervisor died.
+    asyncio.run(down(Path(sys.argv[1])))

@@ -1,14 +1,11 @@
-"""The state folder: who owns it, which ports and passwords it settled on, which processes it started.
+"""The stack's state folder. Ports and secrets are generated once, so addresses survive restarts.
 
 ```
-<state folder>/
-  lock          held (flock) by the one supervisor; its pid and start time for `down`
-  state.json    0600: ports, secrets, one record per process
-  logs/         one file per process
-  <service>/    data of one server
+lock          flock held by the supervisor; contains its PID and start time
+state.json    ports, secrets and process records (mode 0600)
+logs/         one file per process
+<service>/    data of one server
 ```
-
-Ports and secrets are chosen once and kept, so a client that knows an address keeps it across restarts.
 """
 
 import fcntl
@@ -30,7 +27,7 @@ from runlane.embedded.errors import StackBusy, StackError
 
 LOOPBACK: Final = "127.0.0.1"
 PORT_RANGE: Final = range(21000, 32000)
-"""Below those that kernels draw for outgoing connections, so that a stopped server's port stays free."""
+"""Below the ephemeral range, so that outgoing connections cannot take a stopped server's port."""
 START_TOLERANCE_S: Final = 1.0
 """Process start times are derived from the boot time, which moves a little when the clock is corrected."""
 SECRET_BYTES: Final = 20
@@ -49,17 +46,16 @@ SECRET_NAMES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ProcessRecord:
-    """Identity of a process across supervisors: a pid alone may have been given to somebody else."""
+    """A process identified by PID and start time, because PIDs are reused."""
 
     pid: int
     started_at: float
-    """Seconds since the epoch, as the operating system tells it."""
+    """Seconds since the epoch."""
     stop_signal: int = signal.SIGTERM
-    """What asks it to end orderly."""
 
     @classmethod
     def of(cls, pid: int, stop_signal: int = signal.SIGTERM) -> Self | None:
-        """Reads the identity of a running process; None when it is gone or a zombie."""
+        """Return the record of a running process, or None if it has exited or is a zombie."""
         try:
             process = psutil.Process(pid)
             if process.status() == psutil.STATUS_ZOMBIE:
@@ -69,32 +65,25 @@ class ProcessRecord:
             return None
 
     def is_alive(self) -> bool:
-        """Tells whether this very process still runs."""
         current = ProcessRecord.of(self.pid)
         return current is not None and abs(current.started_at - self.started_at) < START_TOLERANCE_S
 
 
+@dataclass(repr=False)
 class State:
-    """Contents of `state.json`. Every change is written at once, by rename, so a kill leaves old or new."""
+    """The contents of `state.json`. Every change is saved immediately and atomically."""
 
-    def __init__(
-        self,
-        path: Path,
-        ports: dict[str, int],
-        passwords: dict[str, str],
-        processes: dict[str, ProcessRecord],
-    ) -> None:
-        self._path = path
-        self._ports = ports
-        self._secrets = passwords
-        self._processes = processes
+    _path: Path
+    _ports: dict[str, int]
+    _secrets: dict[str, str]
+    _processes: dict[str, ProcessRecord]
 
     @classmethod
     def load(cls, folder: Path) -> Self:
-        """Reads the folder's state, or begins a new one with fresh secrets.
+        """Load the folder's state, or create a new one with fresh secrets.
 
         Raises:
-            StackError: the file is there but is not ours; nothing is overwritten.
+            StackError: The file is corrupt. It is left unchanged.
         """
         path = folder / "state.json"
         try:
@@ -104,12 +93,9 @@ class State:
         except FileNotFoundError:
             return cls(path, {}, _new_secrets(), {})
         except (ValueError, KeyError, TypeError) as error:
-            raise StackError(
-                f"{path} cannot be read ({error}); move it away together with its folder"
-            ) from error
+            raise StackError(f"{path} cannot be read ({error}). Restore it or use a new folder.") from error
 
     def save(self) -> None:
-        """Writes the file, readable by its owner only."""
         body = {
             "ports": self._ports,
             "secrets": self._secrets,
@@ -118,40 +104,36 @@ class State:
         write_private(self._path, json.dumps(body, indent=1).encode())
 
     def secret(self, name: str) -> str:
-        """Returns a generated password or key."""
         return self._secrets[name]
 
     def port(self, name: str) -> int:
-        """Returns the loopback port kept under this name; draws a free one the first time."""
+        """Return the named loopback port, allocating a free one on first use."""
         if name not in self._ports:
             self._ports[name] = _free_port(taken=set(self._ports.values()))
             self.save()
         return self._ports[name]
 
     def forget_port(self, name: str) -> None:
-        """Gives a port up because a stranger sits on it; the next `port()` draws another."""
+        """Release a port, so that the next `port()` call allocates a new one."""
         self._ports.pop(name, None)
         self.save()
 
     @property
     def processes(self) -> dict[str, ProcessRecord]:
-        """Recorded processes in the order of their start (a copy)."""
+        """A copy of the process records, in start order."""
         return dict(self._processes)
 
     def record(self, name: str, process: ProcessRecord) -> None:
-        """Remembers a started process."""
         self._processes.pop(name, None)
         self._processes[name] = process
         self.save()
 
     def forget(self, name: str) -> None:
-        """Forgets a stopped process."""
         if self._processes.pop(name, None) is not None:
             self.save()
 
 
 def is_port_free(port: int) -> bool:
-    """Tells whether a server could listen on this loopback port now."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -162,9 +144,9 @@ def is_port_free(port: int) -> bool:
 
 
 def prepare_folder(folder: Path) -> Path:
-    """Creates the state folder and returns its absolute path.
+    """Create the state folder and return its absolute path.
 
-    Root must let the unprivileged database user pass through, so its folder is 0711; files are 0600.
+    As root, the mode is 0711 so that the unprivileged database user can traverse it.
     """
     folder = folder.absolute()
     folder.mkdir(parents=True, exist_ok=True)
@@ -175,10 +157,10 @@ def prepare_folder(folder: Path) -> Path:
 
 @contextmanager
 def hold_lock(folder: Path) -> Iterator[None]:
-    """Makes this process the folder's supervisor; the kernel frees the lock when the process dies, however.
+    """Hold the folder's supervisor lock, which the kernel releases if this process dies.
 
     Raises:
-        StackBusy: another process is.
+        StackBusy: Another process holds the lock.
     """
     descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     with os.fdopen(descriptor, "r+") as stream:
@@ -187,7 +169,9 @@ def hold_lock(folder: Path) -> Iterator[None]:
         except BlockingIOError as error:
             holder = lock_holder(folder)
             who = f" (pid {holder.pid})" if holder else ""
-            raise StackBusy(f"the stack in {folder} is already run by another process{who}") from error
+            raise StackBusy(
+                f"Another process{who} is already running the stack in {folder}. Stop it with `runlane down`."
+            ) from error
         me = ProcessRecord.of(os.getpid())
         stream.truncate()
         json.dump(asdict(me) if me else {}, stream)
@@ -195,12 +179,12 @@ def hold_lock(folder: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            # Nobody holds the lock any more: a reader must not take us for its holder.
+            # Readers must not mistake this process for the current holder.
             os.truncate(descriptor, 0)
 
 
 def lock_holder(folder: Path) -> ProcessRecord | None:
-    """Returns the live process that last took the lock; None when it is gone."""
+    """Return the process that holds the supervisor lock, if any."""
     try:
         record = ProcessRecord(**json.loads((folder / "lock").read_text()))
     except (FileNotFoundError, ValueError, TypeError):
@@ -209,10 +193,7 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
 
 
 def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
-    """Finds a process with exactly this command line.
-
-    Covers the moment between the start of a server and its record: the command line names this state folder.
-    """
+    """Find a server by its command line, which is unique because it includes the state folder."""
     for process in psutil.process_iter(["cmdline"]):
         if process.info["cmdline"] == list(argv):
             return ProcessRecord.of(process.pid, stop_signal)
@@ -228,4 +209,4 @@ def _free_port(taken: Collection[int]) -> int:
         port = secrets.choice(PORT_RANGE)
         if port not in taken and is_port_free(port):
             return port
-    raise StackError(f"no free port on {LOOPBACK} between {PORT_RANGE.start} and {PORT_RANGE.stop}")
+    raise StackError(f"Found no free port on {LOOPBACK} between {PORT_RANGE.start} and {PORT_RANGE.stop}.")

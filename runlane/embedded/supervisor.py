@@ -1,7 +1,7 @@
-"""The stack: real servers, and the product's processes on top, on one machine.
+"""The supervisor of the embedded servers and Runlane processes.
 
-`Stack.open` starts what is missing, takes over what an earlier supervisor left running, restarts what dies,
-and stops everything in reverse order. State and data stay in the folder, so opening it again continues.
+It starts or adopts the servers, restarts crashed processes and stops everything in reverse order. Data
+persists in the state folder between runs.
 """
 
 import asyncio
@@ -21,8 +21,8 @@ from runlane.embedded.object_store import ObjectStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import Keeper, ProcessState, ProcessStatus, stop_leftover
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import Service, Site
-from runlane.embedded.shutdown import Guard
+from runlane.embedded.services import Service
+from runlane.embedded.shutdown import start_watchdog
 from runlane.embedded.state import State, hold_lock, is_port_free, prepare_folder
 from runlane.embedded.temporal import TemporalServer
 from runlane.embedded.urls import StackUrls, environment_file, is_external, running_environment
@@ -30,7 +30,7 @@ from runlane.embedded.valkey import ValkeyServer
 
 __all__ = ["SERVERS", "Stack", "running_environment", "stop_requested"]
 
-SERVERS: Final[Mapping[str, Callable[[Site], Service]]] = {
+SERVERS: Final[Mapping[str, type[Service]]] = {
     "postgres": PostgresServer,
     "valkey": ValkeyServer,
     "s3": ObjectStore,
@@ -43,7 +43,7 @@ log = structlog.get_logger(__name__)
 
 
 class Stack:
-    """A running stack. Made by `Stack.open`; every method is for the one event loop that opened it."""
+    """A running stack, created by `Stack.open` and bound to that event loop."""
 
     def __init__(self, folder: Path, env: Mapping[str, str], state: State) -> None:
         self.folder = folder
@@ -52,7 +52,7 @@ class Stack:
         self._keepers: dict[str, Keeper] = {}
         self._is_detached = False
         self._services: dict[str, Service] = {
-            name: server(Site(folder / name, state, self._env))
+            name: server(folder / name, state, self._env)
             for name, server in SERVERS.items()
             if not is_external(name, env)
         }
@@ -62,22 +62,21 @@ class Stack:
     async def open(
         cls, state_dir: Path, env: Mapping[str, str], *, guarded: bool = False
     ) -> AsyncIterator[Self]:
-        """Runs the servers of a state folder for the length of the block.
+        """Run a state folder's servers for the duration of the block.
 
-        `env` is the environment to build on, usually `os.environ`. A server whose variables are all set in it
-        (`runlane.embedded.urls.EXTERNAL_VARIABLES`) is used where it is and not started.
-        `guarded` takes everything down even when this very process is killed; else a later `open` continues.
+        Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
+        killed, the servers keep running for the next `open` to adopt, unless `guarded` is set.
 
         Raises:
-            StackBusy: another process runs this folder.
-            StackError: a server could not be started; those already started are stopped again.
+            StackBusy: Another process is using the folder.
+            StackError: A server failed to start. The others have been stopped.
         """
         folder = prepare_folder(state_dir)
         with hold_lock(folder):
             state = State.load(folder)
             state.save()
             stack = cls(folder, env, state)
-            guard = await Guard.start(folder) if guarded else None
+            guard = await start_watchdog(folder) if guarded else None
             try:
                 await stack._start_servers()
                 write_private(environment_file(folder), json.dumps(stack.environment(), indent=1).encode())
@@ -85,21 +84,20 @@ class Stack:
             finally:
                 await stack._close()
                 if guard is not None:
-                    await guard.dismiss()
+                    await guard.communicate(b"\n")
 
     @property
     def urls(self) -> StackUrls:
-        """Where the servers are, embedded or not."""
         return StackUrls.from_environment(self.environment())
 
     @property
     def database_admin(self) -> str | None:
-        """Superuser's URL of the embedded PostgreSQL on its `postgres` database; None when it is not ours."""
+        """The superuser URL of the embedded PostgreSQL, or None if PostgreSQL is external."""
         server = self._services.get("postgres")
         return server.admin_url if isinstance(server, PostgresServer) else None
 
     def environment(self) -> dict[str, str]:
-        """RUNLANE_* variables that lead a process to this stack, the caller's included."""
+        """Return the RUNLANE_* variables for connecting to this stack, including the caller's."""
         own = {
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),
@@ -112,23 +110,22 @@ class Stack:
         return values
 
     def port(self, name: str) -> int:
-        """Returns the loopback port kept under a name of the caller's choice, free when first drawn."""
+        """Return the named loopback port, allocating a free one on first use."""
         return self._state.port(name)
 
     def log_path(self, name: str) -> Path:
-        """File that holds the output of a process."""
         return self.folder / "logs" / f"{name}.log"
 
     async def start_process(self, spec: ProcessSpec) -> int:
-        """Starts a product process and waits until it is ready; from then on it is restarted when it dies.
+        """Start and supervise a Runlane process, and return its PID once it is ready.
 
-        Its environment is the caller's, the stack's and `spec.env`, the later winning. Returns the pid.
+        `spec.env` overrides the stack's environment, which overrides the caller's.
 
         Raises:
-            StackError: the name is taken, or the process died or was not ready in time (its log is quoted).
+            StackError: The name is in use, or the process exited or timed out. Includes the end of its log.
         """
         if spec.name in self._keepers:
-            raise StackError(f"{spec.name} is already part of this stack")
+            raise StackError(f"Process {spec.name!r} is already part of this stack.")
         whole = replace(spec, env=self._env | self.environment() | dict(spec.env))
         keeper = self._keepers[spec.name] = self._keeper(spec.name, lambda: whole)
         try:
@@ -139,39 +136,34 @@ class Stack:
         return keeper.pid
 
     async def stop_process(self, name: str) -> None:
-        """Stops a product process or server for good."""
         await self._keeper_of(name).stop()
 
     async def resume_process(self, name: str) -> int:
-        """Starts a stopped server or process again; returns the pid once it is ready."""
+        """Start a stopped process and return its PID once it is ready."""
         keeper = self._keeper_of(name)
         await keeper.start()
         return keeper.pid
 
     async def restart(self, name: str) -> int:
-        """Restarts a server or process orderly; returns the new pid once it is ready."""
+        """Restart a process gracefully and return its new PID once it is ready."""
         keeper = self._keeper_of(name)
         await keeper.restart()
         return keeper.pid
 
     def kill(self, name: str) -> int:
-        """Kills a server or process as a crash would (SIGKILL); it is restarted. Returns the killed pid."""
+        """Simulate a crash with SIGKILL and return the killed PID. The process is restarted."""
         return self._keeper_of(name).kill()
 
     async def recovered(self, name: str, old_pid: int) -> int:
-        """Waits until a successor of the killed `old_pid` is ready; returns the new pid."""
+        """Wait until a replacement for `old_pid` is ready and return its PID."""
         return await self._keeper_of(name).recovered(old_pid)
 
     def pid(self, name: str) -> int:
-        """Pid of a live server or process.
-
-        Raises:
-            StackError: it does not run at the moment.
-        """
+        """Return a process's PID. Raises `StackError` if it is not running."""
         return self._keeper_of(name).pid
 
     def status(self) -> list[ProcessStatus]:
-        """Says how each server and process is, in the order of their start."""
+        """Return the status of every server and process, in start order."""
         external = [
             ProcessStatus(name, ProcessState.EXTERNAL, None, 0, adopted=False)
             for name in SERVERS
@@ -180,11 +172,11 @@ class Stack:
         return external + [keeper.status() for keeper in self._keepers.values()]
 
     def detach(self) -> None:
-        """Lets everything run on when the block ends, for a later `Stack.open` or `down` of the folder."""
+        """Leave all processes running when the block exits."""
         self._is_detached = True
 
     async def _start_servers(self) -> None:
-        # Product processes of an earlier supervisor may run old code: they are replaced, servers are adopted.
+        # Adopt only servers. Leftover Runlane processes may be running outdated code.
         products = [name for name in self._state.processes if name not in self._services]
         await asyncio.gather(*(stop_leftover(self._state, name) for name in reversed(products)))
         for name, service in self._services.items():
@@ -211,7 +203,7 @@ class Stack:
             try:
                 await keeper.start()
             except ProcessDied as error:
-                # A port was taken after we looked, or a killed predecessor is not all gone yet.
+                # A port was taken after the check, or a killed predecessor is still exiting.
                 if attempt == START_ATTEMPTS - 1:
                     raise
                 log.warning("server_died_at_start", name=service.name, reason=error.detail)
@@ -220,7 +212,7 @@ class Stack:
                 return
 
     def _settle_ports(self, service: Service) -> bool:
-        """Gives up ports that strangers sit on; tells whether there were any."""
+        """Reassign ports that other processes are using, and return whether there were any."""
         taken = [name for name in service.port_names if not is_port_free(self._state.port(name))]
         for name in taken:
             log.warning("port_taken", name=name, port=self._state.port(name))
@@ -233,7 +225,9 @@ class Stack:
     def _keeper_of(self, name: str) -> Keeper:
         keeper = self._keepers.get(name)
         if keeper is None:
-            raise StackError(f"no {name} in this stack (there are {', '.join(self._keepers) or 'none'})")
+            raise StackError(
+                f"This stack has no {name} process. It has: {', '.join(self._keepers) or 'none'}."
+            )
         return keeper
 
     async def _close(self) -> None:
@@ -244,13 +238,13 @@ class Stack:
         products = [keeper for keeper in keepers if keeper.name not in self._services]
         servers = [keeper for keeper in keepers if keeper.name in self._services]
         environment_file(self.folder).unlink(missing_ok=True)
-        # A wave is told to stop in reverse order and awaited together: servers outlive whoever uses them.
+        # Stop the servers only after all of their clients have exited.
         for wave in (products, servers):
             await asyncio.gather(*(keeper.stop() for keeper in wave))
 
 
 async def stop_requested() -> None:
-    """Returns when this process is asked to end (SIGINT, SIGTERM)."""
+    """Wait for SIGINT or SIGTERM."""
     loop = asyncio.get_running_loop()
     asked = asyncio.Event()
     signals = (signal.SIGINT, signal.SIGTERM)

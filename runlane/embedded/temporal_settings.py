@@ -1,4 +1,4 @@
-"""What Runlane asks of every Temporal server, embedded or not."""
+"""Configuration that Runlane requires of any Temporal server."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -13,15 +13,15 @@ SEARCH_ATTRIBUTES: Final[Mapping[str, str]] = {
     names.SA_TOOLS: "KeywordList",
 }
 DYNAMIC_CONFIG: Final[Mapping[str, str]] = {
-    # Without it fairness keys are accepted and ignored: one busy workspace starves the others.
+    # Otherwise fairness keys are silently ignored, and one busy workspace starves the others.
     "matching.enableFairness": "true",
     # Priority is exact only inside one partition.
     "matching.numTaskqueueReadPartitions": "1",
     "matching.numTaskqueueWritePartitions": "1",
-    # Cancel reaches an activity at once, not with its next heartbeat.
+    # Push cancellations to activities instead of waiting for their next heartbeat.
     "frontend.WorkerCommandsEnabled": "true",
     "system.enableCancelActivityWorkerCommand": "true",
-    # By default a shard looks for new tasks 20 times a second: with few shards each hop waits up to 50 ms.
+    # The default of 20 polls per second adds up to 50 ms to each task when there are few shards.
     "history.transferProcessorMaxPollRPS": "1000",
 }
 """Same values as deploy/temporal-dynamicconfig.yaml."""

@@ -1,4 +1,4 @@
-"""Addresses of a running stack, and the settings that carry them to a process."""
+"""Server addresses of a running stack and their environment variables."""
 
 import json
 import os
@@ -15,35 +15,29 @@ EXTERNAL_VARIABLES: Final[Mapping[str, tuple[str, ...]]] = {
     "s3": ("RUNLANE_S3_ENDPOINT", "RUNLANE_S3_ACCESS_KEY", "RUNLANE_S3_SECRET_KEY"),
     "temporal": ("RUNLANE_TEMPORAL_ADDRESS",),
 }
-"""Variables that, when all set, say that a server is somewhere else: then it is not started."""
+"""If all of a server's variables are set, that server is external and is not started."""
 
 
 @dataclass(frozen=True, slots=True)
 class StackUrls:
-    """Where everything is. Passwords are inside: never log one of these."""
+    """Server addresses and credentials. Never log this object."""
 
     database_owner: str
     """postgresql:// URL of the role that owns the schema (migrations)."""
     database_api: str
     """The role under row-level security."""
     database_system: str
-    """The role that sees every workspace."""
+    """The role that bypasses row-level security."""
     redis: str
     s3_endpoint: str
     s3_access_key: str
     s3_secret_key: str
     temporal_address: str
-    """host:port"""
     temporal_ui: str | None
-    """http:// address of the Web UI; None when unknown."""
 
     @classmethod
     def from_environment(cls, env: Mapping[str, str]) -> Self:
-        """Reads the addresses from RUNLANE_* variables.
-
-        Raises:
-            KeyError: one that has no default is missing.
-        """
+        """Read the RUNLANE_* variables. Raises `KeyError` if a required one is missing."""
         return cls(
             database_owner=env["RUNLANE_DATABASE_URL"],
             database_api=env["RUNLANE_DATABASE_API_URL"],
@@ -58,25 +52,27 @@ class StackUrls:
 
 
 def is_external(server: str, env: Mapping[str, str]) -> bool:
-    """Tells whether the environment says where this server is.
+    """Return whether the environment configures an external instance of a server.
 
     Raises:
-        StackError: it says so by half, which would silently mix two servers.
+        StackError: Only some of its variables are set, which would mix two servers.
     """
     variables = EXTERNAL_VARIABLES[server]
     missing = [name for name in variables if not env.get(name)]
     if missing and len(missing) < len(variables):
-        raise StackError(f"{server}: set {', '.join(missing)} too, or none of {', '.join(variables)}")
+        raise StackError(
+            f"Incomplete {server} settings. Set {', '.join(missing)} or unset all of {', '.join(variables)}."
+        )
     return not missing
 
 
 def environment_file(folder: Path) -> Path:
-    """File in which a running stack says the RUNLANE_* variables that lead to it."""
+    """Return the file in which a running stack publishes its RUNLANE_* variables."""
     return folder / "environment.json"
 
 
 def running_environment(state_dir: Path) -> dict[str, str]:
-    """Reads the RUNLANE_* variables of a running stack, for another terminal; empty when none runs."""
+    """Read a stack's RUNLANE_* variables, or return an empty dict if it is not running."""
     try:
         values = json.loads(environment_file(state_dir).read_text())
     except (FileNotFoundError, PermissionError):
@@ -85,6 +81,6 @@ def running_environment(state_dir: Path) -> dict[str, str]:
 
 
 def adopt_running_stack(state_dir: Path) -> None:
-    """Lets this process see the settings of the stack that runs in a folder, unless it has its own."""
+    """Copy a running stack's variables into `os.environ` without overriding existing ones."""
     for name, value in running_environment(state_dir).items():
         os.environ.setdefault(name, value)

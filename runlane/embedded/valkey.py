@@ -1,4 +1,4 @@
-"""Valkey, which keeps the event bus."""
+"""The embedded Valkey server, which stores the event stream."""
 
 import redis.asyncio
 import redis.exceptions
@@ -6,58 +6,45 @@ import redis.exceptions
 from runlane.core import errors
 from runlane.embedded import binaries
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import PROBE_TIMEOUT_S, Site, server_environment
+from runlane.embedded.services import PROBE_TIMEOUT_S, Service
 from runlane.embedded.state import LOOPBACK
 
 
-class ValkeyServer:
-    """Valkey (speaks Redis) with an append-only file synchronised every second; nothing is ever evicted."""
+class ValkeyServer(Service):
+    """A Redis-compatible server with eviction disabled and an append-only file synced every second."""
 
     name = "valkey"
     port_names = ("redis",)
 
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._program = binaries.valkey_server()
-
     @property
     def url(self) -> str:
-        """redis:// URL with its password."""
-        return f"redis://:{self._site.state.secret('redis')}@{LOOPBACK}:{self._site.state.port('redis')}/0"
+        return f"redis://:{self.state.secret('redis')}@{LOOPBACK}:{self.state.port('redis')}/0"
 
     def environment(self) -> dict[str, str]:
-        """One URL."""
         return {"RUNLANE_REDIS_URL": self.url}
 
     async def prepare(self) -> None:
-        """Writes the configuration: the password must not appear in a list of processes."""
-        folder = self._site.folder
-        folder.mkdir(mode=0o700, exist_ok=True)
+        """Write a configuration file, which keeps the password out of the process list."""
+        await super().prepare()
         lines = (
             f"bind {LOOPBACK}",
-            f"port {self._site.state.port('redis')}",
-            f'dir "{folder}"',
-            f"requirepass {self._site.state.secret('redis')}",
+            f"port {self.state.port('redis')}",
+            f'dir "{self.folder}"',
+            f"requirepass {self.state.secret('redis')}",
             "appendonly yes",
             "appendfsync everysec",
             'save ""',
             "maxmemory-policy noeviction",
-            "set-proc-title no",  # the command line is how an earlier supervisor's server is recognised
+            "set-proc-title no",  # Adoption identifies the server by its command line.
             "daemonize no",
         )
-        path = folder / "valkey.conf"
+        path = self.folder / "valkey.conf"
         path.touch(mode=0o600)
         path.write_text("\n".join(lines) + "\n")
 
     def spec(self) -> ProcessSpec:
-        """Runs in the foreground."""
-        argv = (str(self._program), str(self._site.folder / "valkey.conf"))
-        return ProcessSpec(
-            self.name, argv, server_environment(self._site.env, self._site.folder), ready=self._ready
-        )
-
-    async def finish(self) -> None:
-        """Nothing to make: streams and groups are made by those who use them."""
+        argv = (str(binaries.valkey_server()), str(self.folder / "valkey.conf"))
+        return ProcessSpec(self.name, argv, self._process_env(), ready=self._ready)
 
     async def _ready(self) -> None:
         client = redis.asyncio.Redis.from_url(self.url, socket_timeout=PROBE_TIMEOUT_S)

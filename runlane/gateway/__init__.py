@@ -1,1 +1,1 @@
-"""The gateway: what scan hosts reach instead of Temporal. Calls of their own work pass, no others."""
+"""A gRPC proxy in front of Temporal that restricts each scan worker to its own queues and tasks."""

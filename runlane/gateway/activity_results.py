@@ -1,7 +1,7 @@
-"""What a host answers, in the one form that a workflow can always read.
+"""Sanitization of the activity results that workers report.
 
-Rows decide what a batch has done, so nothing is lost. But a result of no payload, or of two, cannot be read
-by any workflow: its task would fail again and again, and the run would never end.
+A workflow cannot decode a result with zero or several payloads: its task would fail forever and block the
+run. Discarding such a result loses nothing, because job outcomes are stored in the database.
 """
 
 from typing import Final
@@ -13,10 +13,9 @@ from temporalio.api.failure.v1 import Failure
 from runlane.events import scrub, scrub_text
 
 MOST_BYTES: Final = 16 * 1024
-"""Of a payload; what a batch says of itself is a few hundred bytes."""
+"""A legitimate batch result is a few hundred bytes."""
 
 MOST_TEXT: Final = 2000
-"""Characters of a message or a trace."""
 
 _ENCODING: Final = "encoding"
 _JSON: Final = b"json/plain"
@@ -24,17 +23,17 @@ _NULL: Final = Payload(metadata={_ENCODING: b"binary/null"})
 
 
 def result(said: Payloads) -> Payloads:
-    """Exactly one payload: the one that was said, or nothing as a payload."""
+    """Return exactly one payload: the reported one if it is valid, otherwise null."""
     return Payloads(payloads=_plain(said) or [_NULL])
 
 
 def details(said: Payloads) -> Payloads:
-    """At most one payload."""
+    """Return at most one payload of heartbeat details."""
     return Payloads(payloads=_plain(said))
 
 
 def failure(said: Failure) -> Failure:
-    """A failure of the tool, with its message and kind; without causes and details."""
+    """Convert any failure to an application failure without causes or details."""
     kind = said.application_failure_info
     plain = Failure(message=_text(said.message), stack_trace=_text(said.stack_trace))
     plain.application_failure_info.type = kind.type[:MOST_TEXT]
@@ -50,7 +49,7 @@ def _plain(said: Payloads) -> list[Payload]:
 
 
 def _scrubbed(encoding: bytes, data: bytes) -> bytes:
-    """JSON without credentials; what is none nobody reads, and it stays as it is."""
+    """Redact credentials in a JSON payload. Other payloads are never decoded and stay unchanged."""
     if encoding != _JSON:
         return data
     try:

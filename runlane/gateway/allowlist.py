@@ -1,7 +1,7 @@
-"""Which calls of a scan worker go to Temporal, and in which form. What is not here is refused.
+"""The Temporal methods that scan workers may call, and how each request and response is rewritten.
 
-Each request is built anew from the fields that an activity worker needs, so that a field which a newer server
-understands, or one that acts on others (a rate for the whole queue), does not pass unseen.
+Requests are rebuilt from the fields that an activity worker needs. This drops fields that affect other
+workers, such as a queue-wide rate limit, and fields added by newer servers.
 """
 
 from collections.abc import Callable, Mapping
@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
+from grpc import StatusCode
 from temporalio.api.nexusservices.workerservice.v1 import ExecuteCommandsRequest
 from temporalio.api.worker.v1 import WorkerHeartbeat
 from temporalio.api.workflowservice.v1 import (
@@ -32,7 +33,7 @@ from temporalio.api.workflowservice.v1 import (
 
 from runlane.gateway import activity_results
 from runlane.gateway.caller import Caller
-from runlane.gateway.errors import denied, malformed
+from runlane.gateway.errors import Fault, denied
 
 _SERVICE: Final = "/temporal.api.workflowservice.v1.WorkflowService/"
 _WORK_POLL: Final = f"{_SERVICE}PollActivityTaskQueue"
@@ -40,48 +41,42 @@ _COMMANDS: Final = "ExecuteCommands"
 _ACTIVITY: Final = "activity"
 _NEXUS: Final = "nexus"
 _MOST_HEARTBEATS: Final = 16
-"""Workers of one host in a heartbeat: one for each tool set."""
+"""A host reports one Temporal worker per toolset."""
 
 MessageT = TypeVar("MessageT", bound=Message)
 Rewrite = Callable[[bytes, Caller], bytes]
 
 
 class Kind(StrEnum):
-    """How a call is to be treated."""
-
-    FACT = "fact"  # the same for every worker, and remembered
-    POLL = "poll"  # waits for a task; not while the worker is away
-    TASK = "task"  # about a task that the worker was given
-    REPORT = "report"  # says something of the worker
+    FACT = "fact"  # The response is the same for every worker.
+    POLL = "poll"  # Waits for a task. Held back while the worker is disconnected.
+    TASK = "task"  # Refers to a task that the worker has received.
+    REPORT = "report"  # Reports the worker's own status.
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One call that is let through."""
+    """The handling of one allowed method."""
 
     kind: Kind
     inbound: Rewrite
-    """Makes the request that Temporal gets. Raises Fault for what the caller may not have."""
+    """Rewrites the request for Temporal. Raises `Fault` if the caller may not make it."""
     outbound: Rewrite
-    """Makes the answer that the worker gets."""
+    """Rewrites the response for the worker."""
 
 
 def read(kind: type[MessageT], raw: bytes) -> MessageT:
-    """Parses a message and forgets what this version does not know.
-
-    Raises:
-        Fault: INVALID_ARGUMENT, the bytes are none.
-    """
+    """Parse a message and discard unknown fields. Raises INVALID_ARGUMENT if it is malformed."""
     try:
         message = kind.FromString(raw)
     except DecodeError as error:
-        raise malformed() from error
+        raise Fault(StatusCode.INVALID_ARGUMENT, f"The message is not a valid {kind.__name__}.") from error
     message.DiscardUnknownFields()
     return message
 
 
 def polled_queue(method: str, request: bytes) -> str:
-    """The queue that a request asks for work; empty if it asks for something else."""
+    """Return the queue name of an activity poll, or an empty string for any other method."""
     if method != _WORK_POLL:
         return ""
     return read(PollActivityTaskQueueRequest, request).task_queue.name
@@ -102,7 +97,7 @@ def _namespace(raw: bytes, caller: Caller) -> bytes:
 
 
 def _namespace_answer(raw: bytes, _caller: Caller) -> bytes:
-    """What a worker needs: abilities and limits, no owner, no data, no replication."""
+    """Keep capabilities and limits, and hide the owner, custom data and replication settings."""
     whole = read(DescribeNamespaceResponse, raw).namespace_info
     answer = DescribeNamespaceResponse()
     answer.namespace_info.name = whole.name
@@ -181,7 +176,7 @@ def _command_poll(raw: bytes, caller: Caller) -> bytes:
 
 
 def _command(raw: bytes, caller: Caller) -> bytes:
-    """A pushed cancel names its task by Temporal's token, and the worker knows it by the sealed one."""
+    """Sign the task tokens in pushed cancellations, so that they match those the worker received."""
     task = read(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.seal.wrap(_NEXUS, task.task_token)
     task.ClearField("poller_group_infos")
@@ -229,7 +224,7 @@ def _command_failed(raw: bytes, caller: Caller) -> bytes:
 def _worker_heartbeat(raw: bytes, caller: Caller) -> bytes:
     beat = read(RecordWorkerHeartbeatRequest, raw)
     if len(beat.worker_heartbeat) > _MOST_HEARTBEATS:
-        raise denied("too many workers in one heartbeat")
+        raise denied(f"A heartbeat may describe at most {_MOST_HEARTBEATS} workers.")
     return RecordWorkerHeartbeatRequest(
         namespace=caller.own_namespace(beat.namespace),
         identity=caller.identity,
@@ -240,7 +235,7 @@ def _worker_heartbeat(raw: bytes, caller: Caller) -> bytes:
 def _shutdown(raw: bytes, caller: Caller) -> bytes:
     end = read(ShutdownWorkerRequest, raw)
     if end.sticky_task_queue:
-        raise denied("not a queue of this worker")
+        raise denied("Scan workers may not use sticky task queues.")
     sealed = ShutdownWorkerRequest(
         namespace=caller.own_namespace(end.namespace),
         identity=caller.identity,
@@ -255,7 +250,7 @@ def _shutdown(raw: bytes, caller: Caller) -> bytes:
 
 
 def _own(said: WorkerHeartbeat, caller: Caller) -> WorkerHeartbeat:
-    """What a worker says of itself, under its own name and about its own queues."""
+    """Restrict a worker heartbeat to the caller's identity and queues."""
     said.worker_identity = caller.identity
     said.worker_instance_key = caller.seal.name("instance", said.worker_instance_key)
     said.task_queue = caller.queue_name(said.task_queue)
@@ -279,4 +274,4 @@ RULES: Final[Mapping[str, Rule]] = {
         "ShutdownWorker": Rule(Kind.REPORT, _shutdown, _as_it_is),
     }.items()
 }
-"""By the whole path of the method: a part of it may be that of another service."""
+"""Keyed by full method path, because another service may have a method of the same name."""

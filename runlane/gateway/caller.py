@@ -1,4 +1,4 @@
-"""Whose call it is, and what of Temporal is this worker's."""
+"""The authenticated caller of a gateway request and the Temporal resources that it may use."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -16,60 +16,41 @@ _PLAIN_KINDS: Final = (TaskQueueKind.TASK_QUEUE_KIND_UNSPECIFIED, TaskQueueKind.
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """One life of a worker, as far as a call of it is concerned."""
+    """One incarnation of a worker. Methods raise PERMISSION_DENIED for resources that it may not use."""
 
     seal: Seal
     namespace: str
     queues: Collection[str]
-    """The task queues that its row allows."""
 
     @property
     def identity(self) -> str:
-        """Who it is in the history of a workflow, whatever it says of itself."""
+        """The identity recorded in workflow histories, which replaces the self-reported one."""
         return f"{self.seal.worker_id}/{self.seal.incarnation}"
 
     def own_namespace(self, asked: str) -> str:
-        """The namespace.
-
-        Raises:
-            Fault: PERMISSION_DENIED, another one was asked for.
-        """
         if asked != self.namespace:
-            raise denied("not the namespace of this worker")
+            raise denied(f"This worker may not use namespace {asked[:100]!r}.")
         return self.namespace
 
     def own_queue(self, asked: TaskQueue) -> TaskQueue:
-        """The queue to be polled for activities.
-
-        Raises:
-            Fault: PERMISSION_DENIED, it is not one of the worker's, or not an ordinary one.
-        """
+        """Return the activity queue, which must be a normal queue assigned to this worker."""
         if asked.kind not in _PLAIN_KINDS or asked.name not in self.queues:
-            raise denied("not a queue of this worker")
+            raise denied(f"This worker may not poll task queue {asked.name[:100]!r}.")
         return TaskQueue(name=asked.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, asked: TaskQueue) -> TaskQueue:
-        """The queue to be polled for commands: whatever was asked for, it is one that only this life reaches.
-
-        Raises:
-            Fault: PERMISSION_DENIED, the queue is not for commands.
-        """
+        """Map the requested command queue to one that only this incarnation can reach."""
         if asked.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
-            raise denied("not a queue for commands")
+            raise denied(f"Task queue {asked.name[:100]!r} is not a worker command queue.")
         return TaskQueue(name=self.control_queue_name(asked.name), kind=asked.kind)
 
     def control_queue_name(self, asked: str) -> str:
-        """Name of that queue in Temporal; empty stays empty."""
         return f"{_CONTROL_QUEUE}/{self.namespace}/{self.seal.name('control', asked)}" if asked else ""
 
     def queue_name(self, asked: str) -> str:
-        """A queue that the worker tells of: one of its own, or its queue for commands.
-
-        Raises:
-            Fault: PERMISSION_DENIED, it is neither.
-        """
+        """Return the upstream name of one of the worker's activity or command queues."""
         if not asked or asked in self.queues:
             return asked
         if asked.startswith(f"{_CONTROL_QUEUE}/"):
             return self.control_queue_name(asked)
-        raise denied("not a queue of this worker")
+        raise denied(f"This worker may not use task queue {asked[:100]!r}.")

@@ -1,20 +1,20 @@
-"""How the gateway says no. The code decides whether a worker's SDK tries again, drops a task or dies.
+"""Gateway errors. The gRPC status code determines how the worker's Temporal SDK reacts.
 
-| code | means | the SDK |
+| Code | Cause | SDK behavior |
 |-|-|-|
-| UNAUTHENTICATED | no credential, a wrong or revoked one, a life that is over | polls again every 10 s |
-| PERMISSION_DENIED | a queue, namespace or method not the worker's | drops it; polls again every 10 s |
-| NOT_FOUND | a task that is not, or no longer, the worker's | cancels the activity |
-| RESOURCE_EXHAUSTED | too many calls or polls | slows down |
-| INVALID_ARGUMENT | bytes that are no such message | drops the call |
-| UNAVAILABLE | trouble of ours, or a worker whose control stream is broken | tries again soon |
+| UNAUTHENTICATED | Missing, invalid or revoked token; stale incarnation | Polls again every 10 s |
+| PERMISSION_DENIED | Forbidden queue, namespace or method | Drops the call; polls again every 10 s |
+| NOT_FOUND | The worker does not own the task | Cancels the activity |
+| RESOURCE_EXHAUSTED | Too many calls or polls | Backs off |
+| INVALID_ARGUMENT | Malformed message | Drops the call |
+| UNAVAILABLE | Server problem, or the worker's control stream is down | Retries soon |
 """
 
 from grpc import StatusCode
 
 
 class Fault(Exception):
-    """A call that ends here, with what its caller is told."""
+    """A rejected call, with the status and message to return."""
 
     def __init__(self, code: StatusCode, detail: str) -> None:
         super().__init__(detail)
@@ -23,30 +23,21 @@ class Fault(Exception):
 
 
 def unauthenticated(detail: str) -> Fault:
-    """The credential is not, or no longer, good."""
     return Fault(StatusCode.UNAUTHENTICATED, detail)
 
 
 def denied(detail: str) -> Fault:
-    """The credential is good, but not for this."""
     return Fault(StatusCode.PERMISSION_DENIED, detail)
 
 
 def no_such_task() -> Fault:
-    """The task is not the caller's; whether it is anybody's is not said."""
-    return Fault(StatusCode.NOT_FOUND, "no such task of this worker")
+    """Build an error that does not reveal whether the task belongs to another worker."""
+    return Fault(StatusCode.NOT_FOUND, "This worker has no such task.")
 
 
 def too_many(detail: str) -> Fault:
-    """The caller asks for more than it may have at once."""
     return Fault(StatusCode.RESOURCE_EXHAUSTED, detail)
 
 
-def malformed() -> Fault:
-    """What was sent is not the message that the method takes."""
-    return Fault(StatusCode.INVALID_ARGUMENT, "malformed")
-
-
 def unavailable(detail: str) -> Fault:
-    """Not now; the same call may go through soon."""
     return Fault(StatusCode.UNAVAILABLE, detail)

@@ -1,6 +1,6 @@
-"""Which workers ask for work of which tool sets, written down for all of them every few seconds.
+"""Periodic recording of the toolsets that each worker is polling.
 
-A worker's polls may arrive at any gateway: each notes those that it holds, and the rows are what counts.
+A worker's polls may reach any gateway replica, so each replica writes its own observations to the database.
 """
 
 import asyncio
@@ -18,13 +18,12 @@ from runlane.registry.fleet.polls import WorkerPoll, record_gateway_health, reco
 log = structlog.get_logger(__name__)
 
 NOTE_S: Final = 5.0
-"""Time between notes."""
 
 _WRITE_S: Final = 5.0
 
 
 class PollNotes:
-    """Polls that are open, and those that have ended since. `note_forever` runs beside the calls."""
+    """Tracker of the polls that are open or have ended since the last write."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
@@ -32,11 +31,11 @@ class PollNotes:
         self._open: Counter[WorkerPoll] = Counter()
         self._ended: set[WorkerPoll] = set()
         self._steady_since_s: float | None = None
-        """Since when notes have gone through without a failure."""
+        """Start of the current run of successful writes."""
 
     @contextmanager
     def holding(self, polled: WorkerPoll | None) -> Iterator[None]:
-        """Counts a poll for as long as it lasts; None is a poll for something else than work."""
+        """Track an activity poll for the duration of the block. Pass None for other polls."""
         if polled is None:
             yield
             return
@@ -50,13 +49,12 @@ class PollNotes:
             self._ended.add(polled)
 
     async def note_forever(self) -> None:
-        """Writes down what there is to note until cancelled."""
         while True:
             try:
                 await self._note()
-            except Exception as error:  # noqa: BLE001  # without this loop every worker would seem to be idle
+            except Exception as error:  # noqa: BLE001  # If this loop died, no worker would appear to poll.
                 self._steady_since_s = None
-                log.warning("polls_not_noted", error=repr(error))
+                log.warning("poll_recording_failed", error=repr(error))
             await asyncio.sleep(NOTE_S)
 
     async def _note(self) -> None:

@@ -1,4 +1,4 @@
-"""One call through the gateway: whose it is, what of it goes on to Temporal, and what comes back."""
+"""The gateway's request handler: authenticate, rewrite and forward each call to Temporal."""
 
 import asyncio
 from dataclasses import dataclass
@@ -23,14 +23,13 @@ from runlane.registry.fleet.queries import WorkerState
 log = structlog.get_logger(__name__)
 
 POLL_S: Final = 75.0
-"""Longest poll; an SDK asks for 70 s."""
+"""The SDK requests 70 s."""
 
 CALL_S: Final = 30.0
 ANSWER_BEFORE_S: Final = 1.0
-"""A poll that is held is answered with nothing so long before its caller gives up, as Temporal does."""
+"""Like Temporal, return an empty response to a held poll this long before its deadline."""
 
 FACT_S: Final = 60.0
-"""How long an answer that is the same for all is remembered."""
 
 _TOLD_MOST: Final = 1000
 _CLIENT_KEYS: Final = ("client-name", "client-version")
@@ -46,7 +45,7 @@ class _Fact:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """A call that is let through, on its way."""
+    """An authorized call with its rewritten request."""
 
     method: str
     rule: Rule
@@ -58,34 +57,27 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """Whose work it asks for; None if for none."""
+        """The worker and toolset of an activity poll, or None for other calls."""
         queue, worker = polled_queue(self.method, self.request), self.standing.worker
         toolset = next((toolset for toolset, each in worker.queues.items() if each == queue), None)
         return WorkerPoll(worker.worker_id, self.caller.seal.incarnation, toolset) if toolset else None
 
 
-@dataclass(frozen=True, slots=True)
-class Workers:
-    """What the gateway knows of workers, and what it writes down of them."""
-
-    roster: Roster
-    notes: PollNotes
-
-
 class Gateway(grpc.GenericRpcHandler):
-    """Every call of every method comes here, as bytes."""
+    """Generic handler that receives every gRPC call as raw bytes."""
 
-    def __init__(self, upstream: aio.Channel, workers: Workers, key: bytes, namespace: str) -> None:
+    def __init__(
+        self, upstream: aio.Channel, workers: Roster, recorder: PollNotes, key: bytes, namespace: str
+    ) -> None:
         self._upstream = upstream
-        self._roster = workers.roster
-        self._notes = workers.notes
+        self._roster = workers
+        self._notes = recorder
         self._key = key
         self._namespace = namespace
         self._facts: dict[str, _Fact] = {}
         self._told: dict[tuple[object, ...], None] = {}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
-        """The handler of a method, whatever it is."""
         method = handler_call_details.method
 
         async def handle(request: bytes, context: Context) -> bytes:
@@ -110,7 +102,7 @@ class Gateway(grpc.GenericRpcHandler):
         try:
             rule = RULES.get(method)
             if rule is None:
-                raise denied("not a method of scan workers")
+                raise denied("Scan workers may not call this method.")
             caller = self._caller(standing, rule, incarnation)
             inside = rule.inbound(request, caller)
         except Fault as fault:
@@ -121,9 +113,9 @@ class Gateway(grpc.GenericRpcHandler):
     def _caller(self, standing: WorkerState, rule: Rule, incarnation: UUID | None) -> Caller:
         worker = standing.worker
         if incarnation is None:
-            raise unauthenticated("say which life of the worker calls")
+            raise unauthenticated(f"The {names.GATEWAY_INCARNATION_KEY} metadata must be a UUID.")
         if fault := fault_of(standing, incarnation):
-            # A tool of an earlier life must die: an SDK ends an activity only for a task that is not there.
+            # A stale incarnation's tools must stop, and the SDK cancels an activity only on NOT_FOUND.
             raise no_such_task() if rule.kind is Kind.TASK and not standing.is_revoked else fault
         seal = Seal(self._key, worker.worker_id, incarnation)
         return Caller(seal, self._namespace, frozenset(worker.queues.values()))
@@ -140,7 +132,7 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._ask(call, call.time_s)
 
     async def _poll(self, call: _Call, poll: Poll) -> bytes:
-        """Waits for a task. Not before the worker is there, and no longer than it is."""
+        """Forward a poll once the worker is present, and abort it if the worker disappears."""
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.time_s
         try:
@@ -153,7 +145,7 @@ class Gateway(grpc.GenericRpcHandler):
             return await poll.waiting
         except asyncio.CancelledError:
             if poll.fault is None:
-                raise  # the worker has gone away
+                raise  # The worker cancelled the call.
             raise poll.fault from None
         finally:
             poll.waiting.cancel()
@@ -174,16 +166,16 @@ class Gateway(grpc.GenericRpcHandler):
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            # The server ended the call, which looks as if somebody here had.
-            raise unavailable("the server ended the call") from None
+            # gRPC reports a server-side cancellation as CancelledError too.
+            raise unavailable("Temporal cancelled the call.") from None
 
     def _metadata(self, sent: dict[str, Any]) -> tuple[tuple[str, str], ...]:
-        """Never the credential."""
+        """Build the upstream metadata, which never includes the worker's token."""
         said = tuple((key, str(sent[key])) for key in _CLIENT_KEYS if key in sent)
         return (*said, ("temporal-namespace", self._namespace))
 
     def _tell(self, standing: WorkerState, method: str, fault: Fault) -> None:
-        """Logs a refusal, the first of its kind: an SDK, and an attacker, tries again and again."""
+        """Log a rejection once per worker, method and status, since callers retry indefinitely."""
         kind = (standing.worker.worker_id, method if method in RULES else None, fault.code)
         if kind in self._told:
             return

@@ -1,4 +1,4 @@
-"""The process: listens for scan workers, and holds one connection to Temporal for all of them."""
+"""The gateway process, which serves all scan workers over one connection to Temporal."""
 
 import asyncio
 from datetime import timedelta
@@ -13,7 +13,7 @@ from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool, open_pool
 from runlane.gateway.errors import unavailable
 from runlane.gateway.poll_recorder import PollNotes
-from runlane.gateway.proxy import Gateway, Workers
+from runlane.gateway.proxy import Gateway
 from runlane.gateway.task_tokens import sealing_key
 from runlane.gateway.worker_cache import Roster
 from runlane.settings import Settings
@@ -22,19 +22,17 @@ from runlane.workspaces.api_keys import check_pepper
 log = structlog.get_logger(__name__)
 
 MOST_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""What Temporal itself takes; a batch says some kilobytes."""
+"""Matches Temporal's own limit."""
 
 MOST_CALLS: Final = 4096
-"""At once, over all workers: a poll that waits costs about 50 kB."""
+"""Across all workers. A waiting poll uses about 50 kB."""
 
 MOST_STREAMS: Final = 512
-"""Calls at once on one connection: what is beyond waits in the worker."""
+"""Concurrent calls per connection. Additional calls queue in the worker."""
 
 STOP_GRACE_S: Final = 5.0
-"""Calls that are no polls get this long at the stop."""
-
 POOL_SIZE: Final = 4
-"""Connections to PostgreSQL; one of them listens."""
+"""PostgreSQL connections, including one for LISTEN."""
 
 _FIRST_PAUSE: Final = timedelta(milliseconds=100)
 _MOST_PAUSE: Final = timedelta(seconds=2)
@@ -43,14 +41,14 @@ _SERVER: Final = (
     ("grpc.max_receive_message_length", MOST_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MOST_MESSAGE_BYTES),
     ("grpc.max_concurrent_streams", MOST_STREAMS),
-    # An SDK pings idle connections every 30 s, with no call open as well.
+    # The SDK pings every 30 s, even when no call is open.
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
-    # A host that is gone for good does not say so.
+    # Detect hosts that disappear without closing their connection.
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.max_connection_idle_ms", 300_000),
-    # Two processes on one port would each get half of the workers.
+    # Otherwise a second process could bind the port and silently receive half of the workers.
     ("grpc.so_reuseport", 0),
 )
 _UPSTREAM: Final = (
@@ -58,18 +56,18 @@ _UPSTREAM: Final = (
     ("grpc.max_send_message_length", MOST_MESSAGE_BYTES),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
-    # By default a server that was away for a while is not tried again for minutes.
+    # The default reconnect backoff grows to minutes.
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.max_reconnect_backoff_ms", 2_000),
 )
 
 
 async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
-    """Serves scan workers until `stop` is set; polls end then, other calls may finish.
+    """Serve scan workers until `stop` is set, then abort polls and let other calls finish.
 
     Raises:
-        Invalid: the pepper is too short.
-        Unavailable: the address is taken.
+        Invalid: The key pepper is too short.
+        Unavailable: The address is already in use.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     pool = await _database_when_there(settings.database_system_url, stop)
@@ -77,13 +75,11 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
         return
     try:
         async with aio.insecure_channel(settings.temporal_address, options=_UPSTREAM) as upstream:
-            workers = Workers(Roster(pool, pepper), PollNotes(pool))
-            gateway = Gateway(upstream, workers, sealing_key(pepper), settings.temporal_namespace)
-            loops = [
-                asyncio.create_task(each) for each in (workers.roster.watch(), workers.notes.note_forever())
-            ]
+            workers, recorder = Roster(pool, pepper), PollNotes(pool)
+            gateway = Gateway(upstream, workers, recorder, sealing_key(pepper), settings.temporal_namespace)
+            loops = [asyncio.create_task(workers.watch()), asyncio.create_task(recorder.note_forever())]
             try:
-                await _serve(gateway, workers.roster, settings, stop)
+                await _serve(gateway, workers, settings, stop)
             finally:
                 for loop in loops:
                     loop.cancel()
@@ -99,24 +95,24 @@ async def _serve(gateway: Gateway, roster: Roster, settings: Settings, stop: asy
     try:
         server.add_insecure_port(address)
     except RuntimeError as error:
-        raise Unavailable(f"cannot listen on {address}: {error}") from error
+        raise Unavailable(f"The gateway cannot listen on {address}: {error}") from error
     await server.start()
     log.info("gateway_started", address=address)
     try:
         await stop.wait()
     finally:
-        roster.end_polls(unavailable("the gateway stops"))
+        roster.end_polls(unavailable("The gateway is shutting down."))
         await server.stop(STOP_GRACE_S)
         log.info("gateway_stopped")
 
 
 async def _database_when_there(url: str, stop: asyncio.Event) -> Pool | None:
-    """A pool, as soon as PostgreSQL answers; None if the stop comes first."""
+    """Open a pool once PostgreSQL is reachable. Return None if `stop` is set first."""
     backoff = Backoff(_FIRST_PAUSE, _MOST_PAUSE)
     while not stop.is_set():
         try:
             return await open_pool(url, size=POOL_SIZE, name="runlane-gateway")
         except (OSError, asyncpg.PostgresError) as error:
-            log.warning("server_not_there", server="postgresql", error=str(error)[:200])
+            log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
         await pause(backoff.next(), stop)
     return None

@@ -1,8 +1,7 @@
-"""What the gateway knows of workers, a second old at most, and the polls that hang on it.
+"""The gateway's cache of worker rows, and the open polls that depend on them.
 
-A notice tells whose row has changed; every second the rows of all workers with a poll are read, since a
-notice may be lost. A poll is ended at once when its worker may not have it any more: its host would be handed
-tasks that nobody works on.
+A row is reloaded on NOTIFY, and every second while its worker is polling because notifications can be lost.
+Polls are aborted as soon as their worker becomes ineligible, or it would receive tasks that it never runs.
 """
 
 import asyncio
@@ -29,17 +28,16 @@ from runlane.workspaces.api_keys import hash_secret
 log = structlog.get_logger(__name__)
 
 LOOK_S: Final = 1.0
-"""Time between looks at the rows of all workers with a poll."""
 
 MOST_POLLS: Final = 32
-"""Polls of one worker at once: two for each of its queues, and what a broken connection has left behind."""
+"""Open polls per worker: two per queue, plus those left behind by broken connections."""
 
 _FRESH_S: Final = 2 * LOOK_S
 _AGAIN_S: Final = 0.2
-"""Time between readings because of tokens that do not fit."""
+"""Minimum time between reloads triggered by mismatched tokens."""
 
 _STALE_S: Final = 60.0
-"""How long rows that cannot be read are taken to be as they were: they cannot be changed either."""
+"""How long cached rows are trusted during a database outage, when they cannot change anyway."""
 
 _FORGET_S: Final = 300.0
 _READ_S: Final = 5.0
@@ -47,23 +45,23 @@ _READ_S: Final = 5.0
 
 @dataclass(eq=False, slots=True)
 class Poll:
-    """A poll that waits: for its worker to be there, or for a task."""
+    """An open poll, waiting either for its worker to be present or for a task."""
 
     incarnation: UUID
     waiting: asyncio.Task[bytes] | None = None
-    """The wait for a task; None until the worker is there."""
+    """The call to Temporal. None until the worker is present."""
     fault: Fault | None = None
-    """Why the gateway ended it."""
+    """Set when the gateway aborts the poll."""
 
     def judge(self, standing: WorkerState | None) -> None:
-        """Ends it if the worker may not be given a task."""
+        """Abort the poll if the worker may no longer receive tasks."""
         if fault := fault_of(standing, self.incarnation):
             self.end(fault)
         elif self.waiting is not None and standing is not None and not standing.is_present:
-            self.end(unavailable("this worker is drained, or its control stream is broken"))
+            self.end(unavailable("The worker is draining or its control stream is disconnected."))
 
     def end(self, fault: Fault) -> None:
-        """Ends it, for this reason unless there was one before."""
+        """Abort the poll. The first error wins."""
         if self.fault is None:
             self.fault = fault
             if self.waiting is not None:
@@ -72,14 +70,12 @@ class Poll:
 
 @dataclass(eq=False, slots=True)
 class _Known:
-    """A worker that has called."""
-
     standing: WorkerState | None
-    """None: there is no such worker any more."""
+    """None if the worker was deleted."""
     read_at_s: float
-    """When the newest reading of its row began."""
+    """Start time of the latest successful read."""
     tried_at_s: float
-    """When the row was last read, or could not be."""
+    """Time of the latest read attempt."""
     called_at_s: float
     bucket: Bucket
     polls: set[Poll] = field(default_factory=set)
@@ -87,9 +83,9 @@ class _Known:
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def learn(self, standing: WorkerState | None, began_s: float) -> None:
-        """Takes what a reading says that began then, and acts on what is new."""
+        """Store the result of a read that started at `began_s` and revalidate the open polls."""
         if began_s < self.read_at_s:
-            return  # a later one was faster
+            return  # A newer read has already finished.
         self.read_at_s = self.tried_at_s = began_s
         if standing == self.standing:
             return
@@ -103,13 +99,13 @@ class _Known:
         self.wake()
 
     def wake(self) -> None:
-        """Wakes the polls that wait for their worker."""
+        """Wake the polls that are waiting for the worker to be present."""
         self.changed.set()
         self.changed.clear()
 
 
 class Roster:
-    """Workers by id. `watch` runs beside the calls."""
+    """Cache of workers by ID. `watch` must run in the background."""
 
     def __init__(self, pool: Pool, pepper: bytes) -> None:
         self._pool = pool
@@ -117,14 +113,12 @@ class Roster:
         self._known: dict[UUID, _Known] = {}
 
     async def find(self, token: str, incarnation: UUID | None) -> WorkerState:
-        """Whose token it is, as the row has it now; counts a call of that worker.
+        """Return the worker that owns a token, and count the call against its rate limit.
 
-        What is remembered of another life than the one that calls is read again: the worker may have begun
-        a new one a moment ago.
+        If the cached incarnation differs, the row is reloaded because the worker may have just restarted.
 
         Raises:
-            Fault: UNAUTHENTICATED, it is nobody's; RESOURCE_EXHAUSTED, too many calls;
-                UNAVAILABLE, the rows cannot be read.
+            Fault: UNAUTHENTICATED, RESOURCE_EXHAUSTED, or UNAVAILABLE if the database is down.
         """
         worker_id = parse_worker_id(token)
         known = await self._fresh(worker_id) if worker_id is not None else None
@@ -133,23 +127,19 @@ class Roster:
             await self._look_again(worker_id, known)
         standing = known.standing if known is not None else None
         if not _opens(standing, given) or standing is None or known is None:
-            raise unauthenticated("the worker token is not valid")
+            raise unauthenticated("The worker token is not valid.")
         if not known.bucket.take(_now_s()):
-            raise too_many("too many calls")
+            raise too_many("The worker has exceeded its call rate limit.")
         if standing.worker.incarnation != incarnation:
             await self._refresh(standing.worker.worker_id, known)
         return known.standing or standing
 
     @contextmanager
     def polling(self, standing: WorkerState, incarnation: UUID) -> Iterator[Poll]:
-        """Counts a poll of a worker that was found, for as long as it lasts.
-
-        Raises:
-            Fault: RESOURCE_EXHAUSTED, the worker has too many.
-        """
+        """Track an authenticated worker's poll. Raises RESOURCE_EXHAUSTED if it has too many."""
         known = self._known[standing.worker.worker_id]
         if len(known.polls) >= MOST_POLLS:
-            raise too_many("too many polls at once")
+            raise too_many(f"A worker may have at most {MOST_POLLS} open polls.")
         poll = Poll(incarnation)
         known.polls.add(poll)
         try:
@@ -158,10 +148,10 @@ class Roster:
             known.polls.discard(poll)
 
     async def until_present(self, worker_id: UUID, poll: Poll) -> None:
-        """Returns when the worker is there: its control stream is open, and it is not drained.
+        """Wait until the worker's control stream is open and it is not draining.
 
         Raises:
-            Fault: the poll was ended meanwhile.
+            Fault: The poll was aborted while waiting.
         """
         known = self._known[worker_id]
         poll.judge(known.standing)
@@ -173,14 +163,13 @@ class Roster:
             await known.changed.wait()
 
     def end_polls(self, fault: Fault) -> None:
-        """Ends every poll."""
         for known in self._known.values():
             for poll in known.polls:
                 poll.end(fault)
             known.wake()
 
     async def watch(self) -> None:
-        """Keeps what is known up to date until cancelled."""
+        """Keep the cache up to date until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._look_forever())
             group.create_task(
@@ -193,17 +182,18 @@ class Roster:
             return await self._meet(worker_id)
         known.called_at_s = _now_s()
         if _now_s() - known.tried_at_s > _FRESH_S:
-            async with known.reading:  # many calls at once need one reading
+            async with known.reading:  # Concurrent calls share one read.
                 if _now_s() - known.tried_at_s > _FRESH_S:
                     await self._refresh(worker_id, known)
         if _now_s() - known.read_at_s > _STALE_S:
-            raise unavailable("the rows cannot be read")
+            raise unavailable("The gateway cannot reach the database.")
         return known
 
     async def _look_again(self, worker_id: UUID, known: _Known) -> None:
-        """The token may be newer than what is known: only a reading that began after the call can tell.
+        """Reload a row after a token mismatch, in case the token was just rotated.
 
-        Calls with tokens that do not fit share one, and wait for its time: wrong ones cause few readings.
+        Only a read that starts after the call is conclusive. Reads are shared and throttled, so that invalid
+        tokens cannot flood the database.
         """
         called_at_s = _now_s()
         async with known.reading:
@@ -217,9 +207,9 @@ class Roster:
         try:
             standing = (await self._read([worker_id])).get(worker_id)
         except DRIVER_ERRORS as error:
-            raise unavailable("the rows cannot be read") from error
+            raise unavailable("The gateway cannot reach the database.") from error
         if standing is None:
-            return None  # not remembered: there is no end of ids that are nobody's
+            return None  # Caching unknown IDs would let callers grow the cache without bound.
         return self._known.setdefault(worker_id, _Known(standing, now_s, now_s, now_s, Bucket(now_s)))
 
     async def _refresh(self, worker_id: UUID, known: _Known) -> None:
@@ -228,7 +218,7 @@ class Roster:
             found = await self._read([worker_id])
         except DRIVER_ERRORS as error:
             known.tried_at_s = _now_s()
-            log.warning("worker_not_read", worker_id=str(worker_id), error=repr(error))
+            log.warning("worker_reload_failed", worker_id=str(worker_id), error=repr(error))
         else:
             known.learn(found.get(worker_id), began_s)
 
@@ -251,8 +241,8 @@ class Roster:
             try:
                 self._forget_silent()
                 await self._look([worker_id for worker_id, known in self._known.items() if known.polls])
-            except Exception as error:  # noqa: BLE001  # without this loop no poll of a lost worker would end
-                log.warning("workers_not_looked_at", error=repr(error))
+            except Exception as error:  # noqa: BLE001  # This loop must survive to abort lost workers' polls.
+                log.warning("worker_cache_refresh_failed", error=repr(error))
             await asyncio.sleep(LOOK_S)
 
     def _forget_silent(self) -> None:
@@ -263,18 +253,18 @@ class Roster:
 
 
 def fault_of(standing: WorkerState | None, incarnation: UUID) -> Fault | None:
-    """Why this life of a worker gets nothing any more; None if it does."""
+    """Return the error for an incarnation that has lost access, or None if it is current."""
     if standing is None:
-        return unauthenticated("the worker was removed")
+        return unauthenticated("The worker was deleted.")
     if standing.is_revoked:
-        return unauthenticated("the worker was revoked")
+        return unauthenticated("The worker was revoked.")
     if standing.worker.incarnation != incarnation:
-        return unauthenticated("this life of the worker is over")
+        return unauthenticated(f"Worker incarnation {incarnation} is no longer current.")
     return None
 
 
 def _opens(standing: WorkerState | None, given: bytes) -> bool:
-    """Compared even when nothing was found: the time of the answer must not tell which workers exist."""
+    """Compare token digests, even for an unknown worker, so that timing does not reveal its existence."""
     digests = standing.digests if standing is not None else (bytes(32),)
     return any(hmac.compare_digest(given, each) for each in digests) and standing is not None
 

@@ -1,1 +1,1 @@
-"""The scan worker: what runs on hosts that are not trusted. It knows the API and Temporal, nothing else."""
+"""The scan worker. It runs on untrusted hosts and has no access to the database or the event bus."""

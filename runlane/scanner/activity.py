@@ -1,12 +1,13 @@
-"""The one activity of a scan worker: claims a batch, has its jobs done, stages what came of them.
+"""The scan worker's Temporal activity: claim a batch, run its jobs and stage their results.
 
-Rows decide, not what the activity answers: whatever has no staged outcome when it ends is dispatched anew.
+The database, not the activity result, is authoritative. Jobs without a staged outcome are dispatched again.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -18,8 +19,8 @@ from runlane.core.secret_refs import resolve_references
 from runlane.protocol import Claimed, Member
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
-from runlane.scanner.active_batches import Board
 from runlane.scanner.batch import Batch, BatchSpec
+from runlane.scanner.children import call_periodically
 from runlane.scanner.client import WorkerApi, until_answered
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.containers.host import ContainerHost
@@ -36,15 +37,42 @@ log = structlog.get_logger(__name__)
 
 _BEAT_EVERY_S: Final = 2.0
 _STOP_PATIENCE_S: Final = 5.0
-"""How long a batch that was told to stop tries to deliver what had ended by then."""
+"""How long a stopped batch keeps trying to deliver its finished jobs."""
 
 _REFUSED_PAUSE_S: Final = 2.0
-"""A worker whose claims are refused must not spin through the queue."""
+"""Prevents a worker whose claims are refused from spinning through the queue."""
+
+
+class Board:
+    """The batches running on this worker. Cancellations of finished or unknown jobs are ignored."""
+
+    def __init__(self) -> None:
+        self.executions: set[BatchWork] = set()
+
+    def running(self) -> list[tuple[str, int]]:
+        """Return the ID and attempt of every unfinished job."""
+        return [pair for work in self.executions for pair in work.open_pairs()]
+
+    def cancel_job(self, job_id: str, attempt: int) -> None:
+        """Stop one job attempt and discard its result."""
+        if any(work.cancel(job_id, attempt) for work in self.executions):
+            log.info("job_cancelled", job_id=job_id, attempt=attempt)
+
+    def cancel_run(self, run_id: str) -> None:
+        for work in self.executions:
+            if work.run_id == run_id:
+                for job_id, attempt in work.open_pairs():
+                    work.cancel(job_id, attempt)
+                log.info("batch_cancelled", run_id=run_id)
+
+    def stop_all(self) -> None:
+        for work in self.executions:
+            work.stop()
 
 
 @dataclass(frozen=True, slots=True)
 class ScanHost:
-    """What every batch of a worker uses."""
+    """Resources shared by all batches of a worker."""
 
     api: WorkerApi
     programs: ProgramHost
@@ -55,48 +83,46 @@ class ScanHost:
     limits: ScanLimits = field(default_factory=ScanLimits)
     tails: Tails = field(default_factory=Tails)
     containers: ContainerHost | None = None
-    """None: this host runs no connectors."""
+    """None if this host does not run connectors."""
 
 
 class ScanActivities:
-    """Activities of a scan worker."""
-
     def __init__(self, host: ScanHost) -> None:
         self._host = host
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(self, batch: BatchInput) -> BatchResult:
-        """Does the jobs of one dispatch.
+        """Run the jobs of one dispatch.
 
-        Never repeated by Temporal; if it were, the claim would answer the same key with the same jobs, and
-        results that are already staged are answered as they were. On a cancel and on a drain it kills the
-        child, stages what had ended and answers like a batch that came to its end.
+        Temporal does not retry this activity, but a retry would be safe: claims and staging are idempotent.
+        On cancellation or drain it kills the tools, stages the finished jobs and returns normally.
         """
         info = activity.info()
         work = BatchWork(self._host, batch, f"{info.workflow_run_id}/{info.activity_id}/{info.attempt}")
-        beat = _Beat(work, {"worker": self._host.worker_id, "incarnation": self._host.incarnation})
+        details = {"worker": self._host.worker_id, "incarnation": self._host.incarnation}
+
+        def send_heartbeat(_was_paused: bool) -> None:
+            if work.is_alive:
+                with suppress(RuntimeError):  # The activity has just ended.
+                    activity.heartbeat(details)
+
         task = asyncio.create_task(work.run())
         outcome = "ended"
-        try:
+        with call_periodically(send_heartbeat, _BEAT_EVERY_S):
             while not task.done():
                 try:
                     await asyncio.wait([task])
                 except asyncio.CancelledError:
-                    # Turned into an answer on purpose: an error here would lose what the batch has finished.
-                    outcome = _reason(activity.cancellation_details())
+                    # Propagating the cancellation would lose the results of finished jobs.
+                    cause = activity.cancellation_details()
+                    outcome = "released" if cause is not None and cause.worker_shutdown else "cancelled"
                     log.info("batch_stopped", dispatch_id=batch.dispatch_id, outcome=outcome)
                     work.stop()
-        finally:
-            beat.stop()
         return BatchResult(batch.dispatch_id, outcome, await task)
 
 
-def _reason(details: activity.ActivityCancellationDetails | None) -> str:
-    return "released" if details is not None and details.worker_shutdown else "cancelled"
-
-
 class BatchWork:
-    """One batch from claim to the last delivery."""
+    """The execution of one batch, from the claim to the last delivery."""
 
     def __init__(self, host: ScanHost, batch: BatchInput, claim_key: str) -> None:
         self._host = host
@@ -106,7 +132,7 @@ class BatchWork:
         self._jobs: Batch | None = None
         self._masks = Masks()
         self._identity = BatchIdentity(batch.dispatch_id, host.incarnation, "", "")
-        self._run_id = ""
+        self.run_id = ""
         self._is_stopped = False
         self._is_delivering = False
         self._turn = asyncio.Lock()
@@ -115,26 +141,19 @@ class BatchWork:
         self._staged = 0
 
     @property
-    def run_id(self) -> str:
-        """Run of the jobs; empty until they are claimed."""
-        return self._run_id
-
-    @property
     def is_alive(self) -> bool:
-        """Whether a beat may be sent: the child shows life, or the API is waited for and no child is due."""
+        """Whether the tools are responsive, or the batch is waiting for the API."""
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 
     def open_pairs(self) -> list[tuple[str, int]]:
-        """Jobs in hand with their attempts."""
         jobs = self._jobs.open_jobs() if self._jobs is not None else []
         return [(job.job_id, job.attempt) for job in jobs]
 
     def cancel(self, job_id: str, attempt: int) -> bool:
-        """Drops one job if it is in hand at this attempt."""
         return self._jobs is not None and self._jobs.cancel(job_id, attempt)
 
     def stop(self) -> None:
-        """Ends the batch soon: kills the child and delivers what had ended. Idempotent."""
+        """Kill the tools and deliver the jobs that have already finished. Idempotent."""
         self._is_stopped = True
         if self._claiming is not None:
             self._claiming.cancel()
@@ -142,24 +161,21 @@ class BatchWork:
             self._jobs.stop()
 
     async def run(self) -> int:
-        """Returns how many outcomes were staged."""
-        self._host.board.add(self)
+        """Run the batch and return the number of staged outcomes."""
+        self._host.board.executions.add(self)
         try:
             claimed = await self._claim()
             if claimed.jobs and not self._is_stopped:
                 await self._work(claimed)
         finally:
-            self._host.board.remove(self)
+            self._host.board.executions.discard(self)
         return self._staged
 
     async def _claim(self) -> Claimed:
         tool = TOOLS.get(self._batch.tool_id)
         room = min(self._batch.size, tool.large_max_batch) if tool is not None else self._batch.size
-
-        async def ask() -> Claimed:
-            return await self._host.api.claim(self._batch.dispatch_id, self._claim_key, room)
-
-        self._claiming = asyncio.create_task(until_answered(ask, self._host.limits.claim_patience_s))
+        claim = partial(self._host.api.claim, self._batch.dispatch_id, self._claim_key, room)
+        self._claiming = asyncio.create_task(until_answered(claim, self._host.limits.claim_patience_s))
         try:
             await asyncio.wait([self._claiming])
             return self._claiming.result()
@@ -168,7 +184,7 @@ class BatchWork:
                 raise
             return Claimed()
         except Unavailable as error:
-            log.warning("claim_given_up", dispatch_id=self._batch.dispatch_id, detail=error.detail)
+            log.warning("claim_timed_out", dispatch_id=self._batch.dispatch_id, detail=error.detail)
             return Claimed()
         except Refused as error:
             log.warning("claim_refused", dispatch_id=self._batch.dispatch_id, code=error.code)
@@ -178,12 +194,12 @@ class BatchWork:
             self._claiming = None
 
     async def _work(self, claimed: Claimed) -> None:
-        self._run_id = claimed.run_id
+        self.run_id = claimed.run_id
         self._masks = Masks(claimed.secrets.values())
         self._identity = replace(self._identity, category=claimed.category)
         carried = carry(self._host.programs, self._host.containers, claimed)
         if isinstance(carried, NotCarried):
-            log.warning("batch_not_carried", tool=claimed.tool_id, reason=carried.reason)
+            log.warning("batch_rejected", tool=claimed.tool_id, reason=carried.reason)
             await self._deliver(_rejected(claimed, carried.reason))
             return
         self._jobs = carried.begin(self._spec(carried.tool, claimed), self._plan_flush)
@@ -217,7 +233,7 @@ class BatchWork:
         )
 
     def _plan_flush(self) -> None:
-        """The first finished job that waits sets the clock for all that follow it."""
+        """Start the flush timer. Jobs that finish before it fires are delivered together."""
         if self._flush_timer is None:
             loop = asyncio.get_running_loop()
             self._flush_timer = loop.call_later(self._host.limits.flush_after_s, self._flush)
@@ -230,7 +246,7 @@ class BatchWork:
             task.add_done_callback(self._flushes.discard)
 
     async def _deliver(self, members: Sequence[Member]) -> None:
-        """Stages outcomes; those that cannot be are left to the spool, or gone if the API refuses them."""
+        """Stage results. They stay in the spool if the API is down and are dropped if it refuses them."""
         dispatch_id = self._batch.dispatch_id
         async with self._turn:
             for package in pack(self._identity, [self._masks.member(member) for member in members]):
@@ -238,9 +254,7 @@ class BatchWork:
                 try:
                     answer = await self._host.deliverer.deliver(package, patience_s)
                 except Unavailable as error:
-                    log.warning(
-                        "results_undelivered", dispatch_id=self._batch.dispatch_id, detail=error.detail
-                    )
+                    log.warning("results_undelivered", dispatch_id=dispatch_id, detail=error.detail)
                 except Refused as error:
                     log.warning("results_refused", dispatch_id=dispatch_id, code=error.code)
                 else:
@@ -249,22 +263,3 @@ class BatchWork:
 
 def _rejected(claimed: Claimed, reason: str) -> list[Member]:
     return [Member(job.job_id, job.attempt, Outcome.REJECTED, reason[:MAX_ERROR]) for job in claimed.jobs]
-
-
-class _Beat:
-    """Tells Temporal every two seconds that the batch lives, as long as it does."""
-
-    def __init__(self, work: BatchWork, details: Mapping[str, str]) -> None:
-        self._work = work
-        self._details = dict(details)
-        self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(_BEAT_EVERY_S, self._beat)
-
-    def stop(self) -> None:
-        self._timer.cancel()
-
-    def _beat(self) -> None:
-        self._timer = self._loop.call_later(_BEAT_EVERY_S, self._beat)
-        if self._work.is_alive:
-            with suppress(RuntimeError):  # the activity has just ended
-                activity.heartbeat(self._details)

@@ -1,4 +1,4 @@
-"""What is done to a job before a foreign program is told of it: its target is read, resolved and judged."""
+"""Validation and DNS resolution of a job's target before it is passed to an external program."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -15,16 +15,16 @@ from runlane.tools.exclusions import read_denied
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why no program is started for a job."""
+    """The outcome of a job that ends without starting a program."""
 
     outcome: Outcome
     error: str
 
 
 async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | Refusal:
-    """The job with the one address that may be contacted, or why there is none.
+    """Pin a job to one address that the egress policy allows, or return its early outcome.
 
-    A host without an address is no error: its result is empty.
+    A host without an address completes with an empty result.
     """
     try:
         tool_job = read_job(job.job_id, job.target)
@@ -51,15 +51,15 @@ async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJo
     except DnsLookupError as error:
         return Refusal(Outcome.TOOL_FAILED, str(error))
     if not addresses:
-        return Refusal(Outcome.COMPLETED, f"{tool_job.host} has no address")
+        return Refusal(Outcome.COMPLETED, f"{tool_job.host} has no address.")
     return replace(tool_job, address=addresses[0])
 
 
 def options_of(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
-    """The options of one job: what is excluded for its target alone comes on top, and its share of a rate.
+    """Add a job's own exclusions and rate limit to the batch options.
 
     Raises:
-        BadInput: that is no list of exclusions.
+        BadInput: The job's exclusions are invalid.
     """
     try:
         deny = (*options.deny, *read_denied(job.target.get("deny")))
@@ -69,7 +69,7 @@ def options_of(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
 
 
 def share_of(job: ClaimedJob) -> int | None:
-    """What a job may send a second; None: it has no rate."""
+    """Return the job's rate limit per second, or None if it has none."""
     share = job.target.get("rate_per_s")
     return share if isinstance(share, int) and share > 0 else None
 

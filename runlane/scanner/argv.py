@@ -1,5 +1,3 @@
-"""What an attempt ran, as a list of arguments that a person can read again years later. Pure."""
-
 from collections.abc import Mapping
 from typing import Final
 
@@ -9,23 +7,20 @@ from runlane.protocol import ClaimedJob
 from runlane.scanner.lines import job_lines
 
 MAX_VALUE_BYTES: Final = 200
-"""An option longer than this is told by its size: a word list would bury the rest."""
-
-_PROBES: Final = "runlane.probes"
+"""Longer option values, such as word lists, are recorded only by their size."""
 
 
 class ProbeArgv:
-    """Arguments of the jobs of one batch of a probe: its module, and the line of input that it was given.
+    """Builder of the command line recorded for a probe job: the probe's module and its input line.
 
-    The same line on the standard input of `python -m` with that module does the job again.
+    Piping that line to `python -m <module>` repeats the job.
     """
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:
-        self._module = f"{_PROBES}.{probe}"
+        self._module = f"runlane.probes.{probe}"
         self._options = {name: _told(value) for name, value in options.items()}
 
     def of(self, job: ClaimedJob) -> tuple[str, ...]:
-        """What was run for one job."""
         return self._module, job_lines([job], self._options).decode().rstrip("\n")
 
 

@@ -1,7 +1,7 @@
-"""What the members of a batch of foreign programs have brought so far. Pure."""
+"""In-memory tracking of the records and outcomes of a batch's jobs. Performs no I/O."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import orjson
@@ -12,7 +12,7 @@ from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR
 from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
 
 MAX_ARGUMENT: Final = 1_000
-"""Characters of an argument that are told to the API."""
+"""Recorded command-line arguments are truncated to this length."""
 
 
 @dataclass(slots=True)
@@ -25,19 +25,24 @@ class _Entry:
     first_fault: str = ""
     is_cut: bool = False
 
+    def to_result(self, outcome: Outcome, error: str | None) -> Member:
+        error = error and error[:MAX_ERROR]
+        records = tuple(self.records)
+        return Member(self.job.job_id, self.job.attempt, outcome, error, records=records, argv=self.argv)
+
     @property
     def doubts(self) -> list[str]:
-        """Why the records are not all that there was."""
-        found = []
+        """The reasons why records may be missing."""
+        reasons = []
         if self.unreadable:
-            found.append(f"{self.unreadable} parts of the output could not be read: {self.first_fault}")
+            reasons.append(f"{self.unreadable} part(s) of the output could not be read: {self.first_fault}")
         if self.is_cut:
-            found.append(f"output cut after {self.size_bytes} bytes")
-        return found
+            reasons.append(f"The output was truncated after {self.size_bytes} bytes.")
+        return reasons
 
 
 class Book:
-    """Members by job id. What is said of one that is not open any more is discarded."""
+    """The state of each job in a batch. Updates to finished or cancelled jobs are ignored."""
 
     def __init__(self, jobs: Sequence[ClaimedJob], job_output_bytes: int) -> None:
         self._most_bytes = job_output_bytes
@@ -46,62 +51,57 @@ class Book:
 
     @property
     def is_over(self) -> bool:
-        """Whether no job is open any more."""
         return not self._open
 
     def open_jobs(self) -> list[ClaimedJob]:
-        """Jobs without an outcome, in the order given."""
+        """Return the unfinished jobs in their original order."""
         return [entry.job for entry in self._open.values()]
 
     def is_open(self, job_id: str) -> bool:
-        """Whether the job has no outcome and was not dropped."""
         return job_id in self._open
 
     def holds(self, job_id: str, attempt: int) -> bool:
-        """Whether the job is open at exactly this attempt."""
         return job_id in self._open and self._open[job_id].job.attempt == attempt
 
     def take_finished(self) -> list[Member]:
-        """Members that have ended since the last call; each is handed out once."""
+        """Return the results added since the previous call."""
         finished, self._finished = self._finished, []
         return finished
 
     def drop(self, job_id: str) -> None:
-        """Forgets a cancelled job and all that it found."""
+        """Discard a cancelled job and its records."""
         self._open.pop(job_id, None)
 
     def begin(self, job_id: str, argv: Sequence[str]) -> None:
-        """A child is started for a job: what an earlier one found of it is void."""
+        """Record the command line of a new process and discard the records of any earlier one."""
         entry = self._open.get(job_id)
         if entry is not None:
             shown = tuple(argument[:MAX_ARGUMENT] for argument in argv)
             self._open[job_id] = _Entry(entry.job, shown)
 
-    def record(self, job_id: str, raw: RawRecord) -> None:
-        """Keeps a record, as long as there is room for it."""
+    def record(self, job_id: str, raw: RawRecord | bytes) -> None:
+        """Store a record, given as an object or as JSON, unless the job has reached its output limit."""
         entry = self._open.get(job_id)
         if entry is None:
             return
-        text = orjson.dumps(dict(raw))
-        if entry.is_cut or entry.size_bytes + len(text) > self._most_bytes:
-            entry.is_cut = True
-            return
-        entry.records.append(text)
-        entry.size_bytes += len(text)
+        text = raw if isinstance(raw, bytes) else orjson.dumps(dict(raw))
+        entry.is_cut |= entry.size_bytes + len(text) > self._most_bytes
+        if not entry.is_cut:
+            entry.records.append(text)
+            entry.size_bytes += len(text)
 
     def doubt(self, job_id: str, reason: str) -> None:
-        """A part of the output that may have been about this job could not be read."""
+        """Mark a job as incomplete because output that may belong to it could not be parsed."""
         entry = self._open.get(job_id)
         if entry is not None:
             entry.unreadable += 1
             entry.first_fault = entry.first_fault or reason
 
     def records(self, job_id: str) -> list[RawRecord]:
-        """What was found of an open job."""
         return [orjson.loads(text) for text in self._open[job_id].records]
 
     def conclude(self, job_id: str, conclusion: ToolOutcome) -> None:
-        """Ends a job whose child ended by itself."""
+        """Finish a job whose program exited on its own."""
         if job_id not in self._open:
             return
         for raw in conclusion.records:
@@ -115,35 +115,19 @@ class Book:
         is_small = len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
         notes = [*doubts, *([conclusion.note] if conclusion.note else [])]
         self._finished.append(
-            Member(
-                job_id=job_id,
-                attempt=entry.job.attempt,
-                outcome=Outcome.COMPLETED,
-                error="; ".join(notes)[:MAX_ERROR] or None,
+            replace(
+                entry.to_result(Outcome.COMPLETED, "; ".join(notes) or None),
                 complete=conclusion.complete and not doubts and is_small,
                 reachable=conclusion.reachable,
                 coverage=coverage if is_small else {},
-                records=tuple(entry.records),
-                argv=entry.argv,
             )
         )
 
     def end(self, job_id: str, outcome: Outcome, error: str) -> None:
-        """Ends a job otherwise; what it found is kept with it."""
-        entry = self._open.pop(job_id, None)
-        if entry is not None:
-            self._finished.append(
-                Member(
-                    job_id=job_id,
-                    attempt=entry.job.attempt,
-                    outcome=outcome,
-                    error=error[:MAX_ERROR],
-                    records=tuple(entry.records),
-                    argv=entry.argv,
-                )
-            )
+        """Finish a job unsuccessfully, keeping its records."""
+        if entry := self._open.pop(job_id, None):
+            self._finished.append(entry.to_result(outcome, error))
 
     def end_all(self, outcome: Outcome, error: str) -> None:
-        """Ends every open job alike."""
         for job_id in list(self._open):
             self.end(job_id, outcome, error)

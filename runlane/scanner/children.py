@@ -1,39 +1,41 @@
-"""Child processes as the scan worker sees them: started by the launcher, awaited on the event loop."""
+"""Asyncio client of the launcher process: start child processes, read their output and kill them."""
 
 import asyncio
 import json
 import os
-import signal
 import socket
 import subprocess
 import tempfile
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
-from types import TracebackType
 from typing import Final, Self
 
 import structlog
 
 from runlane.core.errors import Unavailable
-from runlane.core.processes import python_argv
+from runlane.core.processes import kill_group, python_argv
 from runlane.scanner.confinement import MARK, Limits, blank_mark
 from runlane.scanner.pipes import Pipes
 from runlane.scanner.splitting import Splitter
 
 _CHUNK: Final = 65_536
 _CLOSE_GRACE_S: Final = 5.0
+_START_ATTEMPTS: Final = 3
+_START_RETRY_S: Final = 0.2
+CHECK_INTERVAL_S: Final = 0.5
+"""How often running tools are checked for timeouts."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """What to start and within which bounds: a probe by name, or a program by argument list."""
+    """A child process to start: either a built-in probe or an argument list, with its limits."""
 
     attempt: str
-    """Text that marks the process and its descendants (variable RUNLANE_ATTEMPT); at most 199 bytes."""
+    """Value of RUNLANE_ATTEMPT, which marks the process and its descendants. At most 199 bytes."""
     timeout_s: float
     """SIGTERM after this long, SIGKILL two seconds later."""
     probe: str | None = None
@@ -42,23 +44,44 @@ class ChildSpec:
     """Added to PATH, LANG and TMPDIR; nothing else of the worker's environment is passed on."""
     cwd: str = "/"
     output_cap_bytes: int = 64 * 1024 * 1024
-    """Output after which the child is killed."""
+    """The child is killed if it writes more."""
     limits: Limits = field(default_factory=Limits)
 
 
 @dataclass(frozen=True, slots=True)
 class ExitInfo:
-    """How a child ended."""
-
     code: int | None
-    """Exit code, -n for signal n; None if the launcher was lost before it could say."""
+    """The exit code, -n for signal n, or None if the launcher died before reporting it."""
     wall_exceeded: bool = False
     lost: bool = False
     """The launcher died; the child was killed with it."""
 
 
+@contextmanager
+def call_periodically(
+    callback: Callable[[bool], None], interval_s: float = CHECK_INTERVAL_S
+) -> Iterator[None]:
+    """Call `callback(was_paused)` at a fixed interval for the duration of the block.
+
+    `was_paused` is true if the call is a whole interval late. The worker itself was then stalled, and a child
+    that seems silent may have output waiting to be read.
+    """
+    loop = asyncio.get_running_loop()
+
+    def tick(due: float) -> None:
+        nonlocal timer
+        timer = loop.call_later(interval_s, tick, loop.time() + interval_s)
+        callback(loop.time() - due > interval_s)
+
+    timer = loop.call_later(interval_s, tick, loop.time() + interval_s)
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
 class Child:
-    """One running child. As a context manager it is killed on leaving, if need be, and its pipes freed."""
+    """A running child process. Leaving its context kills it if necessary and closes its pipes."""
 
     def __init__(self, connection: "_Connection", number: int, spec: ChildSpec, pipes: Pipes) -> None:
         self._connection = connection
@@ -66,33 +89,28 @@ class Child:
         self._pipes = pipes
         self._ended: asyncio.Future[ExitInfo] = asyncio.get_running_loop().create_future()
         self.pid = 0
-        """Process and process group id; 0 until the launcher has said it."""
+        """The process and process group ID, or 0 until the launcher reports it."""
         self._output = Splitter(spec.output_cap_bytes)
         self.truncated = False
-        """Whether it was killed because of too much output or too long a line."""
-
-    @property
-    def stdin(self) -> asyncio.StreamWriter:
-        """Where to write its input; close it to say that there is no more."""
-        return self._pipes.stdin
+        """Whether the child was killed for exceeding the output or line length limit."""
+        self.stdin = pipes.stdin
 
     @property
     def stderr_tail(self) -> bytes:
-        """The last 16 KB of its diagnostics; complete after `wait`."""
+        """The last 16 KiB of stderr. Complete after `wait`."""
         return bytes(self._pipes.stderr.tail)
 
     @property
     def heard_bytes(self) -> int:
-        """Output and diagnostics so far: a life sign is when it grows."""
+        """The number of bytes received on stdout and stderr."""
         return self._output.heard_bytes + self._pipes.stderr.heard_bytes
 
     @property
     def has_ended(self) -> bool:
-        """Whether `wait` would return at once."""
         return self._ended.done()
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """Lines of its output without the newline, until it ends or is killed for too much of it."""
+        """Yield stdout lines without newlines until the child exits or exceeds its output limit."""
         while chunk := await self._pipes.read():
             lines = self._output.feed(chunk)
             if self._output.is_over:
@@ -105,76 +123,68 @@ class Child:
             yield line
 
     async def wait(self) -> ExitInfo:
-        """Waits until it has ended. Reading its output is the caller's part: a full pipe stops a child."""
+        """Wait for the child to exit. The caller must read its output, or a full pipe will block it."""
         info = await asyncio.shield(self._ended)
         await self._pipes.stderr.closed.wait()
         return info
 
     def kill(self) -> None:
-        """Kills its whole process group; harmless after its end."""
+        """Kill the child's process group, unless the child has already exited."""
         if not self._ended.done():
             self._connection.send({"kill": self._number})
 
-    async def close(self) -> None:
-        """Kills it if it still runs, waits for its end and frees its descriptors. Idempotent."""
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
         self.kill()
         try:
             await asyncio.shield(self._ended)
         finally:
             self._pipes.close()
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
-
     def end(self, info: ExitInfo) -> None:
-        """Told by the connection, once."""
         self._ended.set_result(info)
         self._pipes.end_soon()
 
 
 class Launcher:
-    """Starts children through a resident launcher process, and a new launcher when that one was lost."""
+    """Client of the resident launcher process, which it restarts after a crash."""
 
     def __init__(self) -> None:
         self._connection: _Connection | None = None
         self._starting = asyncio.Lock()
 
-    async def start(self) -> None:
-        """Starts the launcher process, so that the first child need not wait for it. Idempotent."""
-        await self._connected()
-
     async def launch(self, spec: ChildSpec) -> Child:
-        """Starts a child.
+        """Start a child process.
 
         Raises:
-            Unavailable: it could not be started, or the launcher was lost meanwhile; another try may work.
+            Unavailable: The child could not be started or the launcher crashed. A retry may succeed.
         """
         connection = await self._connected()
         return await connection.launch(spec)
 
-    async def close(self) -> None:
-        """Ends the launcher, which kills every child. Idempotent."""
-        if self._connection is not None:
-            await self._connection.close()
+    async def launch_with_retries(self, spec: ChildSpec) -> Child:
+        for _ in range(_START_ATTEMPTS - 1):
+            try:
+                return await self.launch(spec)
+            except Unavailable as error:
+                log.warning("child_start_failed", program=spec.probe or spec.argv[0], detail=error.detail)
+            await asyncio.sleep(_START_RETRY_S)
+        return await self.launch(spec)
 
     @property
     def pid(self) -> int | None:
-        """Process id of the launcher while it runs."""
         return None if self._connection is None else self._connection.process.pid
 
     async def __aenter__(self) -> Self:
-        await self.start()
+        await self._connected()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
+    async def __aexit__(self, *_: object) -> None:
+        """Stop the launcher, which kills every child."""
+        if self._connection is not None:
+            await self._connection.close()
 
     async def _connected(self) -> "_Connection":
         async with self._starting:
@@ -186,7 +196,7 @@ class Launcher:
 
 
 class _Connection:
-    """One launcher process and the children it has; useless once that process is gone."""
+    """The connection to one launcher process. It cannot be reused after that process exits."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -221,7 +231,7 @@ class _Connection:
         try:
             child.pid = await started
         except BaseException:
-            # refused, lost, or the caller was cancelled: whatever comes of it is not wanted
+            # The launch failed or was cancelled. Kill the child in case it starts anyway.
             child.kill()
             pipes.close()
             raise
@@ -230,7 +240,7 @@ class _Connection:
         return child
 
     def send(self, message: Mapping[str, object], descriptors: tuple[int, ...] = ()) -> None:
-        """Queues a message and gives away `descriptors`, which are closed here once they are sent."""
+        """Queue a message. Takes ownership of `descriptors` and closes them once they are sent."""
         self._unsent.append((json.dumps(message).encode() + b"\n", descriptors))
         self._flush()
 
@@ -238,7 +248,7 @@ class _Connection:
         self._reading.cancel()
         await asyncio.wait([self._reading])
         if not self.is_lost:
-            self._lose()  # cancelled before it began to read
+            self._lose()  # The reader was cancelled before it started.
         try:
             await asyncio.to_thread(self.process.wait, _CLOSE_GRACE_S)
         except subprocess.TimeoutExpired:
@@ -250,7 +260,8 @@ class _Connection:
             while self._unsent:
                 data, descriptors = self._unsent[0]
                 sent = len(data) if self.is_lost else socket.send_fds(self._socket, [data], [*descriptors])
-                _close_descriptors(descriptors)  # they travel with the first byte
+                for descriptor in descriptors:  # They were sent with the first byte.
+                    os.close(descriptor)
                 self._unsent[0] = (data[sent:], ())
                 if sent == len(data):
                     self._unsent.popleft()
@@ -258,7 +269,7 @@ class _Connection:
             self._loop.add_writer(self._socket, self._flush)
             return
         except OSError:
-            return  # the launcher is gone; the reader notices and empties the queue
+            return  # The launcher has died. The reader detects this and empties the queue.
         if not self.is_lost:
             self._loop.remove_writer(self._socket)
 
@@ -283,24 +294,22 @@ class _Connection:
             case {"id": int(number), "error": str(error)}:
                 self._children.pop(number).end(ExitInfo(None, lost=True))
                 if started := self._starting.pop(number, None):
-                    started.set_exception(Unavailable(f"child not started: {error}"))
+                    started.set_exception(Unavailable(f"The child process could not be started: {error}"))
             case {"id": int(number), "exit": int(code), "wall_exceeded": bool(wall_exceeded)}:
                 self._children.pop(number).end(ExitInfo(code, wall_exceeded))
 
     def _lose(self) -> None:
-        """Ends everything that hung on the launcher."""
+        """Close the socket, fail pending launches and kill all children."""
         self.is_lost = True
         self._loop.remove_writer(self._socket)
         self._socket.close()
         self._flush()
         for started in self._starting.values():
-            started.set_exception(Unavailable("the launcher was lost"))
+            started.set_exception(Unavailable("The launcher process exited unexpectedly."))
         self._starting.clear()
         for child in self._children.values():
             if child.pid:
-                # children die with their launcher; what they have started does not
-                with suppress(ProcessLookupError, PermissionError):
-                    os.killpg(child.pid, signal.SIGKILL)
+                kill_group(child.pid)  # Children die with the launcher, but their descendants do not.
             child.end(ExitInfo(None, lost=True))
         self._children.clear()
 
@@ -319,15 +328,10 @@ def _request(number: int, spec: ChildSpec) -> dict[str, object]:
 
 
 def _launcher_environment() -> dict[str, str]:
-    """All that the launcher, and so any tool, may know of the worker's environment."""
+    """Return the only variables that the launcher, and therefore any tool, inherits."""
     return {
         "PATH": os.environ.get("PATH", os.defpath),
         "LANG": "C.UTF-8",
         "TMPDIR": tempfile.gettempdir(),
         MARK: blank_mark(),
     }
-
-
-def _close_descriptors(descriptors: tuple[int, ...]) -> None:
-    for descriptor in descriptors:
-        os.close(descriptor)

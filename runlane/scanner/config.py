@@ -1,4 +1,4 @@
-"""What a scan worker is told at its start."""
+"""Configuration of a scan worker."""
 
 import re
 from collections.abc import Mapping
@@ -13,75 +13,72 @@ _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class ScanLimits:
-    """What one batch may cost its host, and how long the worker waits for others."""
+    """Resource limits and timeouts for batches."""
 
     job_output_bytes: int = 16 * 1024 * 1024
-    """Records kept of one job; the rest is cut and the result labelled as incomplete."""
+    """Maximum size of a job's records. A larger result is truncated and marked incomplete."""
     batch_output_bytes: int = 64 * 1024 * 1024
-    """What one child may write before it is killed."""
+    """A child process that writes more is killed."""
     memory_bytes: int = 2 * 1024 * 1024 * 1024
     """Address space of one child."""
     spool_bytes: int = 256 * 1024 * 1024
-    """Results kept on disk while the API does not take them; what comes beyond is dropped."""
+    """Disk space for undelivered results. Results that do not fit are not spooled."""
     flush_after_s: float = 1.0
-    """Longest time that a finished job waits for its batch before it is staged alone."""
+    """Maximum time that a finished job waits for the rest of its batch before it is staged."""
     claim_patience_s: float = 60.0
-    """How long a claim is tried again while the API does not answer; then the batch goes back."""
+    """How long a claim is retried during an API outage before the batch is released."""
     stage_patience_s: float = 300.0
-    """How long a batch stays open while its results cannot be delivered; then only the spool has them."""
+    """How long a batch retries delivery before leaving its results to the spool."""
     drain_s: float = 0.0
-    """How long batches may finish after the worker was told to stop; 0 gives them back at once."""
+    """Grace period for running batches at shutdown. With 0 they are released immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerSettings:
-    """What the host's operator lets connectors do."""
+    """The host operator's restrictions on connectors."""
 
     allowed: frozenset[str]
-    """Digests of the images that may run. Nothing else does, whatever the API says."""
+    """Digests of the only images that may run. The API cannot override this list."""
     most: int = 4
-    """Containers at once."""
     network: str = "bridge"
     """Network of connectors that contact their targets."""
     may_pull: bool = False
-    """Whether an allowed image that is not here is fetched."""
+    """Whether to pull allowed images that are missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScanSettings:
-    """Everything `run_scan_worker` needs; read once, passed down."""
-
     api_url: str
     state_dir: Path
     """Folder of the credential and the spool; only one worker may use it at a time."""
     name: str
     toolsets: Mapping[str, int] = field(default_factory=lambda: {"probe": 8})
-    """Batches at once, by tool set. They do not share: an idle tool set lends nothing to a busy one."""
+    """Concurrent batches per toolset. Toolsets do not share slots."""
     tools: Mapping[str, str] = field(default_factory=dict)
-    """Versions of the tools that are foreign programs, as found on this host."""
+    """Detected versions of external tools."""
     enrolment_key: str = field(default="", repr=False)
     """API key with the scope `worker:join`; needed until the worker has a credential of its own."""
     temporal_address: str = ""
-    """The gateway as this host reaches it (host:port); empty: what the API says at the join."""
+    """The gateway's host:port. If empty, the address from the join response is used."""
     limits: ScanLimits = field(default_factory=ScanLimits)
     containers: ContainerSettings | None = None
-    """None: no image may run."""
+    """None disables connectors."""
 
 
 def read_digests(text: str) -> frozenset[str]:
-    """Digests of images, separated by commas or blanks, or one a line in the file behind an `@`.
+    """Parse image digests separated by commas or whitespace. `@path` reads them from a file.
 
     Raises:
-        Invalid: one of them is none, or the file cannot be read.
+        Invalid: A digest is malformed or the file is unreadable.
     """
     if text.startswith("@"):
         try:
             lines = Path(text[1:]).read_text(encoding="utf-8").splitlines()
         except OSError as error:
-            raise Invalid(f"the list of images cannot be read: {error}") from error
+            raise Invalid(f"Cannot read the list of allowed images: {error}") from error
         text = " ".join(line.split("#")[0] for line in lines)
     digests = text.replace(",", " ").split()
     for digest in digests:
         if not _DIGEST.fullmatch(digest):
-            raise Invalid(f"an image is allowed by its digest, sha256: and 64 hex digits, not {digest[:100]}")
+            raise Invalid(f"Invalid image digest {digest[:100]!r}. Use 'sha256:' followed by 64 hex digits.")
     return frozenset(digests)

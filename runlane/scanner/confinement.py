@@ -1,7 +1,7 @@
-"""What is done to a child process between its fork and its work, and how to recognise it later.
+"""Isolation applied to a child process after the fork.
 
-The kernel features that only Linux has (death signal, names) are used where they exist;
-what must hold everywhere (own session, limits, closed descriptors, environment) does not depend on them.
+The parent-death signal and process name are Linux-only. The separate session, resource limits, closed
+descriptors and minimal environment apply on every platform.
 """
 
 import ctypes
@@ -17,10 +17,10 @@ from typing import Final
 from runlane.core import processes
 
 MARK: Final = "RUNLANE_ATTEMPT"
-"""Environment variable that says for which attempt a process works."""
+"""Environment variable that identifies the attempt a process belongs to."""
 
 MARK_BYTES: Final = 200
-"""Room for the mark's value in the environment block that the launcher is started with."""
+"""Space reserved for the mark in the launcher's initial environment block."""
 
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_PDEATHSIG: Final = 1
@@ -35,22 +35,21 @@ class Limits:
 
     address_space_bytes: int | None = 2 * 1024**3
     file_size_bytes: int | None = 256 * 1024**2
-    """Largest file it may write."""
     open_files: int | None = 8192
 
 
 def enter_own_session(launcher_pid: int, name: str) -> None:
-    """Leads a new session and process group that dies with the launcher."""
+    """Start a new session and process group, and arrange to die with the launcher."""
     os.setsid()
     if _IS_LINUX:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         _LIBC.prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
     if os.getppid() != launcher_pid:
-        os._exit(1)  # it died before the death signal was set
+        os._exit(1)  # The launcher died before the parent-death signal was set.
 
 
 def reset_process() -> None:
-    """Undoes what the launcher set for itself, and the random state that siblings would share."""
+    """Reset the signal handlers, umask and random state inherited from the launcher."""
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_DFL)
@@ -59,14 +58,14 @@ def reset_process() -> None:
 
 
 def take_descriptors(stdin: int, stdout: int, stderr: int) -> None:
-    """Makes the three descriptors (all above 2) fds 0, 1 and 2 and closes every other one."""
+    """Install three descriptors (all above 2) as the standard streams and close all others."""
     for number, fd in enumerate((stdin, stdout, stderr)):
         os.dup2(fd, number, inheritable=True)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
 
 
 def apply(limits: Limits) -> None:
-    """Lowers the resource limits of this process for good."""
+    """Lower this process's resource limits irreversibly."""
     _limit(resource.RLIMIT_CORE, 0)
     _limit(resource.RLIMIT_AS, limits.address_space_bytes)
     _limit(resource.RLIMIT_FSIZE, limits.file_size_bytes)
@@ -74,10 +73,10 @@ def apply(limits: Limits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Gives this process exactly `environment` and the mark.
+    """Replace this process's environment with `environment` and the mark.
 
-    The mark also goes into the memory that `/proc/<pid>/environ` shows: of a process that does not exec, that
-    file would else go on showing what the launcher was started with.
+    The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
+    otherwise keep showing the launcher's environment.
     """
     place = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == blank_mark() else None
     if place:
@@ -88,17 +87,16 @@ def replace_environment(environment: Mapping[str, str], mark: str) -> None:
 
 
 def blank_mark() -> str:
-    """The value to start the launcher with: room for any mark."""
+    """Return the placeholder that reserves space for a mark in the launcher's environment."""
     return " " * MARK_BYTES
 
 
 def marked_processes() -> Iterator[tuple[int, str]]:
-    """Every process of this user that works for an attempt: pid and mark. Empty where there is no /proc."""
+    """Yield the PID and mark of this user's tool processes. Yields nothing without /proc."""
     return processes.marked_processes(MARK)
 
 
 def mark_of(pid: int) -> str | None:
-    """Mark of a process; None if it has none, is gone, or belongs to someone else."""
     return processes.mark_of(pid, MARK)
 
 

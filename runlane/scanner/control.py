@@ -1,4 +1,4 @@
-"""What the API tells a worker between claims: the control stream, and the heartbeat as its fallback."""
+"""The worker's control stream and its heartbeat, which also recovers missed cancellations."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +10,7 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.protocol import Beat
-from runlane.scanner.active_batches import Board
+from runlane.scanner.activity import Board
 from runlane.scanner.client import WorkerApi, new_backoff
 from runlane.scanner.credentials import Rotation
 from runlane.scanner.tails import Tails
@@ -18,30 +18,29 @@ from runlane.scanner.tails import Tails
 log = structlog.get_logger(__name__)
 
 _RECONNECT_MOST: Final = timedelta(seconds=1)
-"""The API takes a stream that stays away for longer than its grace as the death of the worker."""
+"""Must stay below the grace period after which the API considers a disconnected worker dead."""
 
 
 @dataclass(frozen=True, slots=True)
 class Control:
-    """The ends that control connects. Both loops run until cancelled or until the API ends the worker."""
+    """The control loops.
+
+    They run until cancelled, or raise `Refused` if the worker is replaced or revoked.
+    """
 
     api: WorkerApi
     board: Board
     tails: Tails
     rotation: Rotation
     slots: int
-    """Batches at once, over all tool sets."""
+    """Concurrent batches across all toolsets."""
     drain: asyncio.Event
-    """Set when the worker is to finish and leave, by the API or by whoever started it."""
+    """Set by the API or a signal to shut the worker down."""
     renew: Callable[[Sequence[str]], None]
-    """Renews the polls of tool sets."""
+    """Restarts polling for the given toolsets."""
 
     async def follow_stream(self) -> None:
-        """Keeps the control stream open: presence up, cancels and drain down.
-
-        Raises:
-            Refused: this incarnation is not, or no longer, the worker.
-        """
+        """Keep the control stream open, which signals presence, and handle its messages."""
         backoff = new_backoff(_RECONNECT_MOST)
         while True:
             try:
@@ -54,11 +53,6 @@ class Control:
             await asyncio.sleep(backoff.next().total_seconds())
 
     async def beat(self, every_s: float) -> None:
-        """Sends heartbeats; drops jobs that the API says are not this worker's: hints may have been lost.
-
-        Raises:
-            Refused: this incarnation is not, or no longer, the worker.
-        """
         while True:
             try:
                 await self.beat_once()
@@ -67,8 +61,8 @@ class Control:
             await asyncio.sleep(every_s)
 
     async def beat_once(self) -> None:
-        """Sends one heartbeat."""
-        free = max(0, self.slots - self.board.batches)
+        """Send a heartbeat and cancel the jobs that this worker no longer owns."""
+        free = max(0, self.slots - len(self.board.executions))
         beat = Beat(free, self.drain.is_set(), self.board.running())
         answer = await self.api.heartbeat(beat)
         for job in answer.cancels:
@@ -80,7 +74,9 @@ class Control:
         match message:
             case {"cancel_jobs": list(jobs)}:
                 for job in jobs:
-                    self._drop(job)
+                    match job:
+                        case [str(job_id), int(attempt)]:
+                            self.board.cancel_job(job_id, attempt)
             case {"cancel_run": str(run_id)}:
                 self.board.cancel_run(run_id)
             case {"renew_polls": list(toolsets)}:
@@ -90,9 +86,4 @@ class Control:
             case {"tail": str(job_id), "attempt": int(attempt), "new": bool(is_new)}:
                 self.tails.ask(job_id, attempt, is_new=is_new)
             case _:
-                pass  # hello, ping, and whatever a newer API says
-
-    def _drop(self, job: object) -> None:
-        match job:
-            case [str(job_id), int(attempt)]:
-                self.board.cancel_job(job_id, attempt)
+                pass  # Ignore hello, ping and messages from a newer API.

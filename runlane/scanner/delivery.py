@@ -1,7 +1,4 @@
-"""The way of results to the API: in the call when small, through the bucket when large.
-
-While neither takes them they lie on disk.
-"""
+"""Delivery of results to the API: inline if small, through the bucket if large."""
 
 import asyncio
 from contextlib import suppress
@@ -21,7 +18,7 @@ REDELIVER_EVERY_S: Final = 5.0
 
 
 class Deliverer:
-    """Delivers packages. One that the API does not take at once lies in the spool until it does."""
+    """Sender of result packages, which spools them to disk while the API is unavailable."""
 
     def __init__(self, api: WorkerApi, spool: Spool, inline_bytes: int) -> None:
         self._api = api
@@ -30,11 +27,11 @@ class Deliverer:
         self._in_hand: set[Path] = set()
 
     async def deliver(self, package: Package, patience_s: float) -> StageAnswer:
-        """Delivers a package; a repeated delivery is answered like the first.
+        """Deliver a package. Idempotent.
 
         Raises:
-            Unavailable: not within `patience_s`; the spool has it and `redeliver` goes on.
-            Refused: the API will never take it; it is gone.
+            Unavailable: The timeout has expired. `redeliver` retries the package if it fit in the spool.
+            Refused: The API rejected the package, which is discarded.
         """
         try:
             return await self._send(package)
@@ -54,10 +51,10 @@ class Deliverer:
         return answer
 
     async def redeliver(self) -> int:
-        """Tries once what lies in the spool, oldest first; returns how many packages went through.
+        """Try each spooled package once, oldest first, and return the number delivered.
 
         Raises:
-            Refused: this process is not the worker any more.
+            Refused: The worker was replaced or revoked.
         """
         taken = 0
         for path in await self._spool.waiting():
@@ -71,7 +68,7 @@ class Deliverer:
             except Unavailable:
                 return taken
             except (Unauthenticated, Conflict):
-                raise  # said to this process, not of the package
+                raise  # The worker was rejected, not the package, so keep the file.
             except Refused as error:
                 log.warning("spooled_results_refused", code=error.code, detail=error.detail)
             else:
@@ -81,7 +78,6 @@ class Deliverer:
         return taken
 
     async def redeliver_forever(self) -> None:
-        """Empties the spool whenever the API takes something again."""
         while True:
             await self.redeliver()
             await asyncio.sleep(REDELIVER_EVERY_S)
@@ -91,7 +87,7 @@ class Deliverer:
         if body is None:
             return await self._api.results(header, None)
         if len(body) <= self._inline_bytes:
-            with suppress(TooLarge):  # the request as a whole may be too large where the body is not
+            with suppress(TooLarge):  # The whole request may be too large even if the body is not.
                 return await self._api.results(header, body)
         staged = await self._api.upload(str(header["dispatch_id"]), body)
         located = {"key": staged.key, "size": staged.size, "sha256": staged.sha256}

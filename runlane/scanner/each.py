@@ -1,20 +1,13 @@
-"""One batch of a tool of shape `each`: one child for each job, up to the tool's parallelism.
-
-Whether a child is a process of this host or a container is its runner's business.
-"""
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import Refusal, options_of, pin
-from runlane.scanner.batch import BatchSpec
+from runlane.scanner.batch import MAX_LAUNCHER_LOSSES, BatchSpec
 from runlane.scanner.booked import BookedBatch
-from runlane.scanner.endings import refuse, settle, with_diagnostics
 from runlane.scanner.running import How, RunEnd, Runner, Running
 from runlane.tools.adapters.adapter import (
     Adapter,
@@ -31,14 +24,9 @@ from runlane.tools.adapters.adapter import (
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
 
-_MOST_LOSSES: Final = 2
-"""Launchers that a job may lose in one batch, until it is given up."""
-
 
 @dataclass(frozen=True, slots=True)
 class _Turn:
-    """One try of one job."""
-
     claimed: ClaimedJob
     pinned: ToolJob
     options: ToolOptions
@@ -46,7 +34,7 @@ class _Turn:
 
 
 class EachBatch(BookedBatch):
-    """One child for each job."""
+    """A batch with one process or container per job, up to the tool's parallelism at a time."""
 
     def __init__(
         self, runner: Runner, spec: BatchSpec, adapter: Adapter, way: PerJob, on_finished: Callable[[], None]
@@ -59,21 +47,14 @@ class EachBatch(BookedBatch):
 
     @property
     def is_alive(self) -> bool:
-        """Whether every child shows life."""
         return all(run.is_alive for run in self._runs.values())
 
-    def cancel(self, job_id: str, attempt: int) -> bool:
-        """Drops a job and all that it found or will find. False if it is not open at this attempt."""
-        if not self._book.holds(job_id, attempt):
-            return False
-        self._book.drop(job_id)
+    def _cancel_job(self, job_id: str) -> None:
+        self._tracker.drop(job_id)
         if job_id in self._runs:
             self._runs[job_id].kill()
-        return True
 
-    def stop(self) -> None:
-        """Kills the children; jobs that have not ended are given up. Idempotent."""
-        self._is_stopped = True
+    def _kill(self) -> None:
         for run in self._runs.values():
             run.kill()
 
@@ -86,18 +67,18 @@ class EachBatch(BookedBatch):
         while self._waiting and not self._is_stopped:
             job = self._waiting.popleft()
             losses = 0
-            while self._is_wanted(job) and losses < _MOST_LOSSES:
+            while self._is_wanted(job) and losses < MAX_LAUNCHER_LOSSES:
                 losses += await self._attempt(job, options)
             self._on_finished()
 
     def _is_wanted(self, job: ClaimedJob) -> bool:
-        return self._book.is_open(job.job_id) and not self._is_stopped
+        return self._tracker.is_open(job.job_id) and not self._is_stopped
 
     async def _attempt(self, job: ClaimedJob, options: ToolOptions) -> bool:
-        """Does one job; True if the launcher was lost meanwhile and the job is still to be done."""
+        """Run one job. Return True if the launcher crashed and the job must be restarted."""
         pinned = await pin(job, self._adapter, options)
         if isinstance(pinned, Refusal):
-            refuse(self._book, job.job_id, pinned)
+            self._finish_early(job.job_id, pinned)
             return False
         turn = _Turn(job, pinned, options_of(options, job), self._loop.time() + self._spec.timeout_s)
         found: list[RawRecord] = []
@@ -107,16 +88,16 @@ class EachBatch(BookedBatch):
             try:
                 end, conclusion = await self._run_stage(stage, turn, found)
             except BadTarget as error:
-                self._book.end(job.job_id, Outcome.FATAL, str(error))
+                self._tracker.end(job.job_id, Outcome.FATAL, str(error))
                 return False
             if end.how is not How.EXITED:
-                settle(self._book, [job.job_id], end)
+                self._finish_aborted(job.job_id, end)
                 return end.how is How.LOST
             is_last = stage is self._way.stages[-1]
-            if (is_last or conclusion.failure is not None) and self._book.is_open(job.job_id):
-                self._book.conclude(job.job_id, with_diagnostics(conclusion, end))
+            if (is_last or conclusion.failure is not None) and self._tracker.is_open(job.job_id):
+                self._finish_exited(job.job_id, conclusion, end)
                 return False
-            found = self._book.records(job.job_id) if self._book.is_open(job.job_id) else []
+            found = self._tracker.records(job.job_id) if self._tracker.is_open(job.job_id) else []
         return False
 
     async def _run_stage(
@@ -125,11 +106,11 @@ class EachBatch(BookedBatch):
         job = turn.claimed
         async with self._runner.workplace() as folder:
             command, reader = stage(turn.pinned, turn.options, ToolContext(str(folder), tuple(found)))
-            self._book.begin(job.job_id, command.argv)
+            self._tracker.begin(job.job_id, command.argv)
             run = self._runner.child(job, max(1.0, turn.deadline - self._loop.time()))
             self._runs[job.job_id] = run
-            if self._is_stopped or not self._book.is_open(job.job_id):
-                run.kill()  # it was dropped while its folder was made
+            if self._is_stopped or not self._tracker.is_open(job.job_id):
+                run.kill()  # The job was cancelled while its folder was being created.
             try:
                 end = await run.follow(command, folder, lambda line: self._take(job.job_id, reader, line))
             finally:
@@ -139,11 +120,11 @@ class EachBatch(BookedBatch):
         return end, reader.conclude(ProcessResult(end.code, end.stderr, end.output))
 
     def _take(self, job_id: str, reader: OutputReader, line: bytes) -> None:
-        if not self._book.is_open(job_id):
+        if not self._tracker.is_open(job_id):
             return
         self._spec.hear(job_id, line)
         try:
             for raw in reader.feed(line):
-                self._book.record(job_id, raw)
+                self._tracker.record(job_id, raw)
         except MalformedRecord as error:
-            self._book.doubt(job_id, error.reason)
+            self._tracker.doubt(job_id, error.reason)

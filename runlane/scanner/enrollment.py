@@ -1,7 +1,4 @@
-"""The join: how a process becomes a scan worker, at its first start and at every later one.
-
-One worker per state folder: two with one credential would end each other.
-"""
+"""Enrollment of a new scan worker, and rejoining after a restart."""
 
 import asyncio
 import fcntl
@@ -29,33 +26,33 @@ _MOST_PAUSE: Final = timedelta(seconds=2)
 
 
 class JoinFailed(Exception):
-    """The API does not take this process as a worker, and trying again alone will not help."""
+    """The worker cannot join or was rejected, and retrying will not help."""
 
 
 async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Joined:
-    """Joins with the credential in the state folder, or enrols with the enrolment key and keeps what it gets.
+    """Join with the saved credential, or enroll with the enrollment key and save the new credential.
 
-    The answer has the worker's token, also when the API did not have to say it.
-    Tries again for ever while the API is away, and while an earlier life of this worker counts as alive.
+    Retries indefinitely while the API is unavailable or considers an earlier incarnation alive. The returned
+    response always includes the worker's token.
 
     Raises:
-        JoinFailed: the API refused.
+        JoinFailed: The API rejected the worker.
     """
     backoff = new_backoff(_MOST_PAUSE)
     while True:
         credential = load_credential(settings.state_dir)
         secret = credential.token if credential is not None else settings.enrolment_key
         if not secret:
-            raise JoinFailed("the worker has neither a credential nor an enrolment key")
+            raise JoinFailed("The worker has no saved credential. Set RUNLANE_WORKER_ENROLMENT_KEY.")
         try:
             joined = await api.join(_request(settings, incarnation), secret)
         except Unavailable as error:
-            log.warning("join_not_answered", api=settings.api_url, detail=error.detail)
+            log.warning("join_api_unavailable", api=settings.api_url, detail=error.detail)
         except Refused as error:
             _judge(error, settings, is_enrolled=credential is not None)
         else:
             if joined.api_protocol > names.WORKER_PROTOCOL:
-                log.warning("worker_outdated", detail="upgrade it before the API is upgraded again")
+                log.warning("worker_outdated", detail="Upgrade this worker before the next API upgrade.")
             if joined.token is not None:
                 save_credential(settings.state_dir, Credential(joined.worker_id, joined.token))
             return replace(joined, token=joined.token or secret)
@@ -63,7 +60,7 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
 
 
 def _judge(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
-    """Returns if another try makes sense."""
+    """Return if the join should be retried, otherwise raise `JoinFailed`."""
     if isinstance(error, Conflict) and error.code == names.IDENTITY_CONFLICT_CODE:
         log.warning("join_identity_conflict", detail=error.detail)
     elif (
@@ -72,7 +69,7 @@ def _judge(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None
         and is_enrolled
         and settings.enrolment_key
     ):
-        log.warning("credential_unknown", detail="the installation does not know it: enrolling anew")
+        log.warning("credential_unknown", detail="The API rejected the saved token. Enrolling again.")
         forget_credential(settings.state_dir)
     else:
         raise JoinFailed(f"{error.detail} ({error.code})") from error
@@ -92,10 +89,10 @@ def _request(settings: ScanSettings, incarnation: str) -> JoinRequest:
 
 @contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
-    """Holds the folder for this process; the kernel lets go of it however the process ends.
+    """Lock the state folder, because two workers sharing a credential would replace each other.
 
     Raises:
-        Conflict: `worker.state_in_use`.
+        Conflict: Another worker holds the lock.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(folder / "worker.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -103,7 +100,7 @@ def folder_lock(folder: Path) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
     except BlockingIOError as error:
-        detail = f"another scan worker uses {folder}"
+        detail = f"Another scan worker is using {folder}. Give each worker its own RUNLANE_STATE_DIR."
         raise Conflict(detail, code="worker.state_in_use") from error
     finally:
         os.close(descriptor)

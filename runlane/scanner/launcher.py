@@ -1,13 +1,12 @@
-"""The launcher: a small resident process that starts the tools of a scan worker and outlives none of them.
+"""The launcher: a resident fork server that starts and reaps a scan worker's tools.
 
-The worker's own process runs an event loop, threads and a Temporal client; forking it is neither safe nor
-cheap. The launcher has one thread and has imported the probes, so a batch of probe jobs costs a fork instead
-of an interpreter. When the worker dies, however it dies, the socket ends and every process group is killed.
+Forking the worker itself is unsafe and slow because it has threads and a Temporal client. The launcher is
+single-threaded and preloads the probes, so a probe batch costs only a fork. If the worker dies, the socket
+closes and the launcher kills every process group.
 
-Worker and launcher speak JSON Lines over a socket pair. To the launcher, with three descriptors (stdin,
-stdout, stderr) attached: `{"id", "probe" | "argv", "attempt", "env", "cwd", "timeout_s", "limits"}`; and
-`{"kill": id}`. From it: `{"id", "pid"}` or `{"id", "error"}`, then once `{"id", "exit", "wall_exceeded"}`,
-exit being -n for signal n.
+The protocol is JSON Lines over a socket pair. Requests are `{"kill": id}`, or a `LaunchRequest` with the
+stdin, stdout and stderr descriptors attached. Replies are `{"id", "error"}`, or `{"id", "pid"}` followed by
+`{"id", "exit", "wall_exceeded"}`, where `exit` is -n for signal n.
 """
 
 import errno
@@ -28,12 +27,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NoReturn
 
-from runlane.core.processes import adopt_orphans
+from runlane.core.processes import adopt_orphans, kill_group, kill_process
 from runlane.probes.programs import PROBES, serve, warm_up
 from runlane.scanner import confinement
 
 TERM_GRACE_S: Final = 2.0
-"""Seconds between SIGTERM and SIGKILL for a child that exceeded its wall limit."""
+"""Time between SIGTERM and SIGKILL for a child that has timed out."""
 
 _EXIT_CRASHED: Final = 70
 _EXIT_NOT_STARTED: Final = 127
@@ -43,7 +42,7 @@ _MAX_FDS: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class LaunchRequest:
-    """What to start: a probe inside the fork, or a program by its argument list. Exactly one of both."""
+    """A request to start a child. Exactly one of `probe` and `argv` is set."""
 
     id: int
     attempt: str
@@ -66,8 +65,6 @@ class _Running:
 
 
 class LauncherLoop:
-    """The launcher's one loop, over an already connected socket."""
-
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._selector = selectors.DefaultSelector()
@@ -80,7 +77,7 @@ class LauncherLoop:
         self._is_open = True
 
     def run(self) -> None:
-        """Serves until the worker has gone or SIGTERM comes, then kills whatever still runs."""
+        """Serve until the worker disconnects or SIGTERM arrives, then kill all children."""
         self._prepare()
         while self._is_open:
             for key, events in self._selector.select(self._next_timeout()):
@@ -159,7 +156,7 @@ class LauncherLoop:
             confinement.reset_process()
             confinement.enter_own_session(self._pid, request.probe or Path(request.argv[0]).name)
             for end in (self._control, self._wakeup, self._wakeup_end):
-                end.detach()  # the objects live on in this copy and must not close numbers that are used anew
+                end.detach()  # Inherited socket objects must not close reused descriptor numbers.
             self._selector.close()
             confinement.take_descriptors(*descriptors)
             confinement.apply(request.limits)
@@ -167,7 +164,7 @@ class LauncherLoop:
             confinement.replace_environment(_minimal_environment() | dict(request.env), request.attempt)
             code = serve(request.probe) if request.probe else _exec(request.argv)
             sys.stdout.flush()
-        except Exception:  # noqa: BLE001  # outermost frame of the child; it must never return to the loop
+        except Exception:  # noqa: BLE001  # The child must never return to the launcher's loop.
             traceback.print_exc()
         finally:
             sys.stderr.flush()
@@ -186,18 +183,17 @@ class LauncherLoop:
                 self._end(child, os.waitstatus_to_exitcode(status))
 
     def _end(self, child: _Running, exit_code: int) -> None:
-        # the group outlives its leader: what the tool started and left behind goes now
+        # A process group outlives its leader, so kill any remaining members.
         _kill_group(child.pid, signal.SIGKILL)
         self._kill_strays()
         self._say({"id": child.id, "exit": exit_code, "wall_exceeded": child.is_wall_exceeded})
 
     def _kill_strays(self) -> None:
-        """Kills adopted processes that left their group, once no living child has their mark."""
+        """Kill adopted processes that escaped their group, unless a running child has the same mark."""
         attempts = {child.attempt for child in self._running.values()}
         for pid in _children_of(self._pid):
             if pid not in self._running and confinement.mark_of(pid) not in attempts:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+                kill_process(pid)
 
     def _enforce_wall_limits(self) -> None:
         now = time.monotonic()
@@ -215,7 +211,7 @@ class LauncherLoop:
         with suppress(ChildProcessError):
             while True:
                 self._kill_strays()
-                os.waitpid(-1, 0)  # orphans of what has just died are ours by now, and come next
+                os.waitpid(-1, 0)  # The reaped child's orphans are now adopted and are killed next.
 
     def _say(self, message: Mapping[str, object]) -> None:
         self._unsent += json.dumps(message).encode() + b"\n"
@@ -226,7 +222,7 @@ class LauncherLoop:
             while self._unsent:
                 del self._unsent[: self._control.send(self._unsent)]
         except BlockingIOError:
-            pass  # the worker is slow; wall limits go on being enforced meanwhile
+            pass  # The worker is slow to read. Keep enforcing timeouts in the meantime.
         except ConnectionError:
             self._is_open = False
             return
@@ -238,20 +234,19 @@ def _parse_request(message: dict[str, object]) -> LaunchRequest:
     limits = confinement.Limits(**message.pop("limits"))  # type: ignore[arg-type] # a wrong field is a TypeError
     request = LaunchRequest(**message, limits=limits)  # type: ignore[arg-type] # likewise
     if (request.probe is None) == (not request.argv):
-        raise ValueError("either a probe or an argument list")
+        raise ValueError("Specify exactly one of probe and argv.")
     if request.probe is not None and request.probe not in PROBES:
-        raise KeyError(f"no probe {request.probe}")
+        raise KeyError(f"Unknown probe {request.probe}.")
     return request
 
 
 def _minimal_environment() -> dict[str, str]:
-    """What every tool gets; the launcher itself was started with nothing more."""
     return {name: os.environ[name] for name in ("PATH", "LANG", "TMPDIR") if name in os.environ}
 
 
 def _exec(argv: Sequence[str]) -> int:
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it; programs expect to die of it
-    # looked for here: the system's search blames a folder of PATH that we may not read for what is in none
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE; other programs rely on it.
+    # execvp would report a missing program as "permission denied" if any PATH entry is unreadable.
     path = argv[0] if "/" in argv[0] else shutil.which(argv[0])
     try:
         if path is None:
@@ -263,14 +258,8 @@ def _exec(argv: Sequence[str]) -> int:
 
 
 def _kill_group(pid: int, number: signal.Signals) -> None:
-    try:
-        os.killpg(pid, number)
-    except ProcessLookupError:
-        # a child that has not come to lead its group yet; one that has ended is not there either way
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
-    except PermissionError:
-        pass  # only a zombie is left
+    if not kill_group(pid, number):
+        kill_process(pid, number)  # The child may not have created its group yet.
 
 
 def _children_of(pid: int) -> list[int]:
@@ -281,12 +270,12 @@ def _children_of(pid: int) -> list[int]:
 
 
 def main() -> int:
-    """Runs the launcher on the socket whose descriptor is the first argument."""
+    """Run the launcher on the socket whose descriptor is the first argument."""
     control = socket.socket(fileno=int(sys.argv[1]))
     adopt_orphans()
     warm_up()
     gc.collect()
-    gc.freeze()  # children share these pages as long as no collection writes to them
+    gc.freeze()  # Keep the collector from writing to pages that are shared with children.
     LauncherLoop(control).run()
     return 0
 

@@ -1,149 +1,94 @@
-"""The jobs of one batch: what each has brought so far, which are at work, which are over their limit. Pure.
-
-A child works on its jobs in the order given, so many at once. From that and from what has ended, the ledger
-knows which jobs may be at work: only these can be blamed when the child dies, and only their clocks run.
-"""
-
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Final
 
 from runlane.protocol import ClaimedJob, Member
 from runlane.registry.lifecycle.states import Outcome
+from runlane.scanner.book import Book
 from runlane.scanner.lines import DoneLine, RecordLine
 
 WALL_MARGIN_S: Final = 5.0
-"""The child's own limit fires first: it knows what the job has found so far."""
+"""Lets the probe's own timeout fire first, because the probe can report a partial result."""
 
 
-@dataclass(frozen=True, slots=True)
-class JobLimits:
-    """What one job of a batch may take."""
+class Ledger(Book):
+    """A tracker that also infers which jobs a probe process is running.
 
-    timeout_s: float
-    output_bytes: int
-    parallelism: int
-    """Jobs of a child at once."""
+    A probe runs its jobs in order, `parallelism` at a time. Only running jobs can time out or be failed by a
+    crash. Times are seconds on a monotonic clock.
+    """
 
-
-@dataclass(slots=True)
-class _Entry:
-    job: ClaimedJob
-    started_at: float = 0.0
-    records: list[bytes] = field(default_factory=list)
-    size_bytes: int = 0
-    is_doubtful: bool = False
-
-    def end(self, outcome: Outcome, error: str | None, *, reachable: bool = False) -> Member:
-        records = tuple(self.records)
-        return Member(self.job.job_id, self.job.attempt, outcome, error, reachable=reachable, records=records)
-
-
-class Ledger:
-    """Times are of any one monotonic clock, in seconds."""
-
-    def __init__(self, jobs: Sequence[ClaimedJob], limits: JobLimits) -> None:
-        self._limits = limits
-        self._open = {job.job_id: _Entry(job) for job in jobs}
-        self._waiting: deque[_Entry] = deque()
-        self._at_work: dict[str, _Entry] = {}
-        self._finished: list[Member] = []
-
-    @property
-    def is_over(self) -> bool:
-        """Whether no job is open any more."""
-        return not self._open
-
-    def open_jobs(self) -> list[ClaimedJob]:
-        """Jobs without an outcome, in the order given."""
-        return [entry.job for entry in self._open.values()]
-
-    def holds(self, job_id: str, attempt: int) -> bool:
-        """Whether the job is open here at exactly this attempt."""
-        return job_id in self._open and self._open[job_id].job.attempt == attempt
-
-    def take_finished(self) -> list[Member]:
-        """Members that have ended since the last call; each is handed out once."""
-        finished, self._finished = self._finished, []
-        return finished
+    def __init__(
+        self, jobs: Sequence[ClaimedJob], output_bytes: int, timeout_s: float, parallelism: int
+    ) -> None:
+        super().__init__(jobs, output_bytes)
+        self._timeout_s = timeout_s
+        self._parallelism = parallelism
+        self._waiting: deque[str] = deque()
+        self._running_since: dict[str, float] = {}
 
     def start_child(self, now: float) -> None:
-        """A new child is given the open jobs; what an earlier one found of them is void."""
-        for entry in self._open.values():
-            entry.records.clear()
-            entry.size_bytes = 0
-        self._at_work.clear()
-        self._waiting = deque(self._open.values())
+        """Assign the open jobs to a new process and discard their earlier records."""
+        self._waiting = deque(self._open)
+        for job_id in self._waiting:
+            self.begin(job_id, ())
+        self._running_since.clear()
         self._start_next(now)
 
-    def record(self, line: RecordLine, now: float) -> bool:
-        """Keeps a record; False if it was the one too many, which ends the job with what is there."""
+    def on_record(self, line: RecordLine, now: float) -> bool:
+        """Store a record. If it exceeds the output limit, finish the job as incomplete and return False."""
+        self.record(line.job_id, line.record)
         entry = self._open.get(line.job_id)
-        if entry is None:
+        if entry is None or not entry.is_cut:
             return True
-        if entry.size_bytes + len(line.record) > self._limits.output_bytes:
-            error = f"output cut after {entry.size_bytes} bytes"
-            self._finish(entry.end(Outcome.COMPLETED, error, reachable=True), now)
-            return False
-        entry.records.append(line.record)
-        entry.size_bytes += len(line.record)
-        return True
+        self._finish(replace(entry.to_result(Outcome.COMPLETED, entry.doubts[-1]), reachable=True), now)
+        return False
 
-    def doubt(self) -> None:
-        """An unreadable line: any job at work may have lost a record by it, so none of them is complete."""
-        for entry in self._at_work.values():
-            entry.is_doubtful = True
+    def on_invalid_line(self) -> None:
+        """Mark all running jobs as incomplete, since any of them may have lost a record."""
+        for job_id in self._running_since:
+            self.doubt(job_id, "The line is not a protocol message.")
 
-    def done(self, line: DoneLine, now: float) -> None:
-        """Ends a job as its child says; a job that is not open is left alone."""
+    def on_done(self, line: DoneLine, now: float) -> None:
         entry = self._open.get(line.job_id)
         if entry is None:
             return
         if line.outcome is None:
-            self._finish(entry.end(Outcome.TOOL_FAILED, "the tool dropped the job unasked"), now)
-            return
-        member = entry.end(line.outcome, line.error, reachable=line.reachable)
-        complete = line.complete and not entry.is_doubtful
-        self._finish(replace(member, complete=complete, coverage=line.coverage), now)
+            result = entry.to_result(Outcome.TOOL_FAILED, "The tool cancelled the job unexpectedly.")
+        else:
+            result = entry.to_result(line.outcome, line.error)
+            complete = line.complete and not entry.unreadable
+            result = replace(result, complete=complete, reachable=line.reachable, coverage=line.coverage)
+        self._finish(result, now)
 
-    def drop(self, job_id: str, now: float) -> None:
-        """Forgets a cancelled job and all that it found."""
-        self._open.pop(job_id, None)
-        self._at_work.pop(job_id, None)
+    def on_cancel(self, job_id: str, now: float) -> None:
+        self.drop(job_id)
+        self._running_since.pop(job_id, None)
         self._start_next(now)
 
     def expire(self, now: float) -> list[str]:
-        """Ends jobs that are over their limit and returns them; what they found is kept."""
-        limit = self._limits.timeout_s
-        late = [e for e in self._at_work.values() if now - e.started_at > limit + WALL_MARGIN_S]
-        for entry in late:
-            self._finish(entry.end(Outcome.TIMED_OUT, f"over the limit of {limit:g} s"), now)
-        return [entry.job.job_id for entry in late]
+        """Time out overdue jobs, keeping their records, and return their IDs."""
+        limit_s = self._timeout_s + WALL_MARGIN_S
+        overdue = [job_id for job_id, since in self._running_since.items() if now - since > limit_s]
+        for job_id in overdue:
+            error = f"The job timed out after {self._timeout_s:g} s."
+            self._finish(self._open[job_id].to_result(Outcome.TIMED_OUT, error), now)
+        return overdue
 
     def blame(self, outcome: Outcome, error: str) -> None:
-        """The child died: ends the jobs that may have been at work. The others stay open, untouched."""
-        for entry in list(self._at_work.values()):
-            del self._open[entry.job.job_id]
-            self._finished.append(entry.end(outcome, error))
-        self._at_work.clear()
-
-    def reject_all(self, error: str) -> None:
-        """No child can be started here: every open job is somebody else's to do."""
-        for entry in self._open.values():
-            self._finished.append(entry.end(Outcome.REJECTED, error))
-        self._open.clear()
-        self._at_work.clear()
+        """Fail the running jobs after a crash. Waiting jobs stay open."""
+        for job_id in self._running_since:
+            self.end(job_id, outcome, error)
+        self._running_since.clear()
 
     def _start_next(self, now: float) -> None:
-        while self._waiting and len(self._at_work) < self._limits.parallelism:
-            entry = self._waiting.popleft()
-            if entry.job.job_id in self._open:
-                entry.started_at = now
-                self._at_work[entry.job.job_id] = entry
+        while self._waiting and len(self._running_since) < self._parallelism:
+            if (job_id := self._waiting.popleft()) in self._open:
+                self._running_since[job_id] = now
 
-    def _finish(self, member: Member, now: float) -> None:
-        del self._open[member.job_id]
-        self._at_work.pop(member.job_id, None)
-        self._finished.append(member)
+    def _finish(self, result: Member, now: float) -> None:
+        del self._open[result.job_id]
+        self._running_since.pop(result.job_id, None)
+        self._finished.append(result)
         self._start_next(now)

@@ -1,4 +1,4 @@
-"""Lines of the tool stream, as the scan worker writes and reads them. Pure; what a tool says is hostile."""
+"""Line splitting of untrusted tool output, and the JSON Lines protocol of the probes. Performs no I/O."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -10,15 +10,17 @@ from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 
 MAX_ERROR: Final = 2_000
-"""Characters of an error text that are kept."""
 
 MAX_COVERAGE_BYTES: Final = 16_384
-"""A coverage larger than this is dropped, and the result counts as incomplete."""
+"""Larger coverage objects are dropped, and the result is marked incomplete."""
+
+OUTPUT_LIMIT_ERROR: Final = "The tool exceeded its output limit."
+NO_OUTPUT_ERROR: Final = "The tool stopped producing output."
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A life sign."""
+    """A keepalive message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +33,7 @@ class RecordLine:
 
 @dataclass(frozen=True, slots=True)
 class DoneLine:
-    """The last word of the child on a job; `outcome` None says that it dropped a cancelled job."""
+    """The final message for a job. An `outcome` of None confirms a cancellation."""
 
     job_id: str
     outcome: Outcome | None
@@ -42,14 +44,14 @@ class DoneLine:
 
     @property
     def said(self) -> bytes:
-        """As a line for people."""
+        """A human-readable line for the job's live output."""
         outcome = self.outcome or "dropped"
         return f"{outcome}: {self.error}".encode() if self.error else f"{outcome}".encode()
 
 
 @dataclass(frozen=True, slots=True)
 class Garbled:
-    """A line that says nothing; whose it was cannot be known."""
+    """An unparsable line, which cannot be attributed to a job."""
 
 
 Line: TypeAlias = Tick | RecordLine | DoneLine | Garbled
@@ -63,16 +65,21 @@ _OUTCOMES: Final[Mapping[str, Outcome | None]] = {
 }
 
 
+def append_stderr(error: str, stderr: str) -> str:
+    """Append as much of the end of stderr as fits in an error message."""
+    return f"{error.removesuffix('.')}: {stderr[-(MAX_ERROR - len(error) - 2) :]}" if stderr else error
+
+
 def read_line(line: bytes) -> Line:
-    """Reads one line of a child's output; never raises."""
+    """Parse one line of a probe's output. Never raises."""
     try:
         return _read(orjson.loads(line))
-    except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # the latter: nested too deep to be passed on
+    except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.
         return Garbled()
 
 
 def is_sound(coverage: object) -> bool:
-    """Whether a coverage may be passed on: an object, and neither too large nor nested too deep."""
+    """Return whether the coverage is an object within the size and nesting limits."""
     try:
         return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
     except orjson.JSONEncodeError:
@@ -94,7 +101,7 @@ def _read(message: object) -> Line:
 def _read_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
     outcome = done.get("outcome")
     if not isinstance(outcome, str) or outcome not in _OUTCOMES:
-        return DoneLine(job_id, Outcome.TOOL_FAILED, "the tool ended the job without a known outcome")
+        return DoneLine(job_id, Outcome.TOOL_FAILED, "The tool reported an unknown outcome.")
     coverage = done.get("coverage")
     is_kept = is_sound(coverage)
     error = done.get("error")
@@ -109,7 +116,7 @@ def _read_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
 
 
 def job_lines(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
-    """The lines that give jobs to a child. The attempt of each is added to the options of all."""
+    """Encode jobs as probe input, adding each job's attempt number to the shared options."""
     common = orjson.dumps(options)[1:-1]
     return b"".join(_job_line(job, common) for job in jobs)
 
@@ -121,5 +128,4 @@ def _job_line(job: ClaimedJob, common: bytes) -> bytes:
 
 
 def cancel_line(job_id: str) -> bytes:
-    """The line that makes a child drop a job."""
     return orjson.dumps({"cancel": job_id}) + b"\n"

@@ -1,18 +1,15 @@
-"""The worker's ends of a child's stdin, stdout and stderr, on the event loop."""
-
 import asyncio
 import os
 from typing import Final
 
 STDERR_TAIL_BYTES: Final = 16 * 1024
-"""How much of the end of a child's diagnostics is kept."""
 
 _CHUNK: Final = 65_536
-_EOF_GRACE_S: Final = 2.0  # after its exit, for output that something unkillable still holds open
+_EOF_GRACE_S: Final = 2.0  # An unkillable descendant may hold the pipes open after the child exits.
 
 
 class Tail(asyncio.Protocol):
-    """Keeps the end of what it is sent."""
+    """A protocol that retains the last bytes it receives."""
 
     def __init__(self) -> None:
         self.tail = bytearray()
@@ -20,18 +17,16 @@ class Tail(asyncio.Protocol):
         self.closed = asyncio.Event()
 
     def data_received(self, data: bytes) -> None:
-        """Called by the transport."""
         self.heard_bytes += len(data)
         self.tail += data
         del self.tail[:-STDERR_TAIL_BYTES]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Called by the transport, at the end of the output."""
         self.closed.set()
 
 
 class Pipes:
-    """Three pipes to one child; `close` frees them."""
+    """The worker's ends of a child's stdin, stdout and stderr."""
 
     def __init__(
         self,
@@ -46,7 +41,7 @@ class Pipes:
 
     @classmethod
     async def open(cls) -> tuple["Pipes", tuple[int, int, int]]:
-        """Makes the pipes; the second part are the child's ends, to be given away and closed."""
+        """Create the pipes. Also returns the child's descriptors, which the caller must close."""
         loop = asyncio.get_running_loop()
         (stdin_theirs, stdin), (stdout, stdout_theirs), (stderr, stderr_theirs) = (
             os.pipe() for _ in range(3)
@@ -56,7 +51,7 @@ class Pipes:
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(stdout, "rb", buffering=0)
         )
         stderr_transport, tail = await loop.connect_read_pipe(Tail, os.fdopen(stderr, "rb", buffering=0))
-        # a stream reader protocol, because it is the one that knows flow control; nothing is ever read
+        # StreamReaderProtocol is used only for its write flow control.
         stdin_transport, protocol = await loop.connect_write_pipe(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), os.fdopen(stdin, "wb", buffering=0)
         )
@@ -65,7 +60,7 @@ class Pipes:
         return pipes, (stdin_theirs, stdout_theirs, stderr_theirs)
 
     async def read(self) -> bytes:
-        """The next piece of the child's output; empty at its end."""
+        """Read the next chunk of stdout, or `b""` at EOF."""
         self._is_reading = True
         try:
             return await self._stdout.read(_CHUNK)
@@ -73,12 +68,11 @@ class Pipes:
             self._is_reading = False
 
     def end_soon(self) -> None:
-        """After the child's end: leaves time to read what it wrote, and stops waiting for more."""
+        """Force EOF after a grace period for reading the remaining output of an exited child."""
         self._abort_stdin()
         asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._give_up)
 
     def close(self) -> None:
-        """Frees the descriptors. Idempotent."""
         self._abort_stdin()
         self._stdout_transport.close()
         self._stderr_transport.close()
@@ -94,5 +88,5 @@ class Pipes:
         if self._is_reading:
             self._stdout_transport.close()
         else:
-            # output that nobody has asked for yet is not lost output: look again later
+            # Keep unread output until a reader requests it.
             asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._give_up)

@@ -1,4 +1,4 @@
-"""The polls of a scan worker: one Temporal worker for each of its queues, replaced when it fails."""
+"""Task queue polling: one Temporal worker per queue, restarted when it fails."""
 
 import asyncio
 import weakref
@@ -26,29 +26,28 @@ log = structlog.get_logger(__name__)
 
 _TLS: Final = "https://"
 _POLLS: Final = 2
-"""Polls open at once for a queue; each holds a slot while it waits."""
+"""Concurrent polls per queue. Each reserves a slot while it waits."""
 
 _ABANDON_S: Final = 10.0
-"""How much longer than its work the end of polls may take that were renewed."""
+"""Time beyond the drain period that a replaced Temporal worker gets to shut down."""
 
 _MOST_BEAT_INTERVAL: Final = timedelta(seconds=2)
 
 
 @dataclass(frozen=True, slots=True)
 class Temporal:
-    """Where Temporal is, behind its gateway, and who we are there."""
+    """The gateway's address and this worker's credentials."""
 
     address: str
-    """host:port; https://host:port where something in front of the gateway does TLS."""
+    """host:port, or https://host:port behind a TLS proxy."""
     namespace: str
     identity: str
     token: Token = field(repr=False)
     incarnation: str
-    """It stays for the whole life; the token may be replaced."""
 
 
 async def connect(temporal: Temporal, stop: asyncio.Event) -> Client | None:
-    """A client that always presents the token of the moment; None if the stop came first."""
+    """Connect a client that follows token rotations, retrying until `stop` is set (then return None)."""
     backoff = new_backoff()
     host = temporal.address.removeprefix(_TLS)
     while not stop.is_set():
@@ -62,12 +61,12 @@ async def connect(temporal: Temporal, stop: asyncio.Event) -> Client | None:
                 rpc_metadata={names.GATEWAY_INCARNATION_KEY: temporal.incarnation},
             )
         except (RuntimeError, RPCError) as error:
-            log.warning("gateway_away", address=temporal.address, error=str(error))
+            log.warning("gateway_unavailable", address=temporal.address, error=str(error))
         else:
             tell = partial(_present, weakref.ref(client))
-            temporal.token.follow(tell)
-            weakref.finalize(client, temporal.token.unfollow, tell)
-            client.api_key = temporal.token.value  # it may have been replaced while we connected
+            temporal.token.listeners.append(tell)
+            weakref.finalize(client, temporal.token.listeners.remove, tell)
+            client.api_key = temporal.token.value  # The token may have rotated while connecting.
             return client
         await pause(backoff.next(), stop)
     return None
@@ -80,7 +79,7 @@ def _present(client: "weakref.ref[Client]", token: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Poller:
-    """Serves queues until told to stop; batches in hand then have `drain_s` to finish."""
+    """Poller of a worker's task queues. At shutdown, running batches have `drain_s` to finish."""
 
     temporal: Temporal
     queues: Sequence[Queue]
@@ -89,12 +88,12 @@ class Poller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Has the polls of these tool sets begun anew over another connection; what runs there may finish."""
+        """Restart polling for these toolsets on a new connection, draining their running batches."""
         for toolset in toolsets:
             self._renewals[toolset].set()
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Returns when the stop has come and nothing runs any more."""
+        """Poll until `stop` is set and all batches have ended."""
         client = await connect(self.temporal, stop)
         if client is None:
             return
@@ -112,7 +111,7 @@ class Poller:
             polls = _Polls.begin(self._worker(client, queue))
             try:
                 await polls.until_over(stop, renewal)
-            except (RuntimeError, RPCError) as error:  # how the SDK reports what it could not live through
+            except (RuntimeError, RPCError) as error:  # The SDK's fatal errors.
                 log.warning("polling_failed", task_queue=queue.task_queue, error=str(error))
                 await pause(backoff.next(), stop)
             if not polls.running.done():
@@ -136,8 +135,6 @@ class Poller:
 
 @dataclass(frozen=True, slots=True)
 class _Polls:
-    """A Temporal worker that runs."""
-
     worker: Worker
     running: asyncio.Task[None]
 
@@ -146,7 +143,7 @@ class _Polls:
         return cls(worker, asyncio.create_task(worker.run()))
 
     async def until_over(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
-        """Returns when it has ended, by itself or after the stop; or, while it runs, for a renewal."""
+        """Wait until the worker fails or shuts down on `stop`. On `renewal`, return and leave it running."""
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]
         try:
@@ -164,7 +161,7 @@ class _Polls:
                 await asyncio.wait([self.running])
 
     async def wind_down(self, within_s: float) -> None:
-        """Ends it after what runs; whatever holds its polls may hold their end as well, so not for ever."""
+        """Shut down gracefully, with a timeout because a stuck connection can also block the shutdown."""
         ending = asyncio.create_task(self.worker.shutdown())
         try:
             done, _ = await asyncio.wait([self.running], timeout=within_s)

@@ -1,4 +1,4 @@
-"""One child of a foreign program: started, fed, watched, and judged by how it ended."""
+"""The interface for running external programs, and its implementation with local processes."""
 
 import asyncio
 import contextlib
@@ -10,55 +10,37 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 from runlane.core.errors import Unavailable
 from runlane.core.files import write_private
 from runlane.protocol import ClaimedJob
-from runlane.scanner.children import Child, ChildSpec, ExitInfo, Launcher
+from runlane.scanner.children import CHECK_INTERVAL_S, Child, ChildSpec, ExitInfo, Launcher, call_periodically
 from runlane.scanner.confinement import Limits
+from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR
 from runlane.scanner.running import How, RunEnd
 from runlane.tools.adapters.adapter import Adapter, Command
 
-log = structlog.get_logger(__name__)
-
 NOT_FOUND_CODE: Final = 127
-"""How the launcher says that the program is not there."""
+"""The launcher's exit code for a program that cannot be executed."""
 
 MAX_OUTPUT_FILE_BYTES: Final = 32 * 1024 * 1024
-"""A result file above this is not read."""
-
-_CHECK_EVERY_S: Final = 0.5
-_START_TRIES: Final = 3
-_START_PAUSE_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class ProgramHost:
-    """What every foreign program of a worker needs."""
+    """Resources for running external programs on this host."""
 
     launcher: Launcher
     folder: Path
-    """Where private folders are made."""
+    """Parent of the programs' private folders."""
     paths: Mapping[str, str] = field(default_factory=dict)
-    """Where a program is, by the name that adapters know it by."""
+    """Executable paths by program name."""
     versions: Mapping[str, str] = field(default_factory=dict)
-    """Version of each tool of the carried tool sets that is made of programs."""
-
-
-@dataclass(frozen=True, slots=True)
-class Bounds:
-    """What one child may take."""
-
-    timeout_s: float
-    silence_s: float
-    output_bytes: int
-    address_space_bytes: int | None
+    """Versions of the available external tools."""
 
 
 @asynccontextmanager
 async def private_folder(root: Path) -> AsyncIterator[Path]:
-    """A folder for one child, gone afterwards with all that is in it."""
+    """Create a temporary folder under `root` and delete it afterwards."""
     folder = await asyncio.to_thread(_make_folder, root)
     try:
         yield folder
@@ -78,39 +60,33 @@ def _make_folder(root: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class ProgramRunner:
-    """Runs the children of a batch as processes of this host; see `Runner`."""
+    """A `Runner` that runs each job as a local process."""
 
     host: ProgramHost
     adapter: Adapter
     mark: str
-    """Text by which processes of this batch are known."""
     output_bytes: int
-    """What one child may write."""
 
     def workplace(self) -> AbstractAsyncContextManager[Path]:
-        """See `Runner`."""
         return private_folder(self.host.folder)
 
     def child(self, job: ClaimedJob, timeout_s: float) -> "Run":
-        """See `Runner`."""
-        bounds = Bounds(
-            timeout_s, self.adapter.silence_s, self.output_bytes, self.adapter.address_space_bytes
-        )
-        return Run(self.host, self.adapter, bounds, f"{self.mark}/{job.job_id}")
+        return Run(self.host, self.adapter, f"{self.mark}/{job.job_id}", timeout_s, self.output_bytes)
 
 
 class Run:
-    """One child process; see `Running`."""
+    """The `Running` implementation for local processes."""
 
-    def __init__(self, host: ProgramHost, adapter: Adapter, bounds: Bounds, mark: str) -> None:
+    def __init__(
+        self, host: ProgramHost, adapter: Adapter, mark: str, timeout_s: float, output_bytes: int
+    ) -> None:
         self._host = host
         self._adapter = adapter
-        self._bounds = bounds
+        self._timeout_s = timeout_s
+        self._output_bytes = output_bytes
         self._mark = mark
         self._loop = asyncio.get_running_loop()
         self._child: Child | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._check_due = 0.0
         self._heard_bytes = 0
         self._alive_at = self._loop.time()
         self._is_silent = False
@@ -119,55 +95,41 @@ class Run:
 
     @property
     def is_alive(self) -> bool:
-        """See `Running`."""
-        return self._loop.time() - self._alive_at < self._bounds.silence_s + 2 * _CHECK_EVERY_S
+        return self._loop.time() - self._alive_at < self._adapter.silence_s + 2 * CHECK_INTERVAL_S
 
     def kill(self) -> None:
-        """See `Running`."""
         self._is_killed = True
         if self._child is not None:
             self._child.kill()
 
     async def follow(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
-        """See `Running`."""
         spec = self._child_spec(command, folder)
         await asyncio.to_thread(_write_files, folder, command.files)
-        try:
-            child = await self._start(spec)
-        except Unavailable as error:
-            return RunEnd(How.ABSENT, f"the host cannot start the tool: {error.detail}")
-        if child is None:
+        if self._is_killed:
             return RunEnd(How.KILLED)
+        try:
+            child = await self._host.launcher.launch_with_retries(spec)
+        except Unavailable as error:
+            return RunEnd(How.ABSENT, f"The host cannot start the tool: {error.detail}")
         async with child:
             info = await self._read(child, command, on_line)
         end = self._judge(child, info)
-        return replace(end, output=await _read_output(folder, command)) if end.how is How.EXITED else end
+        if end.how is not How.EXITED or command.output is None:
+            return end
+        return replace(end, output=await asyncio.to_thread(_read_file, folder / command.output))
 
     def _child_spec(self, command: Command, folder: Path) -> ChildSpec:
         name, *arguments = command.argv
         home = Path.home() if self._adapter.needs_home else folder
         return ChildSpec(
             attempt=self._mark,
-            timeout_s=self._bounds.timeout_s,
+            timeout_s=self._timeout_s,
             argv=[self._host.paths.get(name, name), *arguments],
             env={"HOME": str(home), "TMPDIR": str(folder), **command.env},
             cwd=str(folder),
-            output_cap_bytes=self._bounds.output_bytes,
-            limits=Limits(address_space_bytes=self._bounds.address_space_bytes),
+            output_cap_bytes=self._output_bytes,
+            limits=Limits(address_space_bytes=self._adapter.address_space_bytes),
         )
-
-    async def _start(self, spec: ChildSpec) -> Child | None:
-        tries = 0
-        while not self._is_killed:
-            try:
-                return await self._host.launcher.launch(spec)
-            except Unavailable as error:
-                tries += 1
-                log.warning("child_not_started", program=spec.argv[0], detail=error.detail)
-                if tries == _START_TRIES:
-                    raise
-            await asyncio.sleep(_START_PAUSE_S)
-        return None
 
     async def _read(self, child: Child, command: Command, on_line: Callable[[bytes], None]) -> ExitInfo:
         self._child = child
@@ -175,36 +137,25 @@ class Run:
         self._alive_at = self._loop.time()
         if self._is_killed:
             child.kill()
-        # Written without waiting: a child that does not read must not keep us from its output.
+        # Do not await the write: a child that ignores stdin must not block us from reading its output.
         child.stdin.write(command.stdin)
         child.stdin.close()
-        self._plan_check()
-        try:
+        with call_periodically(self._check):
             async for line in child.lines():
                 on_line(line)
             return await child.wait()
-        finally:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._child = None
 
-    def _plan_check(self) -> None:
-        self._check_due = self._loop.time() + _CHECK_EVERY_S
-        self._timer = self._loop.call_later(_CHECK_EVERY_S, self._check)
-
-    def _check(self) -> None:
-        """Looks for silence, twice a second."""
+    def _check(self, was_paused: bool) -> None:
+        """Kill the child if it has reported completion or has been silent for too long."""
         now = self._loop.time()
-        was_frozen = now - self._check_due > _CHECK_EVERY_S  # this process: what was said waits to be read
-        self._plan_check()
         if self._child is None:
             return
         if self._is_done(self._child):
             self._child.kill()
-        elif was_frozen or self._child.heard_bytes != self._heard_bytes:
+        elif was_paused or self._child.heard_bytes != self._heard_bytes:
             self._heard_bytes = self._child.heard_bytes
             self._alive_at = now
-        elif now - self._alive_at > self._bounds.silence_s:
+        elif now - self._alive_at > self._adapter.silence_s:
             self._is_silent = True
             self._child.kill()
 
@@ -218,28 +169,22 @@ class Run:
         if info.lost or info.code is None:
             return RunEnd(How.LOST)
         if child.truncated:
-            return RunEnd(How.FAILED, "the tool wrote too much", stderr=stderr)
+            return RunEnd(How.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
         if self._is_done(child):
             return RunEnd(How.EXITED, code=0, stderr=stderr)
         if self._is_silent:
-            return RunEnd(How.TIMED_OUT, "the tool gave no life sign", stderr=stderr)
+            return RunEnd(How.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
         if info.wall_exceeded:
-            return RunEnd(How.TIMED_OUT, f"over the limit of {self._bounds.timeout_s:g} s", stderr=stderr)
+            return RunEnd(How.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr)
         if info.code == NOT_FOUND_CODE:
-            return RunEnd(How.ABSENT, f"the host cannot start the tool: {stderr[-200:]}", stderr=stderr)
+            return RunEnd(How.ABSENT, "The host cannot start the tool.", stderr=stderr)
         if info.code < 0:
-            return RunEnd(How.FAILED, f"the tool died of signal {-info.code}", stderr=stderr)
+            return RunEnd(How.FAILED, f"The tool was killed by signal {-info.code}.", stderr=stderr)
         return RunEnd(How.EXITED, code=info.code, stderr=stderr)
 
 
-async def _read_output(folder: Path, command: Command) -> bytes | None:
-    """The command's result file; None if there is none, or if it is no plain file of a bearable size."""
-    if command.output is None:
-        return None
-    return await asyncio.to_thread(_read_file, folder / command.output)
-
-
 def _read_file(path: Path) -> bytes | None:
+    """Read a result file, or return None unless it is a regular file within the size limit."""
     with contextlib.suppress(OSError):
         if path.is_file() and not path.is_symlink() and path.stat().st_size <= MAX_OUTPUT_FILE_BYTES:
             return path.read_bytes()

@@ -1,5 +1,3 @@
-"""What a batch of shape `each` needs of whatever runs its jobs: processes of this host, or containers."""
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
@@ -12,52 +10,43 @@ from runlane.tools.adapters.adapter import Command
 
 
 class How(Enum):
-    """How a child ended."""
-
-    EXITED = auto()  # by itself, with an exit code
-    TIMED_OUT = auto()  # over its limit, or silent
-    FAILED = auto()  # of a signal, or it took or wrote too much
-    ABSENT = auto()  # it could not be started here
-    LOST = auto()  # the launcher died, which says nothing about the program
-    KILLED = auto()  # by us, because nobody wants its result
+    EXITED = auto()
+    TIMED_OUT = auto()  # Exceeded its timeout or stopped producing output.
+    FAILED = auto()  # Died from a signal or exceeded a resource limit.
+    ABSENT = auto()  # Could not be started on this host.
+    LOST = auto()  # The launcher died, through no fault of the program.
+    KILLED = auto()  # Cancelled by the worker.
 
 
 @dataclass(frozen=True, slots=True)
 class RunEnd:
-    """The end of one child."""
-
     how: How
     error: str = ""
     code: int = 0
     stderr: str = ""
     output: bytes | None = None
-    """Content of the command's `output` file after a clean end, if it is there."""
+    """Contents of the command's output file, if the program exited on its own and wrote it."""
 
 
 class Running(Protocol):
-    """One child. `follow` runs it to its end; `kill` may come at any time, from before its start on."""
+    """One run of a command in a process or container."""
 
     @property
     def is_alive(self) -> bool:
-        """Whether it has shown life within what it may stay silent."""
-        ...
+        """Whether the program has produced output within its idle timeout."""
 
     def kill(self) -> None:
-        """Ends it; its result is not wanted. Idempotent."""
-        ...
+        """Kill the program and discard its result. Idempotent, and allowed before the start."""
 
     async def follow(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
-        """Runs the command and hands over each line of its output as it comes."""
-        ...
+        """Run the command, calling `on_line` for each line of stdout."""
 
 
 class Runner(Protocol):
-    """Makes the children of one batch."""
+    """Factory of the executions of one batch."""
 
     def workplace(self) -> AbstractAsyncContextManager[Path]:
-        """A folder that one child may use, as the child knows it."""
-        ...
+        """Provide a private folder for one execution, with its path as the program sees it."""
 
     def child(self, job: ClaimedJob, timeout_s: float) -> Running:
-        """A child for a job that has so many seconds left; it is not started yet."""
-        ...
+        """Create an execution for a job without starting it."""

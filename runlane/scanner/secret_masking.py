@@ -1,8 +1,7 @@
-"""What a tool says, without the secrets that it was given. Pure.
+"""Masking of secrets that a tool echoes in its output, errors or records. Performs no I/O.
 
-A tool may repeat what it was given in a line, an error, a record; everything that leaves a batch passes here.
-Masked is each value as it is, as JSON and URLs spell it and in base64; in short texts, which may have been
-cut in the middle of one, any piece of it as well.
+Secrets are masked verbatim and in their JSON, URL and base64 encodings. Errors and arguments may be truncated
+in the middle of a secret, so fragments are masked there too.
 """
 
 import json
@@ -18,19 +17,18 @@ from runlane.protocol import Member
 
 MASK: Final = "***"
 PIECE: Final = 8
-"""Characters in a row that a short text may not share with a secret."""
 
 _OF_GO: Final = {ord(character): f"\\u{ord(character):04x}" for character in "<>&"}
-"""JSON of programs in Go, which most tools are, spells these so that it may stand in HTML."""
+"""Most tools are written in Go, whose JSON encoder also escapes these characters."""
 
 
 class Masks:
-    """The secrets of one batch; without any, everything passes as it is."""
+    """Masker for the secrets of one batch."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         values = {each for secret in secrets for each in (secret, *secret.split()) if len(each) >= PIECE}
         spelt = {spelling for value in values for spelling in _spellings(value)}
-        # longest first: a value that holds another one is masked as a whole
+        # Longest first, so that a secret that contains another is masked completely.
         self._texts = sorted(spelt, key=len, reverse=True)
         self._bytes = [text.encode() for text in self._texts]
         self._pieces = frozenset(
@@ -38,18 +36,16 @@ class Masks:
         )
 
     def line(self, line: bytes) -> bytes:
-        """A line of output."""
         for secret in self._bytes:
             line = line.replace(secret, MASK.encode())
         return line
 
     def text(self, text: str) -> str:
-        """An error or an argument, also where it holds a part of a secret."""
+        """Mask whole secrets and their fragments."""
         text = self._whole(text)
         return self._without_pieces(text) if self._pieces else text
 
     def member(self, member: Member) -> Member:
-        """What is said of a job: its error, its arguments, its records and what was looked at."""
         if not self._texts:
             return member
         return replace(
@@ -61,7 +57,7 @@ class Masks:
         )
 
     def _record(self, record: bytes) -> bytes:
-        """A JSON text, which stays one whatever is masked in it."""
+        """Mask a JSON record so that it remains valid JSON."""
         if self.line(record) == record:
             return record
         return orjson.dumps(self._value(orjson.loads(record)))

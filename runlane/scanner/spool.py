@@ -1,4 +1,4 @@
-"""Results on disk that the API has not taken yet: they outlive the process that made them."""
+"""Result packages and the on-disk spool that preserves them across API outages and worker restarts."""
 
 import asyncio
 from collections.abc import Sequence
@@ -17,42 +17,40 @@ log = structlog.get_logger(__name__)
 
 _SUFFIX: Final = ".result"
 _HEADER_BYTES: Final = 524_288
-"""A delivery's header stays below the size of request that the API takes."""
+"""Keeps a package's header below the API's request size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Package:
-    """One delivery of results: a JSON header that says how each job ended, and a body with what was found."""
+    """One delivery: a JSON header with the job outcomes and a body with their records."""
 
     header: bytes
     body: bytes | None
-    """NDJSON, one line for each job that found something; None if none did."""
+    """NDJSON with one line per job that has records, or None if no job has any."""
 
     @property
     def fields(self) -> dict[str, object]:
-        """The header as an object."""
         value: dict[str, object] = orjson.loads(self.header)
         return value
 
     @property
     def size_bytes(self) -> int:
-        """Bytes on disk."""
         return len(self.header) + 1 + len(self.body or b"")
 
 
 @dataclass(frozen=True, slots=True)
 class BatchIdentity:
-    """What all results of a batch have in common."""
+    """Fields shared by all results of a batch."""
 
     dispatch_id: str
     incarnation: str
-    """The one that claimed the jobs; a later life of the worker delivers in its name."""
+    """The incarnation that claimed the jobs. A later one may deliver the results on its behalf."""
     category: str
     tool_version: str
 
 
 def pack(identity: BatchIdentity, members: Sequence[Member]) -> list[Package]:
-    """Packs results for delivery: one package, or more if the header would be too large for a request."""
+    """Pack results into as few packages as the header size limit allows."""
     packages: list[Package] = []
     group: list[Member] = []
     lines: list[bytes] = []
@@ -91,7 +89,7 @@ def _header_of(member: Member, tool_version: str) -> dict[str, object]:
         "reachable": member.reachable,
         "coverage": member.coverage,
         "argv": member.argv or None,
-        "tool_version": tool_version or None,  # nothing was run
+        "tool_version": tool_version or None,  # Empty if no tool was run.
     }
 
 
@@ -101,14 +99,14 @@ def _body_line(member: Member) -> bytes:
 
 
 class Spool:
-    """A folder of packages, bounded. Files are whole or not there."""
+    """A size-limited folder of atomically written packages."""
 
     def __init__(self, folder: Path, most_bytes: int) -> None:
         self._folder = folder
         self._most_bytes = most_bytes
 
     async def put(self, package: Package) -> Path | None:
-        """Keeps a package; None if there is no room or the disk refuses it (both logged)."""
+        """Store a package. Log an error and return None if the spool is full or the write fails."""
         return await asyncio.to_thread(self._put, package)
 
     def _put(self, package: Package) -> Path | None:
@@ -120,19 +118,19 @@ class Spool:
         try:
             write_private(path, package.header + b"\n" + (package.body or b""))
         except OSError as error:
-            log.error("spool_write_failed", error=str(error))  # noqa: TRY400  # the text says it all
+            log.error("spool_write_failed", error=str(error))  # noqa: TRY400  # A traceback adds nothing.
             return None
         return path
 
     async def waiting(self) -> list[Path]:
-        """Packages in the folder, oldest first."""
+        """List the spooled files, oldest first."""
         return await asyncio.to_thread(self._waiting)
 
     def _waiting(self) -> list[Path]:
         return sorted(self._folder.glob(f"*{_SUFFIX}"), key=lambda path: path.stat().st_mtime)
 
     async def load(self, path: Path) -> Package | None:
-        """Reads a package; one that cannot be read as one is removed and None is returned."""
+        """Read a package. If the file is corrupt, delete it and return None."""
         content = await asyncio.to_thread(path.read_bytes)
         header, _, body = content.partition(b"\n")
         try:
@@ -146,5 +144,4 @@ class Spool:
         return Package(header, body or None)
 
     def remove(self, path: Path) -> None:
-        """Forgets a package that was taken or refused."""
         path.unlink(missing_ok=True)

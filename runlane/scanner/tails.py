@@ -1,6 +1,6 @@
-"""The last lines that each job in hand has written, sent to the API only while somebody there looks at them.
+"""Live output of running jobs, buffered in memory and sent to the API only while a client is subscribed.
 
-Nothing of it is kept: a line that is lost is lost for whoever looks; what it found is in the job's result.
+Delivery is best effort. Lost lines do not affect the job's result.
 """
 
 import asyncio
@@ -13,17 +13,11 @@ from typing import Final, Protocol, TypeAlias
 from runlane.core.errors import Refused, Unavailable
 
 MAX_LINES: Final = 200
-"""Lines of a job that are remembered."""
-
 MAX_BYTES: Final = 16 * 1024
-"""Of all remembered lines of a job: a worker may have many hundred jobs in hand."""
+"""Buffer size per job. Small, because a worker may run hundreds of jobs."""
 
 MAX_LINE: Final = 2_000
-"""Bytes of a line; the rest is cut off."""
-
 ASKED_FOR_S: Final = 15.0
-"""One asking is good for this long; whoever looks on asks again before."""
-
 SEND_EVERY_S: Final = 0.5
 
 Key: TypeAlias = tuple[str, int]
@@ -31,11 +25,8 @@ Key: TypeAlias = tuple[str, int]
 
 
 class TailApi(Protocol):
-    """Where lines go."""
-
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
-        """Sends lines, the first of which has this number."""
-        ...
+        """Send lines numbered from `first`."""
 
 
 @dataclass(slots=True)
@@ -43,7 +34,6 @@ class _Ring:
     lines: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
     next_number: int = 0
-    """Number of the line that comes next."""
 
     def add(self, line: bytes) -> None:
         kept = line[:MAX_LINE]
@@ -54,7 +44,7 @@ class _Ring:
             self.size_bytes -= len(self.lines.popleft())
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """The remembered lines from this number on, and the number of the first of them."""
+        """Return the first buffered line number at or after `number`, and the lines from there on."""
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
         return first, [line.decode(errors="replace") for line in list(self.lines)[skipped:]]
@@ -65,11 +55,11 @@ class _Asked:
     ring: _Ring
     until: float
     next_number: int = 0
-    """Number of the line that is to be sent next."""
+    """The number of the next line to send."""
 
 
 class Tails:
-    """Rings of the jobs in hand. `hear` is called for each line of each tool, so it does next to nothing."""
+    """Ring buffers of recent output per job. `hear` runs for every line, so it must stay cheap."""
 
     def __init__(self) -> None:
         self._rings: dict[Key, _Ring] = {}
@@ -77,22 +67,20 @@ class Tails:
         self._is_asked = asyncio.Event()
 
     def open(self, keys: Iterable[Key]) -> None:
-        """Jobs begin."""
         for key in keys:
             self._rings[key] = _Ring()
 
     def close(self, keys: Iterable[Key]) -> None:
-        """Jobs have ended; what somebody has asked for is still sent."""
+        """Release the buffers of finished jobs. Existing subscriptions still get the remaining lines."""
         for key in keys:
             self._rings.pop(key, None)
 
     def hear(self, key: Key, line: bytes) -> None:
-        """A job has written a line."""
         if ring := self._rings.get(key):
             ring.add(line)
 
     def ask(self, job_id: str, attempt: int, *, is_new: bool) -> None:
-        """Somebody looks at a job, or goes on looking; `is_new`: from the first remembered line on."""
+        """Start or renew a subscription. A new subscriber also gets the buffered lines."""
         key = (job_id, attempt)
         if (ring := self._rings.get(key)) is None:
             return
@@ -103,7 +91,7 @@ class Tails:
         self._is_asked.set()
 
     async def send_forever(self, api: TailApi) -> None:
-        """Sends what is asked for, twice a second, and sleeps while nothing is."""
+        """Send new lines periodically, sleeping while there are no subscriptions."""
         while True:
             await self._is_asked.wait()
             await self._send(api)
@@ -119,6 +107,6 @@ class Tails:
                 self._asked.pop(key, None)
             elif lines:
                 asked.next_number = asked.ring.next_number
-                # lines are no promise, and what a refusal says of this worker its heartbeat says as well
+                # Delivery is best effort, and the heartbeat detects a rejected worker.
                 with suppress(Unavailable, Refused):
                     await api.tail(*key, first, lines)

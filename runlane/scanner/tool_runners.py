@@ -1,4 +1,4 @@
-"""How this host runs the tool of a claim: a probe, a foreign program or a container; or why it does not."""
+"""Selection of the way a claimed tool runs on this host: as a probe, a program or a container."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ from typing import TypeAlias
 from runlane.core.errors import Defect, Invalid
 from runlane.protocol import Claimed
 from runlane.scanner.batch import Batch, BatchSpec, StreamBatch
-from runlane.scanner.containers.host import ContainerHost
+from runlane.scanner.containers.host import ContainerHost, short
 from runlane.scanner.containers.job import ContainerRunner
 from runlane.scanner.each import EachBatch
 from runlane.scanner.many import ManyBatch
@@ -15,40 +15,38 @@ from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS, Tool
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerBatch, PerJob
-from runlane.tools.connectors import Manifest, read_manifest
+from runlane.tools.connectors import read_manifest
 
 Begin: TypeAlias = Callable[[BatchSpec, Callable[[], None]], Batch]
 
 
 @dataclass(frozen=True, slots=True)
 class Carried:
-    """A tool that this host runs."""
-
     tool: Tool
     version: str
     begin: Begin
-    """Makes a batch in the tool's shape; the second argument is told whenever a job has ended."""
+    """Creates a batch from its spec and an `on_finished` callback."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotCarried:
-    """Why the jobs of a claim are sent back, uncharged."""
+    """A tool that this host cannot run. Its jobs are rejected without charging an attempt."""
 
     reason: str
 
 
 def carry(programs: ProgramHost, containers: ContainerHost | None, claimed: Claimed) -> Carried | NotCarried:
-    """What the host does about a claim. Nothing that the API says of a tool is believed."""
+    """Decide whether and how to run a claim's tool, revalidating everything that the API sent."""
     if claimed.connector is not None:
         return _connector(containers, claimed)
     tool = TOOLS.get(claimed.tool_id)
     if tool is None:
-        return NotCarried(f"this host does not know the tool {claimed.tool_id}")
+        return NotCarried(f"Tool {claimed.tool_id} is unknown to this worker.")
     adapter = ADAPTERS.get(tool.name)
     if adapter is None:
         return Carried(tool, tool.version, lambda spec, ended: StreamBatch(programs.launcher, spec, ended))
     if tool.name not in programs.versions:
-        return NotCarried(f"this host does not carry the tool {tool.name}")
+        return NotCarried(f"Tool {tool.name} is not installed on this host.")
 
     def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
         match adapter.execution:
@@ -63,28 +61,23 @@ def carry(programs: ProgramHost, containers: ContainerHost | None, claimed: Clai
 
 def _connector(containers: ContainerHost | None, claimed: Claimed) -> Carried | NotCarried:
     if containers is None:
-        return NotCarried("this host runs no containers")
+        return NotCarried("Container mode is disabled on this host.")
     try:
         manifest = read_manifest(claimed.connector)
     except Invalid as error:
         return NotCarried(f"{error.detail}: {error.fields}")
-    if not _is_of(claimed.tool_id, manifest):
-        return NotCarried(f"the manifest of {manifest.slug} came with a job of {claimed.tool_id}")
-    refusal = containers.refusal(manifest)
-    if refusal is not None:
-        return NotCarried(refusal)
+    # Workspace connectors have a suffix, because several workspaces may use the same slug.
+    if claimed.tool_id != manifest.slug and not claimed.tool_id.startswith(f"{manifest.slug}_"):
+        return NotCarried(f"The manifest of {manifest.slug} does not match tool {claimed.tool_id}.")
+    if manifest.digest not in containers.settings.allowed:
+        return NotCarried(f"Image {short(manifest.digest)} of {manifest.slug} is not allowed on this host.")
     adapter = manifest.adapter()
     way = adapter.execution
     if not isinstance(way, PerJob):
-        raise Defect("a connector has one container for each job")
+        raise Defect("A connector must run one container per job.")
 
     def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
         runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)
         return EachBatch(runner, spec, adapter, way, ended)
 
     return Carried(manifest.tool(), manifest.version, begin)
-
-
-def _is_of(tool_id: str, manifest: Manifest) -> bool:
-    """A workspace's own connector has a mark behind its slug: others may have one of the same name."""
-    return tool_id == manifest.slug or tool_id.startswith(f"{manifest.slug}_")

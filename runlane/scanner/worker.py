@@ -1,8 +1,7 @@
-"""The scan worker process: joins, polls its queues, has batches done in child processes, leaves.
+"""The scan worker's lifecycle: join, poll for batches, drain and leave.
 
-Nothing but I/O runs on its event loop: what takes time is in children under the launcher. It survives
-restarts of the API, of the database behind it and of Temporal; it ends when the API says that it is not this
-worker.
+The event loop only performs I/O; tools run in child processes. The worker survives restarts of the API,
+PostgreSQL and Temporal, and exits if the API reports that it was replaced or revoked.
 """
 
 import asyncio
@@ -18,8 +17,7 @@ import structlog
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
 from runlane.protocol import Joined
-from runlane.scanner.active_batches import Board
-from runlane.scanner.activity import ScanActivities, ScanHost
+from runlane.scanner.activity import Board, ScanActivities, ScanHost
 from runlane.scanner.children import Launcher
 from runlane.scanner.client import WorkerApi
 from runlane.scanner.config import ContainerSettings, ScanSettings
@@ -46,21 +44,24 @@ _LEAVE_TIMEOUT_S: Final = 3.0
 async def run_scan_worker(
     settings: ScanSettings, stop: asyncio.Event, engine: "Engine | None" = None
 ) -> None:
-    """Runs a scan worker until `stop` is set, then drains it.
+    """Run a scan worker until `stop` is set, by the caller or at the API's request, then drain it.
 
-    What runs may finish for a while, the rest goes back. The API can ask for the same; it sets `stop`.
-    With an engine, and with images that may run, it carries the tool set `container` as well.
+    Batches that do not finish within the drain period are released. The `container` toolset requires both an
+    engine and container settings.
 
     Raises:
-        JoinFailed: the API refused the worker, or no longer takes it for the one that joined.
-        Conflict: another process uses the state folder.
+        JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.
+        Conflict: Another process is using the state folder.
     """
     with folder_lock(settings.state_dir):
         async with WorkerApi(settings.api_url) as api, Launcher() as launcher:
             mode = await _container_mode(settings, engine)
             toolbox = await find_tools(_offered(settings, mode), launcher)
             if not toolbox.slots:
-                raise JoinFailed("this host has the programs of none of its tool sets")
+                raise JoinFailed(
+                    f"None of the toolsets {', '.join(settings.toolsets)} is usable on this host. Install "
+                    "their programs or change RUNLANE_WORKER_TOOLSETS."
+                )
             settings = replace(settings, toolsets=toolbox.slots, tools=toolbox.versions)
             incarnation = str(uuid4())
             joined = await _join_unless_stopped(api, settings, incarnation, stop)
@@ -70,10 +71,9 @@ async def run_scan_worker(
                 "worker_joined", worker_id=joined.worker_id, queues=[q.task_queue for q in joined.queues]
             )
             work = settings.state_dir / "work"
-            await asyncio.to_thread(shutil.rmtree, work, ignore_errors=True)  # what a killed life has left
+            await asyncio.to_thread(shutil.rmtree, work, ignore_errors=True)  # Left over after a crash.
             programs = ProgramHost(launcher, work, toolbox.paths, toolbox.versions)
-            token = Token(joined.token or "")
-            token.follow(api.use_token)
+            token = Token(joined.token or "", [api.use_token])
             containers = mode.host(joined.worker_id, incarnation) if mode is not None else None
             life = _Life(settings, api, programs, containers, joined, token, incarnation, stop)
             refused: ExceptionGroup[Refused] | None = None
@@ -81,14 +81,14 @@ async def run_scan_worker(
                 async with _cleared(containers, incarnation):
                     await life.run()
             except* Refused as refusals:
-                refused = refusals  # raised below: Python before 3.11.4 wraps what is raised here in a group
+                refused = refusals  # Raised below, because Python < 3.11.4 would wrap it in a group here.
             if refused is not None:
-                raise JoinFailed(f"the API ended this worker: {_detail(refused)}") from refused
+                raise JoinFailed(f"The API rejected this worker: {_detail(refused)}") from refused
 
 
 @dataclass(frozen=True, slots=True)
 class _ContainerMode:
-    """An engine that is cleared of what earlier lives have left."""
+    """A container engine whose orphaned containers have been removed."""
 
     engine: "Engine"
     settings: ContainerSettings
@@ -110,14 +110,14 @@ async def _container_mode(settings: ScanSettings, engine: "Engine | None") -> _C
     try:
         await clear(engine, settings.containers, home)
     except Unavailable as error:
-        log.warning("container_engine_away", detail=error.detail)
+        log.warning("container_engine_unavailable", detail=error.detail)
         return None
     return _ContainerMode(engine, settings.containers, home)
 
 
 @contextlib.asynccontextmanager
 async def _cleared(containers: ContainerHost | None, incarnation: str) -> AsyncIterator[None]:
-    """No container outlives the block, however it ends, nor this process if it is killed in it."""
+    """Remove all containers when the block exits or this process is killed."""
     if containers is None:
         yield
         return
@@ -129,7 +129,7 @@ async def _cleared(containers: ContainerHost | None, incarnation: str) -> AsyncI
 
 
 def _offered(settings: ScanSettings, mode: _ContainerMode | None) -> dict[str, int]:
-    """The tool sets that are looked for; without container mode nothing can be said of connectors."""
+    """Return the configured toolsets, without `container` unless container mode is on."""
     without = Toolset.CONTAINER if mode is None else None
     return {toolset: slots for toolset, slots in settings.toolsets.items() if toolset != without}
 
@@ -149,7 +149,7 @@ async def _join_unless_stopped(
 
 @dataclass(frozen=True, slots=True)
 class _Life:
-    """One incarnation, from the join to the leave."""
+    """One incarnation of the worker, from joining to leaving."""
 
     settings: ScanSettings
     api: WorkerApi
@@ -162,7 +162,7 @@ class _Life:
 
     async def run(self) -> None:
         host = self._host()
-        # Before the first claim: what an earlier life left is accepted only until its jobs are released.
+        # Do this first: an earlier incarnation's results are accepted only until its jobs are released.
         await host.deliverer.redeliver()
         slots = sum(queue.slots for queue in self.joined.queues)
         rotation = Rotation(self.api, self.settings.state_dir, self.joined.worker_id, self.token)
@@ -212,9 +212,9 @@ class _Life:
         )
 
     async def _announce_drain(self, control: Control) -> None:
-        """Says at once that the worker drains, so that nothing more is routed to it."""
+        """Report a drain immediately, so that no more jobs are routed to this worker."""
         await self.stop.wait()
-        log.info("worker_draining", batches=control.board.batches)
+        log.info("worker_draining", batches=len(control.board.executions))
         with contextlib.suppress(Unavailable):
             await control.beat_once()
 
@@ -226,7 +226,7 @@ class _Life:
 
 
 async def _or_stop_all(board: Board, loop: Coroutine[None, None, None]) -> None:
-    """A loop of the worker; when the API ends the worker in it, the batches must not go on for a moment."""
+    """Run a background loop, stopping all batches immediately if the API rejects the worker."""
     try:
         await loop
     except Refused:

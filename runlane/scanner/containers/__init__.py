@@ -1,7 +1,4 @@
-"""Containers of an engine: what one is made of, and what is said of it. The engine itself is in `engine`.
-
-Nothing here imports the SDK: a scan worker without container mode never loads it.
-"""
+"""Container data types. This module does not import the Docker SDK, which only container mode loads."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,24 +14,24 @@ class Image:
     """An image that is present on the engine."""
 
     id: str
-    """`sha256:` and the digest of its configuration: names exactly this content."""
+    """`sha256:` followed by the digest of the image configuration."""
     repo_digests: tuple[str, ...] = ()
     """`repository@sha256:…`, for each registry that it came from."""
     has_volumes: bool = False
-    """Whether it declares volumes, which an engine would make without any limit."""
+    """Whether the image declares volumes, which the engine would create without a size limit."""
 
     def is_named(self, digest: str) -> bool:
-        """Whether this digest names it: its own, or the one that a registry gave it."""
+        """Return whether the digest is the image's ID or one of its registry digests."""
         return self.id == digest or any(name.endswith(f"@{digest}") for name in self.repo_digests)
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerSpec:
-    """What to create. Everything that is not here is closed: see `engine.configuration`."""
+    """The configurable properties of a container. All others are locked down by the engine client."""
 
     image_id: str
     argv: tuple[str, ...]
-    """The whole command; what the image says that it starts is not asked."""
+    """The full command, which overrides the image's entry point."""
     has_stdin: bool
     memory_bytes: int
     cpus: float
@@ -46,8 +43,6 @@ class ContainerSpec:
 
 @dataclass(frozen=True, slots=True)
 class ContainerEnd:
-    """How a container ended."""
-
     code: int
     is_oom: bool
     """Whether the kernel killed one of its processes because its memory was used up."""
@@ -55,20 +50,8 @@ class ContainerEnd:
 
 @dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """What an engine says of itself."""
-
     name: str
     version: str
     api_version: str
     lacks: tuple[str, ...]
-    """Limits that it cannot keep."""
-
-
-__all__ = [
-    "MIB",
-    "NO_NETWORK",
-    "ContainerEnd",
-    "ContainerSpec",
-    "EngineFacts",
-    "Image",
-]
+    """Resource limits that the engine cannot enforce."""

@@ -1,21 +1,15 @@
-"""The standard streams of a container over the connection that an engine gives away for them.
-
-Reading takes a thread as long as nothing comes, so `close` ends the read from this side.
-"""
+"""Access to a container's standard streams over the engine's attach connection."""
 
 import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable
 from concurrent.futures import Executor
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from runlane.scanner.containers.frames import Frames
 
 _MOST_BYTES: Final = 65_536
-
-_T = TypeVar("_T")
 
 
 class _Response(Protocol):
@@ -23,20 +17,18 @@ class _Response(Protocol):
 
 
 class RawSocket(Protocol):
-    """What the SDK answers to an attach."""
+    """The object that the Docker SDK returns for an attach request."""
 
     _response: _Response
 
-    def fileno(self) -> int:
-        """Descriptor of the connection."""
-        ...
+    def fileno(self) -> int: ...
 
 
 class Attachment:
-    """One read and one write at a time."""
+    """An attach connection that allows one read and one write at a time, each blocking a pool thread."""
 
     def __init__(self, given: RawSocket, pool: Executor) -> None:
-        # a socket of our own: the one that is given away has a time limit, and no way to end half of it
+        # Duplicate the SDK's socket, which has a timeout and does not support half-closing.
         self._socket = socket.socket(fileno=os.dup(given.fileno()))
         self._socket.setblocking(True)
         self._response = given._response
@@ -45,18 +37,18 @@ class Attachment:
         self._is_closed = False
 
     async def read(self) -> list[tuple[bool, bytes]] | None:
-        """The next pieces, each with whether it is diagnostics; None at the end of the output.
+        """Return the next `(is_stderr, data)` chunks, or None at EOF.
 
-        A connection that breaks is an end like any other: the container says how it came to it.
+        A broken connection counts as EOF; the container's exit status explains it.
         """
-        return await self._in_thread(self._read)
+        return await asyncio.get_running_loop().run_in_executor(self._pool, self._read)
 
     async def write(self, data: bytes) -> None:
-        """Writes all of its input and ends it. What the container does not take is lost, and no error."""
-        await self._in_thread(lambda: self._write(data))
+        """Write to stdin and close it. Input that the container does not read is discarded."""
+        await asyncio.get_running_loop().run_in_executor(self._pool, self._write, data)
 
     def close(self) -> None:
-        """Ends reads and writes in progress and frees the connection. Idempotent."""
+        """Interrupt pending reads and writes and close the connection. Idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -64,9 +56,6 @@ class Attachment:
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         self._response.close()
-
-    async def _in_thread(self, call: Callable[[], _T]) -> _T:
-        return await asyncio.get_running_loop().run_in_executor(self._pool, call)
 
     def _read(self) -> list[tuple[bool, bytes]] | None:
         with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
-"""A container engine, by the `docker` SDK, which blocks: every call runs in a thread of a pool of our own.
+"""Async wrapper that runs the blocking Docker SDK in a dedicated thread pool.
 
-What the SDK does on its own account stays off: no proxy of the host is given to containers, and nothing is
-pulled unless it was asked for.
+The SDK's implicit behavior is disabled: containers do not inherit the host's proxy settings, and images are
+pulled only on request.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ from runlane.scanner.containers import MIB, ContainerEnd, ContainerSpec, EngineF
 from runlane.scanner.containers.attachment import Attachment
 
 _NOBODY: Final = 65_534
-"""User and group of every container, whatever its image says."""
+"""User and group ID of every container, regardless of its image."""
 
 _CALL_S: Final = 30
-"""Longest time of one call. Only what nobody waits for takes it: a cancel does not."""
+"""Job cancellation does not wait for calls in progress, so this timeout does not delay it."""
 
 _PULL_S: Final = 3600.0
 
@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 
 def configuration(spec: ContainerSpec) -> dict[str, object]:
-    """The container as the engine's API is told of it. What a connector did not ask for is not there."""
+    """Build the engine's create request for an unprivileged, read-only container."""
     return {
         "Image": spec.image_id,
         "Entrypoint": list(spec.argv[:1]),
@@ -54,7 +54,7 @@ def configuration(spec: ContainerSpec) -> dict[str, object]:
         "AttachStdout": True,
         "AttachStderr": True,
         "OpenStdin": spec.has_stdin,
-        "StdinOnce": spec.has_stdin,  # without it the end of the input never comes
+        "StdinOnce": spec.has_stdin,  # Otherwise the container never sees EOF on stdin.
         "Tty": False,
         "Healthcheck": {"Test": ["NONE"]},
         "HostConfig": {
@@ -66,7 +66,7 @@ def configuration(spec: ContainerSpec) -> dict[str, object]:
             "IpcMode": "private",
             "ShmSize": _SHARED_MEMORY_BYTES,
             "Memory": spec.memory_bytes,
-            "MemorySwap": spec.memory_bytes,  # memory with swap: there is none
+            "MemorySwap": spec.memory_bytes,  # Equal to the memory limit, which disables swap.
             "NanoCpus": int(spec.cpus * 1e9),
             "PidsLimit": spec.pids,
             "Tmpfs": _tmpfs(spec.tmpfs_bytes),
@@ -80,13 +80,13 @@ def configuration(spec: ContainerSpec) -> dict[str, object]:
 def _tmpfs(size_bytes: int) -> dict[str, str]:
     if not size_bytes:
         return {}
-    # owned by the user: the mode of the image's own /tmp is laid over it, whatever is said here
+    # The user must own the mount, because the mode of the image's /tmp overrides the one given here.
     options = f"rw,nosuid,nodev,noexec,size={size_bytes},uid={_NOBODY},gid={_NOBODY},mode=0700"
     return {"/tmp": options}  # noqa: S108  # inside the container
 
 
 class Engine:
-    """One engine. Every call raises `Unavailable` if the engine does not answer or has trouble of its own."""
+    """A container engine client. Calls raise `Unavailable` on connection and server errors."""
 
     def __init__(self, url: str, client: docker.APIClient, pool: ThreadPoolExecutor) -> None:
         self.url = url
@@ -95,11 +95,11 @@ class Engine:
 
     @classmethod
     async def open(cls, url: str, containers: int) -> Self:
-        """Connects to an engine (`unix://…` or `tcp://…`), for at most this many containers at once.
+        """Connect to a `unix://` or `tcp://` URL, with capacity for `containers` concurrent containers.
 
-        Over TCP with TLS if the environment says so, by the variables that the engine's own client reads.
+        TCP connections use TLS according to DOCKER_TLS_VERIFY and DOCKER_CERT_PATH.
         """
-        threads = 2 * containers + 8  # reader and writer of each, and calls that must not wait for them
+        threads = 2 * containers + 8  # A reader and a writer per container, plus other calls.
         pool = ThreadPoolExecutor(threads, thread_name_prefix="engine")
         loop = asyncio.get_running_loop()
         try:
@@ -110,12 +110,11 @@ class Engine:
         return cls(url, client, pool)
 
     def close(self) -> None:
-        """Frees the connections; calls in progress end by themselves."""
+        """Close the connections without waiting for calls in progress."""
         self._pool.shutdown(wait=False)
         self._client.close()
 
     async def facts(self) -> EngineFacts:
-        """What it is, and which limits it cannot keep."""
         info: Mapping[str, object] = await self._call(self._client.info)
         version: Mapping[str, object] = await self._call(self._client.version)
         limits = {"MemoryLimit": "memory", "SwapLimit": "swap", "CpuCfsQuota": "cpus", "PidsLimit": "pids"}
@@ -127,7 +126,7 @@ class Engine:
         )
 
     async def image(self, reference: str) -> Image | None:
-        """A present image by id, tag or `repository@digest`; None if it is not there. Pulls nothing."""
+        """Look up a local image by ID, tag or `repository@digest` without pulling it."""
         found = await self._call(_or_none, self._client.inspect_image, reference)
         if found is None:
             return None
@@ -136,12 +135,10 @@ class Engine:
         return Image(found["Id"], digests, has_volumes=bool(config.get("Volumes")))
 
     async def pull(self, repository: str, digest: str) -> None:
-        """Fetches an image by its registry digest.
-
-        In a thread that the end of the process does not wait for: a registry may take as long as it likes.
+        """Pull an image by digest, in a daemon thread so that a slow registry cannot delay shutdown.
 
         Raises:
-            Invalid: the registry has no such image, or does not give it to us.
+            Invalid: The registry does not have the image or denies access.
         """
         loop = asyncio.get_running_loop()
         pulled: asyncio.Future[None] = loop.create_future()
@@ -161,49 +158,41 @@ class Engine:
             async with asyncio.timeout(_PULL_S):
                 await pulled
         except TimeoutError as error:
-            raise Unavailable(f"the registry has not given the image within {_PULL_S:g} s") from error
+            raise Unavailable(f"Pulling {repository} timed out after {_PULL_S:g} s.") from error
 
     async def network_driver(self, name: str) -> str | None:
-        """Driver of a network (`bridge`, `host` …); None if there is none of this name."""
+        """Return a network's driver, such as `bridge`, or None if the network does not exist."""
         found = await self._call(_or_none, self._client.inspect_network, name)
         return str(found["Driver"]) if found is not None else None
 
     async def create(self, name: str, spec: ContainerSpec) -> None:
-        """Makes a container under a name that nothing else has; nothing runs yet.
-
-        Raises:
-            Invalid: the engine does not take it as it is.
-        """
+        """Create a container without starting it. Raises `Invalid` if the engine rejects it."""
         await self._call(self._client.create_container_from_config, configuration(spec), name)
 
     async def attach(self, name: str, *, has_stdin: bool) -> Attachment:
-        """Takes hold of its streams. To be called before its start: what it wrote earlier is not seen."""
+        """Attach to a container's streams. Call this before `start`, or early output is lost."""
         ways = {"stdin": int(has_stdin), "stdout": 1, "stderr": 1, "stream": 1}
         given = await self._call(self._client.attach_socket, name, ways)
         return Attachment(given, self._pool)
 
     async def start(self, name: str) -> None:
-        """Starts it.
-
-        Raises:
-            Invalid: its entry point cannot be started.
-        """
+        """Start a container. Raises `Invalid` if its entry point cannot be executed."""
         await self._call(self._client.start, name)
 
     async def wait(self, name: str, at_most_s: float) -> ContainerEnd | None:
-        """How it ended; None if it has not within this time.
+        """Wait for a container to exit. Return None on timeout.
 
         Raises:
-            Gone: it was removed by somebody else.
+            Gone: The container was removed externally.
         """
         return await self._call(_await_end, self._client, name, at_most_s)
 
     async def remove(self, name: str) -> None:
-        """Kills it if it runs and removes it with all that it has written. Harmless if it is gone."""
+        """Kill and remove a container and its volumes. Idempotent."""
         await self._call(_remove, self._client, name)
 
     async def labelled(self, labels: Mapping[str, str]) -> list[str]:
-        """Ids of containers, running or not, that carry all of these labels."""
+        """Return the IDs of running and stopped containers that have all the given labels."""
         wanted = [f"{name}={value}" for name, value in labels.items()]
         found = await self._call(self._client.containers, all=True, filters={"label": wanted})
         return [str(container["Id"]) for container in found]
@@ -233,17 +222,16 @@ def _translated() -> Iterator[None]:
         detail = str(error.explanation or error)[:500]
         if error.status_code is not None and error.status_code < _SERVER_FAULT:
             raise Invalid(detail, code="container.refused") from error
-        raise Unavailable(f"the container engine has trouble: {detail}") from error
+        raise Unavailable(f"The container engine returned an error: {detail}") from error
     except (DockerException, RequestException, OSError) as error:
-        raise Unavailable(f"the container engine does not answer: {str(error)[:500]}") from error
+        raise Unavailable(f"The container engine is unreachable: {str(error)[:500]}") from error
 
 
 class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
-    """Takes nothing of the environment: a bundle of authorities there would replace the engine's own."""
+    """An SDK client that ignores the environment, where a CA bundle would override the engine's CA."""
 
     @property
     def trust_env(self) -> bool:
-        """Never, whatever the session below sets."""
         return False
 
     @trust_env.setter
@@ -253,18 +241,11 @@ class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
 
 def _connect(url: str, connections: int) -> docker.APIClient:
     with _translated():
-        _knock(url)
-        # as the engine's own command line has it: DOCKER_TLS_VERIFY and DOCKER_CERT_PATH
+        if url.startswith("unix://"):  # Test the socket first: the SDK leaks one if the connection fails.
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.connect(url.removeprefix("unix://"))
         tls = kwargs_from_env().get("tls", False) if url.startswith(_TCP) else False
         return _Client(base_url=url, timeout=_CALL_S, max_pool_size=connections, tls=tls)
-
-
-def _knock(url: str) -> None:
-    """Looks whether anybody listens: the SDK leaves a socket open where nobody does."""
-    path = url.removeprefix("unix://")
-    if path != url:
-        with socket.socket(socket.AF_UNIX) as knocking:
-            knocking.connect(path)
 
 
 def _or_none(call: Callable[[str], _T], name: str) -> _T | None:
@@ -279,9 +260,9 @@ def _await_end(client: docker.APIClient, name: str, at_most_s: float) -> Contain
         client.wait(name, timeout=at_most_s)
         state = client.inspect_container(name)["State"]
     except NotFound as error:
-        raise Gone("the container was removed") from error
+        raise Gone(f"Container {name} was removed.") from error
     except RequestException:
-        client.ping()  # an engine that is away is told apart from a container that runs on
+        client.ping()  # Distinguish an unreachable engine from a container that is still running.
         return None
     if state["Running"]:
         return None
@@ -299,6 +280,5 @@ def _remove(client: docker.APIClient, name: str) -> None:
 
 
 def _is_leaving(client: docker.APIClient, name: str) -> bool:
-    """Whether somebody else is about to remove it, or has: the one conflict that needs nothing more."""
     found = _or_none(client.inspect_container, name)
     return found is None or found["State"]["Status"] == _REMOVING

@@ -1,8 +1,3 @@
-"""How an engine sends both outputs of a container over one connection. Pure.
-
-Each piece comes behind a header of eight bytes: which stream it is of, and how long it is.
-"""
-
 import struct
 from typing import Final
 
@@ -11,7 +6,7 @@ _STDERR: Final = 2
 
 
 class Frames:
-    """Takes the connection's bytes as they come, and tells the two outputs apart."""
+    """Incremental decoder of multiplexed output. Each frame's 8-byte header gives its stream and length."""
 
     def __init__(self) -> None:
         self._head = b""
@@ -19,7 +14,7 @@ class Frames:
         self._is_diagnostics = False
 
     def feed(self, data: bytes) -> list[tuple[bool, bytes]]:
-        """The pieces of output in these bytes, each with whether it is diagnostics."""
+        """Decode bytes into `(is_stderr, data)` chunks."""
         pieces: list[tuple[bool, bytes]] = []
         while data:
             if self._left:

@@ -1,13 +1,12 @@
-"""One container for one attempt of a job: made, followed, and gone for certain afterwards.
+"""Execution of one job attempt in its own container.
 
-A container lives in a task of its own. Whoever waits for it may go away, at a cancel or at the end of the
-worker, and it is removed all the same; until then it keeps its place, so that there are never more than there
-may be. Nothing here waits for an image: one that is not present sends the job back, uncharged.
+A background task owns each container, so it is removed even if the caller is cancelled. It holds its slot
+until then. A missing image rejects the job without charging an attempt; jobs never wait for a pull.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -18,8 +17,10 @@ import structlog
 from runlane.core import names
 from runlane.core.errors import Defect, NotFound, Refused, Unavailable
 from runlane.protocol import ClaimedJob
-from runlane.scanner.containers import MIB, ContainerEnd, ContainerSpec
+from runlane.scanner.children import CHECK_INTERVAL_S
+from runlane.scanner.containers import MIB, ContainerSpec
 from runlane.scanner.containers.host import ContainerHost
+from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR
 from runlane.scanner.pipes import STDERR_TAIL_BYTES
 from runlane.scanner.running import How, RunEnd
 from runlane.scanner.splitting import Splitter
@@ -32,28 +33,26 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 KILL_PATIENCE_S: Final = 5.0
-"""How long a kill waits to see its container gone; it goes on without whoever asked for it."""
+"""How long a kill waits for the removal, which then continues in the background."""
 
-_CHECK_EVERY_S: Final = 0.5
 _WORKPLACE: Final = Path("/tmp")  # noqa: S108  # inside the container
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerRunner:
-    """Runs the jobs of a batch in containers; see `Runner`."""
+    """A `Runner` that runs each job in a container."""
 
     host: ContainerHost
     manifest: Manifest
     timeout_s: float
-    """Limit of one job. It begins with its container: the job may have waited for a place before."""
+    """The per-job timeout, counted from the container's start to exclude the wait for a slot."""
     run_id: str
 
     def workplace(self) -> AbstractAsyncContextManager[Path]:
-        """See `Runner`. Each container has a `/tmp` of its own."""
-        return _workplace()
+        return nullcontext(_WORKPLACE)
 
     def child(self, job: ClaimedJob, timeout_s: float) -> "ContainerRun":
-        """See `Runner`. The seconds that are left are not looked at: see `timeout_s` of the runner."""
+        """Create an execution that uses the runner's timeout instead of `timeout_s`."""
         own = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
@@ -62,13 +61,8 @@ class ContainerRunner:
         return ContainerRun(self.host, self.manifest, self.timeout_s, {**self.host.labels, **own})
 
 
-@asynccontextmanager
-async def _workplace() -> AsyncIterator[Path]:
-    yield _WORKPLACE
-
-
 class ContainerRun:
-    """One container; see `Running`."""
+    """The `Running` implementation for containers."""
 
     def __init__(
         self, host: ContainerHost, manifest: Manifest, timeout_s: float, labels: Mapping[str, str]
@@ -86,16 +80,14 @@ class ContainerRun:
 
     @property
     def is_alive(self) -> bool:
-        """See `Running`. One that waits for its place, or for the engine to make it, lives."""
+        """Whether the container has produced output recently or has yet to start."""
         silence_s = self._loop.time() - self._alive_at
-        return self._started_at is None or silence_s < self._manifest.limits.silence_s + 2 * _CHECK_EVERY_S
+        return self._started_at is None or silence_s < self._manifest.limits.silence_s + 2 * CHECK_INTERVAL_S
 
     def kill(self) -> None:
-        """See `Running`."""
         self._killed.set()
 
     async def follow(self, command: Command, _folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
-        """See `Running`."""
         ended: asyncio.Future[RunEnd] = self._loop.create_future()
         life = self._host.begin(self._live(command, on_line, ended))
         killed = asyncio.create_task(self._killed.wait())
@@ -113,7 +105,7 @@ class ContainerRun:
     async def _live(
         self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[RunEnd]
     ) -> None:
-        """The whole life of the container. `ended` is told as soon as it is known how it ended."""
+        """Create, run and remove the container. Resolves `ended` before the removal."""
         try:
             image_id = await self._host.image_id(self._manifest)
             await self._host.require_network(self._manifest)
@@ -121,7 +113,7 @@ class ContainerRun:
                 return _tell(ended, RunEnd(How.KILLED))
         except (Refused, Unavailable) as error:
             return _tell(ended, RunEnd(How.ABSENT, error.detail))
-        # named by us: an answer that is lost on its way loses no container
+        # Choose the name here, so that the container can be removed even if the create response is lost.
         name = f"runlane-{uuid4().hex}"
         try:
             _tell(ended, await self._make_and_run(name, self._spec(image_id, command), command, on_line))
@@ -138,11 +130,11 @@ class ContainerRun:
         try:
             await self._host.engine.create(name, spec)
         except Refused as error:
-            return RunEnd(How.ABSENT, f"the engine does not make the container: {error.detail}")
+            return RunEnd(How.ABSENT, f"The container could not be created: {error.detail}")
         try:
             return await self._run(name, command, on_line)
         except Refused as error:
-            return RunEnd(How.FAILED, f"the container cannot be started: {error.detail}")
+            return RunEnd(How.FAILED, f"The container could not be started: {error.detail}")
 
     def _spec(self, image_id: str, command: Command) -> ContainerSpec:
         limits = self._manifest.limits
@@ -168,7 +160,7 @@ class ContainerRun:
             await engine.start(name)
             self._started_at = self._alive_at = self._loop.time()
             if command.stdin:
-                # beside the reading: a container that does not read must not keep us from its output
+                # Write concurrently: a container that ignores stdin must not block reading.
                 writing = asyncio.create_task(attachment.write(command.stdin))
             end = await self._read(attachment, on_line)
             return end if end is not None else await self._await_end(name)
@@ -178,16 +170,16 @@ class ContainerRun:
                 await writing
 
     async def _read(self, attachment: "Attachment", on_line: Callable[[bytes], None]) -> RunEnd | None:
-        """Reads to the end of the output; answers what ended it, if that was us."""
+        """Read output until EOF and return None, or return the reason for stopping early."""
         killed = asyncio.create_task(self._killed.wait())
         reading = asyncio.create_task(attachment.read())
         try:
             while True:
-                due = self._loop.time() + _CHECK_EVERY_S
+                due = self._loop.time() + CHECK_INTERVAL_S
                 either: list[asyncio.Future[Any]] = [reading, killed]
-                await asyncio.wait(either, timeout=_CHECK_EVERY_S, return_when=asyncio.FIRST_COMPLETED)
-                if self._loop.time() - due > _CHECK_EVERY_S:
-                    self._alive_at = self._loop.time()  # we were frozen: what it said waits to be read
+                await asyncio.wait(either, timeout=CHECK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+                if self._loop.time() - due > CHECK_INTERVAL_S:
+                    self._alive_at = self._loop.time()  # The worker was stalled, so output may be waiting.
                 if self._killed.is_set():
                     return RunEnd(How.KILLED)
                 if reading.done():
@@ -202,7 +194,7 @@ class ContainerRun:
                     return end
         finally:
             killed.cancel()
-            attachment.close()  # frees the thread that reads
+            attachment.close()  # Unblocks the reader thread.
             with suppress(asyncio.CancelledError):
                 await reading
 
@@ -217,32 +209,29 @@ class ContainerRun:
                 on_line(line)
 
     def _overdue(self) -> RunEnd | None:
-        """Why the container is to be ended now; None if it may go on."""
+        """Return a failure if the container has exceeded a limit."""
         now, stderr = self._loop.time(), self._said
         if self._output.is_over:
-            return RunEnd(How.FAILED, "the tool wrote too much", stderr=stderr)
+            return RunEnd(How.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
         if self._started_at is not None and now - self._started_at > self._timeout_s:
-            return RunEnd(How.TIMED_OUT, f"over the limit of {self._timeout_s:g} s", stderr=stderr)
+            return RunEnd(How.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr)
         if now - self._alive_at > self._manifest.limits.silence_s:
-            return RunEnd(How.TIMED_OUT, "the tool gave no life sign", stderr=stderr)
+            return RunEnd(How.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
         return None
 
     async def _await_end(self, name: str) -> RunEnd:
-        """How it ended; one that has closed its output may run on, within the same limits."""
+        """Wait for the exit of a container that has closed its output. Its limits still apply."""
         try:
-            while (end := await self._host.engine.wait(name, 2 * _CHECK_EVERY_S)) is None:
+            while (end := await self._host.engine.wait(name, 2 * CHECK_INTERVAL_S)) is None:
                 if self._killed.is_set():
                     return RunEnd(How.KILLED)
                 if (overdue := self._overdue()) is not None:
                     return overdue
         except NotFound:
-            return RunEnd(How.FAILED, "the container was removed by somebody else", stderr=self._said)
-        return self._judge(end)
-
-    def _judge(self, end: ContainerEnd) -> RunEnd:
+            return RunEnd(How.FAILED, "The container was removed externally.", stderr=self._said)
         if end.is_oom:
-            most = f"{self._manifest.limits.memory_mb} MB"
-            return RunEnd(How.FAILED, f"out of memory: the container may use {most}", stderr=self._said)
+            error = f"The container ran out of memory (limit: {self._manifest.limits.memory_mb} MB)."
+            return RunEnd(How.FAILED, error, stderr=self._said)
         return RunEnd(How.EXITED, code=end.code, stderr=self._said)
 
     @property
@@ -252,7 +241,7 @@ class ContainerRun:
 
 def _of_broken(life: asyncio.Task[None]) -> RunEnd:
     life.result()
-    raise Defect("a container's life ended without saying how")
+    raise Defect("The container task ended without a result.")
 
 
 def _tell(ended: asyncio.Future[RunEnd], end: RunEnd) -> None:

@@ -1,43 +1,47 @@
-"""A small process beside a worker in container mode, which removes its containers if it is killed.
+"""A helper process that removes a worker's containers if the worker is killed.
 
-An engine does not know that the worker is gone: its containers would run on to nobody's use until its next
-start. The guard waits for the end of its standard input, which the kernel closes however the worker ends. If
-nothing was said before, it did not clear up itself. Run as `python -m runlane.scanner.containers.watchdog ENGINE INCARNATION`.
+The watchdog waits for EOF on stdin, which the kernel closes however the worker exits. A worker that has
+removed its own containers writes one byte first.
 """
 
 import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from typing import Final
 
+from runlane.core import names
+from runlane.core.errors import Invalid, Unavailable
 from runlane.core.processes import python_argv
 
 _ALL_CLEAR: Final = b"."
 
 _PASSED_ON: Final = ("PATH", "HOME", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
-"""What it takes to reach the engine whose address it is told, certificates included; nothing else."""
+"""The only variables that the watchdog inherits."""
+
+_MAX_ATTEMPTS: Final = 60
+_RETRY_S: Final = 5.0
+_IN_FLIGHT_S: Final = 3.0
+"""The engine may still create a container that the worker requested just before it died."""
 
 
 @dataclass(slots=True)
 class Guard:
-    """What the worker tells its guard at its end."""
-
     is_all_clear: bool = False
-    """Whether nothing is left to be removed."""
+    """Set by the worker once it has removed all of its containers."""
 
 
 @asynccontextmanager
 async def guarded(engine_url: str, incarnation: str) -> AsyncIterator[Guard]:
-    """Has a guard beside this process for the time of the block; then it clears up what is not all clear."""
+    """Run a watchdog that cleans up after the block unless `is_all_clear` is set."""
     guard = Guard()
     process = await asyncio.create_subprocess_exec(
         *python_argv("runlane.scanner.containers.watchdog", engine_url, incarnation),
         stdin=asyncio.subprocess.PIPE,
         env={"PATH": os.defpath, **{name: os.environ[name] for name in _PASSED_ON if name in os.environ}},
-        start_new_session=True,  # what is sent to the worker's group is not for its guard
+        start_new_session=True,  # Signals sent to the worker's group must not reach the watchdog.
     )
     try:
         yield guard
@@ -49,12 +53,18 @@ async def guarded(engine_url: str, incarnation: str) -> AsyncIterator[Guard]:
             await process.wait()
 
 
-def main() -> None:
-    """Waits; then becomes the program that clears up, whose libraries are not loaded before."""
-    if sys.stdin.buffer.read(1) != _ALL_CLEAR:
-        successor = python_argv("runlane.scanner.containers.orphans", *sys.argv[1:])
-        os.execv(successor[0], successor)  # noqa: S606  # no shell is wanted
+async def _remove_orphans(engine_url: str, incarnation: str) -> None:
+    from runlane.scanner.containers.engine import Engine  # Imported late to keep an idle watchdog small.
+
+    for _ in range(_MAX_ATTEMPTS):
+        with suppress(Invalid, Unavailable), closing(await Engine.open(engine_url, 1)) as engine:
+            for delay_s in (0, _IN_FLIGHT_S):
+                await asyncio.sleep(delay_s)
+                for container_id in await engine.labelled({names.CONTAINER_INCARNATION: incarnation}):
+                    await engine.remove(container_id)
+            return
+        await asyncio.sleep(_RETRY_S)
 
 
-if __name__ == "__main__":
-    main()
+if __name__ == "__main__" and sys.stdin.buffer.read(1) != _ALL_CLEAR:
+    asyncio.run(_remove_orphans(sys.argv[1], sys.argv[2]))

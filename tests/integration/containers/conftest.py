@@ -1,4 +1,4 @@
-"""A real container engine, images made of files of this machine, and a network that leads nowhere else."""
+"""Fixtures for a real container engine, locally built images and an isolated network."""
 
 import os
 import shutil
@@ -21,10 +21,10 @@ from tests.integration.containers.engines import DEFAULT_SOCKET, START_S, answer
 
 @pytest.fixture(scope="session")
 def engine_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The engine that is there, or one of our own; where there is none these tests are skipped."""
+    """Use the running engine or start a private one. Skip the tests if neither is possible."""
     if url := os.environ.get("DOCKER_HOST"):
         if not answers(url):
-            pytest.skip(f"no container engine answers at DOCKER_HOST={url}")
+            pytest.skip(f"No container engine is reachable at DOCKER_HOST={url}.")
         yield url
     elif answers(f"unix://{DEFAULT_SOCKET}"):
         yield f"unix://{DEFAULT_SOCKET}"
@@ -32,13 +32,13 @@ def engine_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         with _own_engine(tmp_path_factory.mktemp("engine")) as own:
             yield own
     else:
-        pytest.skip("no container engine: none answers, and dockerd is not installed or we are not root")
+        pytest.skip("No container engine is running, and starting one requires dockerd and root.")
 
 
 @contextmanager
 def _own_engine(folder: Path) -> Iterator[str]:
-    """`dockerd` with a data folder of its own, stopped by its process id."""
-    run = Path(tempfile.mkdtemp(prefix="runlane-engine-"))  # short: so are the paths of sockets
+    """Run `dockerd` with a private data folder."""
+    run = Path(tempfile.mkdtemp(prefix="runlane-engine-"))  # Socket paths must be short.
     url = f"unix://{run}/engine.sock"
     places = ("--data-root", folder / "data", "--exec-root", run / "exec", "-p", run / "engine.pid")
     with (folder / "log").open("wb") as log:
@@ -49,7 +49,7 @@ def _own_engine(folder: Path) -> Iterator[str]:
         while not answers(url):
             if process.poll() is not None or time.monotonic() > deadline:
                 last = (folder / "log").read_text(errors="replace").splitlines()[-1:]
-                pytest.skip(f"dockerd does not start here: {last}")
+                pytest.skip(f"dockerd failed to start: {last}")
             time.sleep(0.05)
         yield url
     finally:
@@ -60,7 +60,7 @@ def _own_engine(folder: Path) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def client(engine_url: str) -> Iterator[docker.APIClient]:
-    """The engine as tests look at it, past the product."""
+    """A plain SDK client for inspecting the engine independently of Runlane."""
     client = docker.APIClient(base_url=engine_url, timeout=60)
     yield client
     client.close()
@@ -68,7 +68,6 @@ def client(engine_url: str) -> Iterator[docker.APIClient]:
 
 @pytest_asyncio.fixture
 async def engine(engine_url: str) -> AsyncIterator[Engine]:
-    """The engine as the product uses it."""
     opened = await Engine.open(engine_url, 8)
     yield opened
     opened.close()
@@ -83,7 +82,7 @@ def short_folder() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def busybox(engine_url: str) -> str:
-    """Id of the image of the test connector: a shell and small tools, in the form of one static program."""
+    """Build the BusyBox-based test connector and return its image ID."""
     if not BUSYBOX.exists():
         pytest.skip("busybox-static is not installed")
     return build(CONNECTORS / "bench" / "echo", engine_url)
@@ -91,7 +90,7 @@ def busybox(engine_url: str) -> str:
 
 @pytest.fixture(scope="session")
 def nmap_image(engine_url: str) -> str:
-    """Id of the image of the shipped connector."""
+    """Build the bundled nmap connector and return its image ID."""
     if not shutil.which("nmap"):
         pytest.skip("nmap is not installed")
     return build(CONNECTORS / "ports_scanner" / "nmap", engine_url)

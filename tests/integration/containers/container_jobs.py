@@ -1,4 +1,4 @@
-"""Jobs for containers without an installation around them: a host, a connector of a few lines, a batch."""
+"""Helpers that run container batches without the API or Temporal."""
 
 import asyncio
 from collections.abc import Mapping
@@ -31,7 +31,7 @@ DONE = '{"done":{"outcome":"completed","complete":true,"reachable":true}}'
 
 @dataclass(frozen=True, slots=True)
 class LabHost:
-    """A host on a network of its own, without a way out."""
+    """A scan target on an isolated network."""
 
     network: str
     address: str
@@ -39,7 +39,7 @@ class LabHost:
 
 
 def script(image: str, text: str, *, reads_job: bool = False, **limits: float) -> Manifest:
-    """A connector that is a shell script, which no manifest could hold: hence put in afterwards."""
+    """Build a connector that runs a shell script, bypassing the validation that forbids one."""
     manifest = read_manifest(
         {
             "slug": "script",
@@ -71,7 +71,7 @@ class Host:
     def batch(
         self, manifest: Manifest, *jobs: str, target: Mapping[str, object] | None = None, **options: object
     ) -> EachBatch:
-        """A batch of jobs about made-up hosts, or about one target."""
+        """Create a batch for `target`, or for one generated host name per job."""
         runner = ContainerRunner(self.containers, manifest, manifest.limits.timeout_s, "run-1")
         claimed = tuple(ClaimedJob(job, 1, target or {"host": f"{job}.lab.test"}) for job in jobs or ("j0",))
         spec = BatchSpec(manifest.tool(), claimed, options, f"test/{self.home}", ScanLimits())
@@ -80,26 +80,24 @@ class Host:
         return EachBatch(runner, spec, adapter, adapter.execution, self.finished.set)
 
     def containers_now(self) -> list[str]:
-        """Ids of the containers of this host, running or not."""
+        """Return the IDs of this host's running and stopped containers."""
         label = f"{names.CONTAINER_HOME}={self.home}"
         return [each["Id"] for each in self.client.containers(all=True, filters={"label": label})]
 
     def running_now(self) -> list[str]:
-        """Ids of those that run."""
         label = f"{names.CONTAINER_HOME}={self.home}"
         return [each["Id"] for each in self.client.containers(filters={"label": label})]
 
 
 def host_on(engine: Engine, client: docker.APIClient, *images: str, most: int = 8, **more: object) -> Host:
-    """A host that allows these images."""
+    """Create a host that allows the given images."""
     home = str(uuid4())
-    labels = {names.CONTAINER_HOME: home, names.CONTAINER_INCARNATION: "life-1"}
-    settings = ContainerSettings(frozenset(images), most, **more)  # type: ignore[arg-type]  # of one field each
+    labels = {names.CONTAINER_HOME: home, names.CONTAINER_INCARNATION: "incarnation-1"}
+    settings = ContainerSettings(frozenset(images), most, **more)  # The type depends on the field.
     return Host(ContainerHost(engine, settings, Places(most), labels), client, home)
 
 
 async def run(batch: EachBatch) -> dict[str, Member]:
-    """Works a batch off."""
     async with asyncio.timeout(WAIT_S):
         await batch.run()
     return {member.job_id: member for member in batch.take_finished()}

@@ -1,4 +1,4 @@
-"""A door in front of an engine's socket: while it is shut, the engine is away."""
+"""A proxy for the engine's socket that simulates outages."""
 
 import asyncio
 import contextlib
@@ -8,25 +8,21 @@ from pathlib import Path
 
 
 class Door:
-    """Passes connections on to the engine, as long as it is open."""
-
     def __init__(self, engine: str) -> None:
         self._engine = engine
         self._writers: set[asyncio.StreamWriter] = set()
         self._is_open = True
 
     def shut(self) -> None:
-        """Breaks every connection, and each new one at once."""
+        """Abort current connections and refuse new ones."""
         self._is_open = False
         for writer in self._writers:
             writer.transport.abort()
 
     def open(self) -> None:
-        """Lets connections through again."""
         self._is_open = True
 
     async def take(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serves one connection."""
         if not self._is_open:
             writer.transport.abort()
             return
@@ -51,9 +47,9 @@ async def _pass(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 @asynccontextmanager
 async def door_to(engine: str, folder: Path) -> AsyncIterator[tuple[Door, str]]:
-    """A door and its own address."""
+    """Yield a proxy and its URL."""
     door = Door(engine.removeprefix("unix://"))
-    path = folder / "door.sock"
+    path = folder / "proxy.sock"
     async with await asyncio.start_unix_server(door.take, path):
         yield door, f"unix://{path}"
         door.shut()

@@ -1,4 +1,4 @@
-"""Which container engine is there, and a host in a network of its own for connectors to scan."""
+"""Container engine discovery, and an isolated host for connectors to scan."""
 
 import os
 import secrets
@@ -17,21 +17,18 @@ DEFAULT_SOCKET: Final = Path("/var/run/docker.sock")
 START_S: Final = 20.0
 
 OPEN_PORTS: Final = (2222, 8080)
-"""Of a lab host."""
 
 _SERVE: Final = "nc -ll -p 2222 -e /bin/busybox echo SSH-2.0-lab & nc -ll -p 8080 -e /bin/busybox id & wait"
 
 
 def url_of_engine() -> str:
-    """Where an engine would be: what `DOCKER_HOST` says, else the usual socket."""
     return os.environ.get("DOCKER_HOST") or f"unix://{DEFAULT_SOCKET}"
 
 
 def answers(url: str) -> bool:
-    """Whether an engine is there."""
     path = url.removeprefix("unix://")
     try:
-        if path != url:  # the client leaves a socket open where nobody listens
+        if path != url:  # The SDK leaks a socket if the connection fails.
             with socket.socket(socket.AF_UNIX) as knocking:
                 knocking.connect(path)
         docker.APIClient(base_url=url, timeout=5).close()
@@ -42,7 +39,7 @@ def answers(url: str) -> bool:
 
 @contextmanager
 def serving_host(client: docker.APIClient, busybox: str) -> Iterator[LabHost]:
-    """A container that listens on two ports, for the length of the block."""
+    """Run a container that listens on `OPEN_PORTS`."""
     name = f"runlane-lab-{secrets.token_hex(4)}"
     network = client.create_network(name, driver="bridge", internal=True)["Id"]
     spec = client.create_host_config(network_mode=name, log_config={"Type": "none"})
@@ -69,5 +66,5 @@ def _await_port(address: str, port: int) -> None:
             if probe.connect_ex((address, port)) == 0:
                 return
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the lab host does not listen on {port}")
+            raise TimeoutError(f"The lab host is not listening on port {port}.")
         time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""A registry of images that holds one, or that answers nothing: what a pull by digest talks to."""
+"""A fake image registry that serves one image and can be made to hang."""
 
 import gzip
 import hashlib
@@ -17,14 +17,11 @@ MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
 @dataclass(slots=True)
 class Registry:
-    """Where it is, and the digest of its image."""
-
     address: str
     digest: str
     asked: threading.Event = field(default_factory=threading.Event)
-    """Set when somebody has asked for something."""
     answers: threading.Event = field(default_factory=threading.Event)
-    """Nothing is answered before it is set."""
+    """Responses block until this is set."""
 
     @property
     def image(self) -> str:
@@ -34,11 +31,11 @@ class Registry:
 
 @contextmanager
 def registry(program: Path, *, is_answering: bool) -> Iterator[Registry]:
-    """Serves an image that holds one program as /bin/sh."""
+    """Serve an image that contains `program` as /bin/sh."""
     blobs, digest = _image(program)
     server = ThreadingHTTPServer(("127.0.0.1", 0), _handler_of(blobs))
     made = Registry(f"127.0.0.1:{server.server_address[1]}", digest)
-    server.registry = made  # type: ignore[attr-defined]  # its handlers find it there
+    server.registry = made  # type: ignore[attr-defined]  # Read by the handler.
     if is_answering:
         made.answers.set()
     serving = threading.Thread(target=server.serve_forever)
@@ -69,9 +66,9 @@ def _handler_of(blobs: dict[str, tuple[str, bytes]]) -> type[BaseHTTPRequestHand
             if self.command == "GET":
                 self.wfile.write(body)
 
-        do_HEAD = do_GET  # noqa: N815  # its name there
+        do_HEAD = do_GET  # noqa: N815  # Name required by http.server.
 
-        def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # its name there
+        def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # Inherited name.
             pass
 
     return Handler

@@ -1,4 +1,4 @@
-"""Connectors from a step to the inventory: server, gateway, scan worker in container mode, a host to scan."""
+"""Connector runs through the API, the gateway and a container-mode worker to the inventory."""
 
 import asyncio
 import signal
@@ -54,7 +54,7 @@ async def start(
     target: tuple[str, str],
     config: Mapping[str, object] | None = None,
 ) -> UUID:
-    """Adds a connector to the workspace and starts a run of it over one target."""
+    """Register a connector and run it on one target."""
     async with full_deployment.pool.acquire() as conn, conn.transaction():
         await save_connector(
             conn, NewConnector(full_deployment.workspace_id, manifest), AuditContext(name="me")
@@ -92,13 +92,11 @@ async def container_worker(
 
 
 def of_job(client: docker.APIClient, job_id: UUID) -> list[str]:
-    """Ids of the containers that were made for a job."""
     label = f"{names.CONTAINER_JOB}={job_id}"
     return [each["Id"] for each in client.containers(all=True, filters={"label": label})]
 
 
 def mode_of(engine_url: str, image: str) -> dict[str, str]:
-    """Settings of a process in container mode."""
     return {
         "DOCKER_HOST": engine_url,
         "RUNLANE_CONTAINER_ALLOWED_IMAGES": image,
@@ -111,7 +109,7 @@ async def only_job(full_deployment: World) -> UUID:
     return job_id
 
 
-async def test_what_nmap_finds_in_a_container_reaches_the_inventory(
+async def test_containerized_nmap_results_reach_inventory(
     full_deployment: World, engine: Engine, nmap_image: str, lab_host: LabHost, client: docker.APIClient
 ) -> None:
     await full_deployment.pool.execute(
@@ -133,10 +131,10 @@ async def test_what_nmap_finds_in_a_container_reaches_the_inventory(
     assert of_job(client, await only_job(full_deployment)) == []
 
 
-async def test_image_that_is_not_allowed_sends_the_job_back_uncharged(
+async def test_disallowed_image_rejects_job_without_charging_attempt(
     full_deployment: World, engine: Engine, busybox: str
 ) -> None:
-    """The host's own list decides: a row of the server allows nothing."""
+    """Registering a connector on the server does not override the host's allowlist."""
     async with container_worker(full_deployment, engine, f"sha256:{'0' * 64}"):
         run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"))
         await until(lambda: full_deployment.has_staged(run_id, 1))
@@ -147,14 +145,13 @@ async def test_image_that_is_not_allowed_sends_the_job_back_uncharged(
     )
     assert row is not None
     assert (row["outcome"], row["charged"]) == ("rejected", False)
-    assert row["staged_error"] == f"this host does not allow the image {short(busybox)} of echo"
+    assert row["staged_error"] == f"Image {short(busybox)} of echo is not allowed on this host."
     assert await full_deployment.pool.fetchval("SELECT failures FROM jobs") == 0
 
 
-async def test_killed_worker_leaves_no_container_and_its_successor_goes_on(
+async def test_watchdog_removes_containers_of_killed_worker(
     full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
 ) -> None:
-    """Containers of a worker that was killed ran on for ever."""
     mode = mode_of(engine_url, busybox)
     worker = await full_deployment.spawn_scan_worker(**mode)
     run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
@@ -174,7 +171,7 @@ async def test_killed_worker_leaves_no_container_and_its_successor_goes_on(
     await successor.wait()
 
 
-async def test_killed_worker_and_guard_leave_no_container_after_the_next_start(
+async def test_restart_removes_containers_if_watchdog_was_killed(
     full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
 ) -> None:
     mode = mode_of(engine_url, busybox)

@@ -1,4 +1,4 @@
-"""Images and leftovers on a host: nothing runs that is not allowed, and nothing stays."""
+"""Image checks, engine outages and orphan removal on a container host."""
 
 import asyncio
 from dataclasses import replace
@@ -28,17 +28,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 ABSENT = f"sha256:{'0' * 64}"
 
 
-async def test_absent_image_sends_the_job_back(engine: Engine, client: docker.APIClient) -> None:
+async def test_missing_image_rejects_job(engine: Engine, client: docker.APIClient) -> None:
     members = await run(host_on(engine, client, ABSENT).batch(script(ABSENT, "exit 0")))
 
     assert members["j0"].outcome is Outcome.REJECTED
-    assert members["j0"].error == f"the image {short(ABSENT)} is not on this host"
+    assert members["j0"].error == f"Image {short(ABSENT)} is not on this host."
 
 
-async def test_image_is_fetched_by_its_digest_in_the_background(
-    engine: Engine, client: docker.APIClient, busybox: str
-) -> None:
-    """The first job is sent back meanwhile; a later one finds the image."""
+async def test_image_is_pulled_in_background(engine: Engine, client: docker.APIClient, busybox: str) -> None:
     with registry(BUSYBOX, is_answering=True) as remote:
         host = host_on(engine, client, remote.digest, may_pull=True)
         manifest = script(remote.digest, f"echo '{DONE}'").model_copy(update={"image": remote.image})
@@ -50,14 +47,13 @@ async def test_image_is_fetched_by_its_digest_in_the_background(
     await until(lambda: not host.containers_now())
     client.remove_image(reference)
     assert first["j0"].outcome is Outcome.REJECTED
-    assert first["j0"].error == f"the image {short(remote.digest)} is not on this host: it is being fetched"
+    assert first["j0"].error == f"Image {short(remote.digest)} is not on this host. It is being pulled."
     assert second["j0"].outcome is Outcome.COMPLETED
 
 
-async def test_fetch_that_hangs_holds_up_no_cancel_and_no_other_job(
+async def test_hanging_pull_does_not_block_other_jobs(
     engine: Engine, client: docker.APIClient, busybox: str
 ) -> None:
-    """The fetch of an image held a lock, and cancels waited for minutes."""
     with registry(BUSYBOX, is_answering=False) as remote:
         host = host_on(engine, client, remote.digest, busybox, may_pull=True)
         await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
@@ -72,13 +68,11 @@ async def test_fetch_that_hangs_holds_up_no_cancel_and_no_other_job(
         await running
         again = await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
 
-    assert "it is being fetched" in str(again["j0"].error)
+    assert "It is being pulled" in str(again["j0"].error)
     await host.containers.close()
 
 
-async def test_image_with_volumes_of_its_own_is_refused(
-    engine: Engine, client: docker.APIClient, busybox: str
-) -> None:
+async def test_image_with_volumes_is_rejected(engine: Engine, client: docker.APIClient, busybox: str) -> None:
     made = client.create_container(busybox, ["true"], entrypoint="/bin/sh")["Id"]
     image = client.commit(made, changes="VOLUME /data")["Id"]
     client.remove_container(made)
@@ -90,19 +84,17 @@ async def test_image_with_volumes_of_its_own_is_refused(
     assert "declares volumes" in str(members["j0"].error)
 
 
-async def test_absent_network_sends_the_job_back(
-    engine: Engine, client: docker.APIClient, busybox: str
-) -> None:
+async def test_missing_network_rejects_job(engine: Engine, client: docker.APIClient, busybox: str) -> None:
     host = host_on(engine, client, busybox, network="runlane-nowhere")
     manifest = script(busybox, f"echo '{DONE}'").model_copy(update={"network": Network.TARGETS})
 
     members = await run(host.batch(manifest, target={"host": "127.0.0.1"}, allow=["127.0.0.0/8"]))
 
     assert members["j0"].outcome is Outcome.REJECTED
-    assert members["j0"].error == "the engine has no network runlane-nowhere"
+    assert members["j0"].error == "Container network 'runlane-nowhere' does not exist."
 
 
-async def test_engine_that_is_away_charges_nobody(
+async def test_unreachable_engine_rejects_job(
     client: docker.APIClient, engine_url: str, busybox: str, short_folder: Path
 ) -> None:
     async with door_to(engine_url, short_folder) as (door, url):
@@ -113,10 +105,10 @@ async def test_engine_that_is_away_charges_nobody(
 
         engine.close()
     assert members["j0"].outcome is Outcome.REJECTED
-    assert "the container engine does not answer" in str(members["j0"].error)
+    assert "The container engine is unreachable" in str(members["j0"].error)
 
 
-async def test_engine_that_goes_away_charges_nobody_and_its_container_is_removed_in_the_end(
+async def test_container_is_removed_after_engine_outage(
     client: docker.APIClient, engine_url: str, busybox: str, short_folder: Path
 ) -> None:
     async with door_to(engine_url, short_folder) as (door, url):
@@ -137,14 +129,14 @@ async def test_engine_that_goes_away_charges_nobody_and_its_container_is_removed
 
 
 class LateEngine(Engine):
-    """Its answer to a creation is lost; what was asked for is made after it was looked for in vain."""
+    """An engine whose create call times out but takes effect after the first removal attempt."""
 
     made: asyncio.Task[None] | None = None
 
     async def create(self, name: str, spec: ContainerSpec) -> None:
         self.looked = asyncio.Event()
         self.made = asyncio.create_task(self._make(name, spec))
-        raise Unavailable("the container engine does not answer: Read timed out")
+        raise Unavailable("The container engine is unreachable: Read timed out")
 
     async def _make(self, name: str, spec: ContainerSpec) -> None:
         await self.looked.wait()
@@ -155,7 +147,7 @@ class LateEngine(Engine):
         self.looked.set()
 
 
-async def test_container_that_is_made_after_nobody_waits_for_it_any_more_is_removed(
+async def test_container_created_after_timeout_is_removed(
     engine_url: str, client: docker.APIClient, busybox: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(container_host, "LATE_S", 1.0)
@@ -172,15 +164,14 @@ async def test_container_that_is_made_after_nobody_waits_for_it_any_more_is_remo
     engine.close()
 
 
-async def test_engine_that_nobody_serves_is_unavailable() -> None:
+async def test_missing_socket_raises_unavailable() -> None:
     with pytest.raises(Unavailable):
         await Engine.open("unix:///nowhere/engine.sock", 1)
 
 
-async def test_start_removes_what_the_folder_left_and_nothing_else(
+async def test_startup_removes_only_own_orphans(
     engine: Engine, client: docker.APIClient, busybox: str
 ) -> None:
-    """Orphans of an earlier life; containers of another folder, or of nobody of ours, are let be."""
     mine, other = (host_on(engine, client, busybox) for _ in range(2))
     spec = ContainerSpec(
         busybox, ("/bin/sh", "-c", "sleep 600"), False, 16 * MIB, 0.5, 8, 0, labels=mine.containers.labels
@@ -196,12 +187,12 @@ async def test_start_removes_what_the_folder_left_and_nothing_else(
     await clear(engine, other.containers.settings, other.home)
 
 
-async def test_network_of_the_host_is_refused_at_the_start(engine: Engine) -> None:
-    with pytest.raises(Invalid, match="the host's own"):
+async def test_host_network_is_rejected_at_startup(engine: Engine) -> None:
+    with pytest.raises(Invalid, match="uses the host driver"):
         await clear(engine, ContainerSettings(frozenset(), network="host"), "nobody")
 
 
-async def test_doctor_names_the_engine_and_what_is_missing(
+async def test_doctor_reports_missing_engine_and_images(
     engine_url: str, busybox: str, tmp_path: Path
 ) -> None:
     listed = tmp_path / "images"

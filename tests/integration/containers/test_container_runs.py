@@ -1,4 +1,4 @@
-"""Jobs in containers of a real engine: what one may do, how it ends, and that nothing of it stays."""
+"""Jobs in real containers: isolation, limits, outcomes and cleanup."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -19,13 +19,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 @pytest_asyncio.fixture
 async def host(engine: Engine, client: docker.APIClient, busybox: str) -> AsyncIterator[Host]:
-    """A host that allows the image of the test connector; nothing of it may be left at the end."""
+    """Provide a host that allows the test image, and verify that it leaves no containers."""
     made = host_on(engine, client, busybox)
     yield made
     await until(lambda: not made.containers_now())
 
 
-async def test_job_goes_in_on_stdin_and_records_come_out(host: Host, busybox: str) -> None:
+async def test_container_reads_job_and_writes_records(host: Host, busybox: str) -> None:
     copy = 'read job; echo "{\\"record\\":{\\"job\\":$job}}"; echo note >&2; echo \'' + DONE + "'"
     members = await run(host.batch(script(busybox, copy, reads_job=True), "j0"))
 
@@ -35,9 +35,7 @@ async def test_job_goes_in_on_stdin_and_records_come_out(host: Host, busybox: st
     assert member.argv[:2] == ("/bin/sh", "-c")
 
 
-async def test_container_has_no_rights_no_network_and_nothing_to_write_but_its_tmp(
-    host: Host, busybox: str
-) -> None:
+async def test_container_is_unprivileged_offline_and_read_only(host: Host, busybox: str) -> None:
     look = """
     say() { echo "{\\"record\\":{\\"name\\":\\"$1\\"}}"; }
     say "$(id -u):$(id -g)"
@@ -55,7 +53,7 @@ async def test_container_has_no_rights_no_network_and_nothing_to_write_but_its_t
     none = "0" * 16
     assert said == [
         "65534:65534",
-        "1",  # the head of an empty table
+        "1",  # Only the routing table's header.
         f"CapBnd:{none}",
         f"CapEff:{none}",
         "NoNewPrivs:1",
@@ -65,7 +63,7 @@ async def test_container_has_no_rights_no_network_and_nothing_to_write_but_its_t
     ]
 
 
-async def test_limits_are_those_of_the_manifest(host: Host, busybox: str, client: docker.APIClient) -> None:
+async def test_manifest_limits_are_applied(host: Host, busybox: str, client: docker.APIClient) -> None:
     batch = host.batch(script(busybox, "sleep 600", memory_mb=24, cpus=0.25, pids=5, tmpfs_mb=2))
     running = asyncio.create_task(batch.run())
     await until(host.running_now)
@@ -90,7 +88,7 @@ async def test_limits_are_those_of_the_manifest(host: Host, busybox: str, client
     assert labels[names.CONTAINER_JOB] == "j0"
     assert labels[names.CONTAINER_ATTEMPT] == "1"
     assert labels[names.CONTAINER_RUN] == "run-1"
-    assert labels[names.CONTAINER_INCARNATION] == "life-1"
+    assert labels[names.CONTAINER_INCARNATION] == "incarnation-1"
 
 
 async def test_container_out_of_memory_is_reported_as_such(host: Host, busybox: str) -> None:
@@ -98,50 +96,54 @@ async def test_container_out_of_memory_is_reported_as_such(host: Host, busybox: 
     members = await run(host.batch(script(busybox, hungry)))
 
     assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert members["j0"].error == "out of memory: the container may use 16 MB"
+    assert members["j0"].error == "The container ran out of memory (limit: 16 MB)."
     assert len(members["j0"].records) == 1
 
 
-async def test_timeout_keeps_what_was_found_before_it(host: Host, busybox: str) -> None:
-    """The end of a scan by its limit threw away what it had streamed."""
+async def test_timed_out_job_keeps_its_records(host: Host, busybox: str) -> None:
     slow = f"echo '{RECORD}'; echo '{RECORD}'; while sleep 0.2; do echo '{{\"tick\":1}}'; done"
     members = await run(host.batch(script(busybox, slow, timeout_s=2)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (Outcome.TIMED_OUT, "over the limit of 2 s")
+    assert (members["j0"].outcome, members["j0"].error) == (Outcome.TIMED_OUT, "The job timed out after 2 s.")
     assert len(members["j0"].records) == 2
     assert not members["j0"].complete
 
 
-async def test_container_that_says_nothing_is_ended(host: Host, busybox: str) -> None:
+async def test_silent_container_is_killed(host: Host, busybox: str) -> None:
     members = await run(host.batch(script(busybox, f"echo '{RECORD}'; sleep 600", silence_s=1)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (Outcome.TIMED_OUT, "the tool gave no life sign")
+    assert (members["j0"].outcome, members["j0"].error) == (
+        Outcome.TIMED_OUT,
+        "The tool stopped producing output.",
+    )
     assert len(members["j0"].records) == 1
 
 
-async def test_long_job_is_ended_by_no_other_limit_than_its_own(host: Host, busybox: str) -> None:
-    """A timer of the connection ended scans that ran longer than it."""
+async def test_engine_wait_timeout_does_not_end_job(host: Host, busybox: str) -> None:
     closes_early = f"echo '{RECORD}'; echo '{DONE}'; exec >&- 2>&-; sleep 3"
     members = await run(host.batch(script(busybox, closes_early)))
 
     assert members["j0"].outcome is Outcome.COMPLETED
 
 
-async def test_container_that_writes_without_end_is_ended(host: Host, busybox: str) -> None:
+async def test_container_exceeding_output_limit_is_killed(host: Host, busybox: str) -> None:
     members = await run(host.batch(script(busybox, f"yes '{RECORD}'", output_mb=1)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (Outcome.TOOL_FAILED, "the tool wrote too much")
+    assert (members["j0"].outcome, members["j0"].error) == (
+        Outcome.TOOL_FAILED,
+        "The tool exceeded its output limit.",
+    )
     assert members["j0"].records
 
 
-async def test_exit_code_and_last_words_are_told(host: Host, busybox: str) -> None:
+async def test_failure_includes_exit_code_and_stderr(host: Host, busybox: str) -> None:
     members = await run(host.batch(script(busybox, "echo no such host >&2; exit 3")))
 
     assert members["j0"].outcome is Outcome.TOOL_FAILED
     assert members["j0"].error == "exit code 3: no such host"
 
 
-async def test_entry_point_that_is_not_in_the_image_fails_with_the_reason(host: Host, busybox: str) -> None:
+async def test_missing_entry_point_fails_job(host: Host, busybox: str) -> None:
     absent = script(busybox, "").model_copy(update={"entrypoint": ["/nothing/here"]})
     members = await run(host.batch(absent))
 
@@ -155,8 +157,7 @@ async def test_container_that_does_not_read_its_job_does_not_hang(host: Host, bu
     assert members["j0"].outcome is Outcome.COMPLETED
 
 
-async def test_cancelled_job_is_dropped_and_its_container_gone(host: Host, busybox: str) -> None:
-    """A cancel aborted the clean-up as well, and the container stayed."""
+async def test_cancel_removes_container(host: Host, busybox: str) -> None:
     batch = host.batch(script(busybox, f"echo '{RECORD}'; sleep 600"), "j0", "j1")
     running = asyncio.create_task(batch.run())
     await until(lambda: len(host.running_now()) == 2)
@@ -170,8 +171,7 @@ async def test_cancelled_job_is_dropped_and_its_container_gone(host: Host, busyb
     assert batch.take_finished() == []
 
 
-async def test_batch_that_is_abandoned_leaves_no_container(host: Host, busybox: str) -> None:
-    """Whoever waited was cancelled while the container was being made."""
+async def test_task_cancelled_during_creation_leaves_no_container(host: Host, busybox: str) -> None:
     running = asyncio.create_task(host.batch(script(busybox, "sleep 600")).run())
     await until(host.containers_now)
 
@@ -183,7 +183,6 @@ async def test_batch_that_is_abandoned_leaves_no_container(host: Host, busybox: 
 async def test_containers_never_exceed_the_cap(
     engine: Engine, client: docker.APIClient, busybox: str
 ) -> None:
-    """Twelve containers for a cap of one, because they were counted before they were there."""
     host = host_on(engine, client, busybox, most=1)
     most = 0
 
@@ -204,10 +203,9 @@ async def test_containers_never_exceed_the_cap(
     assert len(first) == len(second) == 4
 
 
-async def test_job_that_waits_for_a_place_is_cancelled_at_once(
+async def test_job_waiting_for_slot_can_be_stopped(
     engine: Engine, client: docker.APIClient, busybox: str
 ) -> None:
-    """A job waited for a container that nobody gave back."""
     host = host_on(engine, client, busybox, most=1)
     holder, waiter = (host.batch(script(busybox, "sleep 600")) for _ in range(2))
     holding, waiting = asyncio.create_task(holder.run()), asyncio.create_task(waiter.run())
@@ -222,8 +220,7 @@ async def test_job_that_waits_for_a_place_is_cancelled_at_once(
     await until(lambda: not host.containers_now())
 
 
-async def test_each_attempt_has_a_container_of_its_own(host: Host, busybox: str) -> None:
-    """A container that was used again was taken for another one's, and removed."""
+async def test_containers_are_not_reused(host: Host, busybox: str) -> None:
     leaves = f"test -e /tmp/mark && exit 9; echo x > /tmp/mark; hostname >&2; echo '{DONE}'"
     jobs = [f"j{number}" for number in range(6)]
     members = await run(host.batch(script(busybox, leaves), *jobs))
@@ -232,9 +229,7 @@ async def test_each_attempt_has_a_container_of_its_own(host: Host, busybox: str)
     assert sorted(members) == jobs
 
 
-async def test_container_that_somebody_removes_fails_its_job_only(
-    host: Host, busybox: str, client: docker.APIClient
-) -> None:
+async def test_external_removal_fails_job(host: Host, busybox: str, client: docker.APIClient) -> None:
     batch = host.batch(script(busybox, f"echo '{RECORD}'; sleep 600"))
     running = asyncio.create_task(run(batch))
     await until(host.running_now)
@@ -243,4 +238,4 @@ async def test_container_that_somebody_removes_fails_its_job_only(
 
     members = await running
     assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert members["j0"].error == "the container was removed by somebody else"
+    assert members["j0"].error == "The container was removed externally."

@@ -1,4 +1,4 @@
-"""Containers that a killed installation has left behind are found by those who look for leftovers."""
+"""The leftover check finds the containers of a killed installation."""
 
 from pathlib import Path
 from uuid import uuid4
@@ -12,7 +12,7 @@ from tests.e2e.leftovers import containers
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-async def test_container_of_a_worker_is_a_leftover_of_its_state_folder_and_of_no_other(
+async def test_leftover_container_is_attributed_to_its_state_folder(
     client: docker.APIClient, busybox: str, engine_url: str, tmp_path: Path
 ) -> None:
     homes = {}

@@ -1,4 +1,4 @@
-"""What the containers run at their start, against the same servers without containers."""
+"""The Compose initialization scripts, run against embedded servers."""
 
 import os
 import shutil
@@ -22,7 +22,6 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
-    """Servers to run the scripts against."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
     async with Stack.open(tmp_path_factory.mktemp("compose"), env, guarded=True) as running:
         yield running
@@ -30,13 +29,12 @@ async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack
 
 @pytest.fixture
 def secrets(tmp_path: Path) -> Path:
-    """Drawn secrets."""
     folder = tmp_path / "secrets"
     _run(ROOT / "deploy" / "make-secrets.sh", {}, str(folder))
     return folder
 
 
-async def test_postgres_is_initialised_twice_with_the_drawn_passwords(stack: Stack, secrets: Path) -> None:
+async def test_postgres_init_is_idempotent(stack: Stack, secrets: Path) -> None:
     assert stack.database_admin is not None
     admin = urlsplit(stack.database_admin)
     env = {
@@ -62,7 +60,7 @@ async def test_postgres_is_initialised_twice_with_the_drawn_passwords(stack: Sta
         await connection.close()
 
 
-async def test_temporal_namespace_is_prepared_twice(stack: Stack) -> None:
+async def test_temporal_namespace_init_is_idempotent(stack: Stack) -> None:
     bin_folder = binaries.temporal_cli().parent
     env = {
         "TEMPORAL_ADDRESS": stack.urls.temporal_address,
@@ -80,7 +78,7 @@ async def test_temporal_namespace_is_prepared_twice(stack: Stack) -> None:
 
 
 @pytest.mark.skipif(shutil.which("docker-compose") is None, reason="no docker-compose on this machine")
-def test_compose_accepts_its_file() -> None:
+def test_compose_file_is_valid() -> None:
     subprocess.run(["docker-compose", "config", "--quiet"], cwd=ROOT, check=True, capture_output=True)
 
 

@@ -1,4 +1,4 @@
-"""The doctor, against servers that are well and servers that are not."""
+"""`runlane doctor` against healthy and misconfigured servers."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.integration
 BLOCKER = """
 import sys
 sys.modules["psutil"] = None
-import runlane.stack.doctor
+import runlane.doctor.checks
 """
 Configure = Callable[..., Settings]
 
@@ -44,7 +44,7 @@ async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack
 
 @pytest.fixture
 def configure(stack: Stack) -> Iterator[Configure]:
-    """Makes settings that lead to the stack, with changes."""
+    """Provide a factory of the stack's settings with environment overrides."""
     with pytest.MonkeyPatch.context() as patch:
 
         def make(**changes: str) -> Settings:
@@ -55,10 +55,10 @@ def configure(stack: Stack) -> Iterator[Configure]:
         yield make
 
 
-async def test_a_fresh_stack_is_in_perfect_health(configure: Configure) -> None:
+async def test_fresh_stack_is_healthy(configure: Configure) -> None:
     checks = await run_checks(configure())
 
-    # the schedules of the sweeps come with the first core worker
+    # The first core worker creates the sweep schedules.
     assert [check.name for check in checks if check.level is not Level.OK] == ["sweeps"]
     assert {"packages", "schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
@@ -73,7 +73,7 @@ async def test_doctor_leaves_no_workflow_and_no_object_behind(stack: Stack, conf
     assert not list((stack.folder / "s3" / "data").rglob("doctor/*"))
 
 
-async def test_further_examinations_come_last(configure: Configure) -> None:
+async def test_extra_checks_come_last(configure: Configure) -> None:
     async def invariants(settings: Settings) -> list[Check]:
         return [Check("invariants", Level.WARN, settings.temporal_namespace)]
 
@@ -83,7 +83,7 @@ async def test_further_examinations_come_last(configure: Configure) -> None:
     assert worst(checks) is Level.WARN
 
 
-async def test_a_database_behind_the_program_is_told_to_migrate(stack: Stack, configure: Configure) -> None:
+async def test_outdated_schema_suggests_migration(stack: Stack, configure: Configure) -> None:
     assert stack.database_admin is not None
     empty = stack.database_admin
 
@@ -101,8 +101,8 @@ async def test_swapped_database_roles_are_found(stack: Stack, configure: Configu
 
     checks = _by_name(await check_postgres(swapped))
 
-    assert "row-level security does not bind it" in checks["postgres as runlane_api"].detail
-    assert "does not see every workspace" in checks["postgres as runlane_system"].detail
+    assert "must not bypass row-level security" in checks["postgres as runlane_api"].detail
+    assert "must bypass row-level security" in checks["postgres as runlane_system"].detail
 
 
 async def test_a_redis_that_may_evict_events_fails(stack: Stack, configure: Configure) -> None:
@@ -122,7 +122,7 @@ async def test_wrong_s3_keys_are_reported(configure: Configure) -> None:
     assert checks[0].level is Level.FAIL
 
 
-async def test_absent_and_unreachable_servers_are_findings_not_errors(configure: Configure) -> None:
+async def test_unreachable_servers_are_reported_without_raising(configure: Configure) -> None:
     nowhere = "127.0.0.1:1"
     away = configure(
         RUNLANE_DATABASE_URL="",
@@ -138,7 +138,7 @@ async def test_absent_and_unreachable_servers_are_findings_not_errors(configure:
     assert failed == {"key pepper", "postgres as owner", "postgres as runlane_api", "redis", "s3", "temporal"}
 
 
-async def test_a_misspelt_setting_is_reported(configure: Configure) -> None:
+async def test_misspelled_setting_is_reported(configure: Configure) -> None:
     checks = await run_checks(configure(RUNLANE_REDIS_ULR="redis://x"))
 
     assert "RUNLANE_REDIS_ULR" in _by_name(checks)["settings"].detail
@@ -146,7 +146,7 @@ async def test_a_misspelt_setting_is_reported(configure: Configure) -> None:
 
 @pytest.mark.parametrize("partitions", [1, 4])
 @pytest.mark.slow
-async def test_a_temporal_server_with_default_settings_shows_what_they_cost(
+async def test_default_temporal_settings_are_reported(
     stack: Stack, configure: Configure, partitions: int
 ) -> None:
     async with _plain_temporal(stack, partitions) as address:
@@ -159,7 +159,7 @@ async def test_a_temporal_server_with_default_settings_shows_what_they_cost(
     assert levels["temporal search attributes"] is Level.FAIL
 
 
-async def test_the_doctor_needs_nothing_of_the_embedded_servers() -> None:
+async def test_doctor_imports_without_embedded_extra() -> None:
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", BLOCKER)
 
     assert await process.wait() == 0

@@ -1,4 +1,4 @@
-"""One kept process: restarts, adoption, and what happens to strangers."""
+"""Process supervision: restarts, adoption and PID reuse."""
 
 import asyncio
 import signal
@@ -43,7 +43,7 @@ async def keeper(state: State, tmp_path: Path) -> AsyncIterator[Keeper]:
 
 @pytest.fixture
 def stranger() -> Iterator[subprocess.Popen[bytes]]:
-    """Somebody else's process, which only its own test may end."""
+    """A process that the monitor does not own and must not stop."""
     with subprocess.Popen(SLEEPER, start_new_session=True) as process:
         yield process
         process.kill()
@@ -60,7 +60,7 @@ async def test_a_killed_process_is_restarted_and_counted(keeper: Keeper) -> None
         assert keeper.status().restarts == restarts
 
 
-async def test_a_restart_on_request_is_not_counted_as_a_death(keeper: Keeper) -> None:
+async def test_requested_restart_is_not_counted_as_crash(keeper: Keeper) -> None:
     await keeper.start()
     before = keeper.pid
 
@@ -79,7 +79,7 @@ async def test_a_stopped_process_stays_stopped_and_is_forgotten(keeper: Keeper, 
     assert not record.is_alive()
     assert keeper.status().state is ProcessState.STOPPED
     assert state.processes == {}
-    with pytest.raises(StackError, match="does not run"):
+    with pytest.raises(StackError, match="is not running"):
         _ = keeper.pid
 
 
@@ -102,9 +102,7 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
     assert not record.is_alive()
 
 
-async def test_a_process_that_dies_at_start_is_reported_with_the_end_of_its_log(
-    state: State, tmp_path: Path
-) -> None:
+async def test_startup_failure_includes_log_tail(state: State, tmp_path: Path) -> None:
     spec = ProcessSpec("broken", (sys.executable, "-c", "raise SystemExit('no such table')"), ready=_never)
     keeper = Keeper("broken", lambda: spec, state, tmp_path / "broken.log")
 
@@ -114,14 +112,14 @@ async def test_a_process_that_dies_at_start_is_reported_with_the_end_of_its_log(
     assert keeper.status().state is ProcessState.STOPPED
 
 
-async def test_a_program_that_does_not_exist_is_named(state: State, tmp_path: Path) -> None:
+async def test_missing_executable_is_named_in_error(state: State, tmp_path: Path) -> None:
     keeper = Keeper("ghost", lambda: ProcessSpec("ghost", ("/nonexistent/program",)), state, tmp_path / "log")
 
     with pytest.raises(StackError, match="/nonexistent/program"):
         await keeper.start()
 
 
-async def test_a_process_that_never_becomes_ready_tells_the_last_reason(tmp_path: Path) -> None:
+async def test_readiness_timeout_includes_last_probe_error(tmp_path: Path) -> None:
     spec = ProcessSpec("slow", SLEEPER, ready=_never)
     process = launch(spec, tmp_path / "slow.log")
     try:
@@ -142,17 +140,17 @@ async def test_output_goes_to_the_log_and_a_large_log_is_rotated(tmp_path: Path)
     assert (tmp_path / "talker.log.1").stat().st_size > 10 * 1024 * 1024
 
 
-async def test_a_crashing_process_is_restarted_with_growing_pauses(
+async def test_restarts_back_off_exponentially(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
     sleep = asyncio.sleep
 
-    async def note(seconds: float) -> None:
+    async def record_sleep(seconds: float) -> None:
         pauses.append(seconds)
         await sleep(min(seconds, 0.01))
 
-    monkeypatch.setattr(asyncio, "sleep", note)
+    monkeypatch.setattr(asyncio, "sleep", record_sleep)
     spec = ProcessSpec("crasher", CRASHER)
     keeper = Keeper("crasher", lambda: spec, state, tmp_path / "crasher.log")
 
@@ -163,9 +161,7 @@ async def test_a_crashing_process_is_restarted_with_growing_pauses(
     assert [each for each in pauses if each >= FIRST_DELAY_S][:3] == [0.1, 0.2, 0.4]
 
 
-async def test_a_process_of_an_earlier_supervisor_is_adopted_and_then_kept(
-    keeper: Keeper, state: State, tmp_path: Path
-) -> None:
+async def test_adopted_process_is_supervised(keeper: Keeper, state: State, tmp_path: Path) -> None:
     await keeper.start()
     pid = keeper.pid
     await keeper.detach()
@@ -182,9 +178,7 @@ async def test_a_process_of_an_earlier_supervisor_is_adopted_and_then_kept(
         await successor.stop()
 
 
-async def test_a_process_that_was_started_but_never_recorded_is_found_by_its_command_line(
-    state: State, tmp_path: Path
-) -> None:
+async def test_unrecorded_process_is_adopted_by_command_line(state: State, tmp_path: Path) -> None:
     marked = ProcessSpec("sleeper", (*SLEEPER, str(tmp_path)))
     orphan = launch(marked, tmp_path / "sleeper.log")
     keeper = Keeper("sleeper", lambda: marked, state, tmp_path / "sleeper.log")
@@ -206,7 +200,7 @@ async def test_a_leftover_with_another_command_line_is_stopped(state: State, tmp
     assert await old.wait() == -signal.SIGTERM
 
 
-async def test_a_stranger_that_was_given_the_recorded_pid_is_left_alone(
+async def test_unrelated_process_with_reused_pid_is_not_stopped(
     state: State, tmp_path: Path, stranger: subprocess.Popen[bytes]
 ) -> None:
     record = ProcessRecord.of(stranger.pid)

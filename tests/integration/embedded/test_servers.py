@@ -1,4 +1,4 @@
-"""The whole stack: real servers with data in them, killed in every way, and brought back."""
+"""Crash recovery and data persistence of the whole embedded stack."""
 
 import asyncio
 import os
@@ -42,17 +42,17 @@ ENDLESS = "DO $$ BEGIN LOOP PERFORM 1; END LOOP; END $$"
 SUPERVISOR = """
 import asyncio, os, sys
 from pathlib import Path
-from runlane.stack.processes import ProcessSpec
-from runlane.stack.supervisor import Stack, stop_requested
+from runlane.embedded.processes import ProcessSpec
+from runlane.embedded.supervisor import Stack, stop_requested
 
 async def main():
     sleeper = ProcessSpec("sleeper", (sys.executable, "-c", "import signal; signal.pause()"))
     async with Stack.open(Path(sys.argv[1]), os.environ, guarded="guarded" in sys.argv) as stack:
         await stack.start_process(sleeper)
-        asked = asyncio.create_task(stop_requested())
-        await asyncio.sleep(0)  # now a signal asks instead of killing
+        stopping = asyncio.create_task(stop_requested())
+        await asyncio.sleep(0)  # Let the signal handlers be installed.
         print("ready", flush=True)
-        await asked
+        await stopping
 
 asyncio.run(main())
 """
@@ -66,7 +66,7 @@ def clean_env() -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """One folder for the module: each test opens it again and finds what the last one left."""
+    """A state folder shared by this module's tests, each of which sees the previous one's data."""
     return tmp_path_factory.mktemp("stack") / "a folder with spaces"
 
 
@@ -89,7 +89,7 @@ async def test_each_killed_server_comes_back_with_its_data(stack: Stack) -> None
     assert [(each.state, each.restarts) for each in stack.status()] == [(ProcessState.READY, 1)] * 4
 
 
-async def test_half_of_an_object_is_no_object_after_its_server_was_killed(stack: Stack) -> None:
+async def test_partial_upload_is_removed_after_s3_crash(stack: Stack) -> None:
     half = stack.folder / "s3" / "data" / names.RESULTS_BUCKET / "batch" / f".tmp.{uuid4().hex}"
     half.parent.mkdir()
     half.write_bytes(b"half")
@@ -102,9 +102,7 @@ async def test_half_of_an_object_is_no_object_after_its_server_was_killed(stack:
     assert not half.exists()
 
 
-async def test_an_orderly_stop_leaves_no_process_and_keeps_data_and_addresses(
-    folder: Path, clean_env: dict[str, str]
-) -> None:
+async def test_data_and_addresses_survive_graceful_stop(folder: Path, clean_env: dict[str, str]) -> None:
     async with Stack.open(folder, clean_env, guarded=True) as stack:
         urls, pids = stack.urls, [stack.pid(name) for name in SERVERS]
         await _write_data(urls, "orderly")
@@ -116,7 +114,7 @@ async def test_an_orderly_stop_leaves_no_process_and_keeps_data_and_addresses(
         await _check_data(urls, "orderly")
 
 
-async def test_after_the_supervisor_was_killed_servers_are_adopted_and_processes_replaced(
+async def test_new_supervisor_adopts_servers_and_stops_other_processes(
     folder: Path, clean_env: dict[str, str]
 ) -> None:
     async with _supervisor(folder, clean_env) as supervisor:
@@ -135,9 +133,7 @@ async def test_after_the_supervisor_was_killed_servers_are_adopted_and_processes
         await stack.recovered("postgres", killed)
 
 
-async def test_after_everything_was_killed_at_once_nothing_is_lost(
-    folder: Path, clean_env: dict[str, str]
-) -> None:
+async def test_data_survives_killing_all_processes(folder: Path, clean_env: dict[str, str]) -> None:
     async with _supervisor(folder, clean_env) as supervisor:
         pids = _recorded_pids(folder)
         await _write_data(StackUrls.from_environment(running_environment(folder)), "everything")
@@ -164,7 +160,7 @@ async def test_a_busy_backend_of_a_killed_postgres_does_not_block_its_successor(
     connection.terminate()
 
 
-async def test_a_stale_postgres_lock_that_names_a_living_stranger_is_overcome(
+async def test_postgres_starts_despite_stale_lock_with_reused_pid(
     folder: Path, clean_env: dict[str, str]
 ) -> None:
     async with Stack.open(folder, clean_env, guarded=True):
@@ -178,7 +174,7 @@ async def test_a_stale_postgres_lock_that_names_a_living_stranger_is_overcome(
         assert stack.pid("postgres")
 
 
-async def test_roles_have_exactly_the_rights_the_schema_counts_on(stack: Stack) -> None:
+async def test_roles_have_expected_privileges(stack: Stack) -> None:
     connection = await asyncpg.connect(stack.urls.database_owner)
     rows = await connection.fetch(
         "SELECT rolname, rolsuper, rolbypassrls, rolcanlogin FROM pg_roles WHERE rolname LIKE 'runlane%'"
@@ -196,7 +192,7 @@ async def test_roles_have_exactly_the_rights_the_schema_counts_on(stack: Stack) 
         await asyncpg.connect(wrong)
 
 
-async def test_temporal_has_the_abilities_the_design_counts_on(stack: Stack) -> None:
+async def test_temporal_has_search_attributes_and_web_ui(stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
     found = client.list_workflows(f"{names.SA_WORKSPACE} = 'none' AND {names.SA_TOOLS} = 'none'")
 
@@ -205,9 +201,7 @@ async def test_temporal_has_the_abilities_the_design_counts_on(stack: Stack) -> 
     assert answer.status == 200
 
 
-async def test_a_port_that_a_stranger_took_meanwhile_is_replaced(
-    folder: Path, clean_env: dict[str, str]
-) -> None:
+async def test_occupied_port_is_reassigned(folder: Path, clean_env: dict[str, str]) -> None:
     port = State.load(folder).port("s3")
     with socket.create_server((LOOPBACK, port)):
         async with Stack.open(folder, clean_env, guarded=True) as stack:
@@ -215,7 +209,7 @@ async def test_a_port_that_a_stranger_took_meanwhile_is_replaced(
             await _check_data(stack.urls, "everything")
 
 
-async def test_a_server_that_the_environment_names_is_not_started(
+async def test_external_server_is_not_started(
     stack: Stack, clean_env: dict[str, str], tmp_path: Path
 ) -> None:
     names_of_others = set(SERVERS) - {"valkey"}
@@ -257,7 +251,7 @@ async def test_processes_get_the_addresses_and_are_restarted(stack: Stack) -> No
     assert await stack.resume_process("printer")
 
 
-async def test_a_detached_stack_runs_on_until_down(folder: Path, clean_env: dict[str, str]) -> None:
+async def test_detached_stack_runs_until_down(folder: Path, clean_env: dict[str, str]) -> None:
     async with Stack.open(folder, clean_env) as stack:
         await stack.start_process(SLEEPER)
         urls = stack.urls
@@ -280,9 +274,7 @@ async def test_down_ends_a_supervisor_in_another_process(folder: Path, clean_env
         assert not any(_is_running(pid) for pid in pids.values())
 
 
-async def test_a_guarded_stack_goes_down_with_its_killed_supervisor(
-    folder: Path, clean_env: dict[str, str]
-) -> None:
+async def test_watchdog_stops_stack_of_killed_supervisor(folder: Path, clean_env: dict[str, str]) -> None:
     async with _supervisor(folder, clean_env, "guarded") as supervisor:
         pids = _recorded_pids(folder)
 
@@ -290,14 +282,12 @@ async def test_a_guarded_stack_goes_down_with_its_killed_supervisor(
         supervisor.wait()
 
         async with asyncio.timeout(WAIT_S):
-            while any(_is_running(pid) for pid in pids.values()):  # noqa: ASYNC110  # others' processes
+            while any(_is_running(pid) for pid in pids.values()):  # noqa: ASYNC110  # Not our children.
                 await asyncio.sleep(0.05)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root has to become somebody else for PostgreSQL")
-async def test_root_runs_postgres_below_a_folder_nobody_else_may_enter(
-    tmp_path: Path, clean_env: dict[str, str]
-) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="Only root needs to drop privileges.")
+async def test_root_runs_postgres_under_private_folder(tmp_path: Path, clean_env: dict[str, str]) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
 
@@ -319,7 +309,7 @@ def _recorded_pids(folder: Path) -> dict[str, int]:
 async def _supervisor(
     folder: Path, env: Mapping[str, str], *options: str
 ) -> AsyncIterator[subprocess.Popen[str]]:
-    """A supervisor in a process of its own, which may be killed."""
+    """Run a supervisor in a separate process that the test may kill."""
     argv = (sys.executable, "-c", SUPERVISOR, str(folder), *options)
     process = await asyncio.to_thread(
         lambda: subprocess.Popen(argv, env=env, stdout=subprocess.PIPE, text=True, start_new_session=True)
@@ -368,7 +358,7 @@ async def _wait_for_query(urls: StackUrls, text: str) -> None:
     query = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE $1 AND state = 'active'"
     async with asyncio.timeout(WAIT_S):
         while await connection.fetchval(query, f"%{text}%") == 0:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)  # the server tells nobody when a query begins
+            await asyncio.sleep(0.02)  # There is no notification for the start of a query.
     await connection.close()
 
 

@@ -1,4 +1,4 @@
-"""A scan host that does not keep to the rules: nothing but its own work is within its reach."""
+"""A malicious scan worker can reach only its own queues and tasks through the gateway."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -38,7 +38,7 @@ EXECUTION = WorkflowExecution(workflow_id="run/x")
 
 
 async def stranger_key(deployment: World) -> str:
-    """An enrolment key of another workspace."""
+    """Create an enrollment key for another workspace."""
     other = await insert_workspace(deployment.pool, "other")
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
@@ -46,7 +46,7 @@ async def stranger_key(deployment: World) -> str:
 
 
 class TestCredentials:
-    async def test_nobody_but_a_living_worker_is_let_in(self, deployment: World) -> None:
+    async def test_call_requires_valid_token_and_incarnation(self, deployment: World) -> None:
         info = api.GetSystemInfoRequest()
         async with raw_host(deployment) as host:
             assert (await host.call("GetSystemInfo", info, api.GetSystemInfoResponse)).server_version
@@ -63,9 +63,7 @@ class TestCredentials:
                 async with refused(StatusCode.UNAUTHENTICATED):
                     await stranger.call("GetSystemInfo", info, api.GetSystemInfoResponse)
 
-    async def test_worker_that_calls_too_often_is_slowed_down(
-        self, deployment: World, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    async def test_calls_are_rate_limited(self, deployment: World, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(rate_limiter, "BURST", 2.0)
         monkeypatch.setattr(rate_limiter, "CALLS_PER_S", 0.0)
         async with raw_host(deployment) as host:
@@ -80,7 +78,7 @@ class TestCredentials:
 
 
 def attacks(queue: str) -> list[tuple[str, Message]]:
-    """Methods and requests that are not a scan worker's."""
+    """Return requests that a scan worker must not be allowed to make."""
     sticky = TaskQueueKind.TASK_QUEUE_KIND_STICKY
     mine = TaskQueue(name=queue)
     return [
@@ -135,8 +133,8 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
     ]
 
 
-class TestReach:
-    async def test_nothing_but_its_own_queues_and_calls_is_reached(self, deployment: World) -> None:
+class TestAuthorization:
+    async def test_other_methods_and_queues_are_denied(self, deployment: World) -> None:
         async with present_host(deployment) as host:
             for method, request in attacks(host.queue):
                 async with refused(StatusCode.PERMISSION_DENIED):
@@ -152,11 +150,11 @@ class TestReach:
                 async with refused(StatusCode.PERMISSION_DENIED):
                     await host.send(path, b"")
 
-    async def test_bytes_that_are_no_message_are_refused(self, deployment: World) -> None:
+    async def test_malformed_message_is_rejected(self, deployment: World) -> None:
         async with present_host(deployment) as host, refused(StatusCode.INVALID_ARGUMENT):
             await host.send(f"{SERVICE}PollActivityTaskQueue", b"\xff\xff\xff")
 
-    async def test_owner_and_data_of_the_namespace_are_not_shown(self, deployment: World) -> None:
+    async def test_namespace_owner_and_data_are_hidden(self, deployment: World) -> None:
         async with raw_host(deployment) as host:
             request = api.DescribeNamespaceRequest(namespace="default")
             answer = await host.call("DescribeNamespace", request, api.DescribeNamespaceResponse)
@@ -164,8 +162,7 @@ class TestReach:
         shown = {field.name for field, _ in answer.namespace_info.ListFields()}
         assert shown <= {"name", "state", "capabilities", "limits"}
 
-    async def test_commands_for_another_worker_are_not_heard(self, deployment: World) -> None:
-        """A worker chooses the name of its queue for commands; whoever guesses it reaches one of his own."""
+    async def test_guessed_command_queue_yields_no_commands(self, deployment: World) -> None:
         guessed = TaskQueue(name="temporal-sys/worker-commands/default/guessed", kind=CONTROL)
         request = api.PollNexusTaskQueueRequest(namespace="default", task_queue=guessed)
         async with present_host(deployment) as host:
@@ -189,7 +186,7 @@ class TestTasks:
         async with core_of(deployment.settings):
             yield deployment
 
-    async def test_task_is_its_workers_alone_and_answered_once(self, running: World) -> None:
+    async def test_only_owner_can_complete_task_once(self, running: World) -> None:
         await running.start_run(1)
         async with (
             present_host(running) as host,
@@ -221,7 +218,7 @@ class TestTasks:
             async with refused(StatusCode.NOT_FOUND):
                 await host.complete(token)
 
-    async def test_task_of_an_earlier_life_is_over(self, running: World) -> None:
+    async def test_task_of_stale_incarnation_is_not_found(self, running: World) -> None:
         await running.start_run(1)
         async with present_host(running) as host:
             token = (await host.poll()).task_token
@@ -241,8 +238,8 @@ class TestTasks:
                 await host.beat(token)
 
     @pytest.mark.slow
-    async def test_forged_answer_completes_no_job_and_stops_no_run(self, running: World) -> None:
-        """The answer has no payload, which no workflow could read."""
+    async def test_forged_result_neither_completes_jobs_nor_blocks_run(self, running: World) -> None:
+        """The forged result has no payload, so the workflow could not decode it unsanitized."""
         run_id = await running.start_run(2)
         async with present_host(running) as host:
             await host.complete((await host.poll()).task_token)
@@ -289,7 +286,7 @@ class TestPresence:
         (event,) = await deployment.pool.fetch("SELECT data FROM outbox WHERE data ? 'action'")
         assert event["data"]["action"] == "worker.revoke"
 
-    async def test_poll_ends_within_a_look_when_the_notice_is_lost(self, deployment: World) -> None:
+    async def test_revocation_aborts_poll_without_notification(self, deployment: World) -> None:
         async with present_host(deployment) as host:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
@@ -300,7 +297,7 @@ class TestPresence:
                 await poll
 
     async def test_open_poll_of_a_frozen_worker_ends(self, deployment: World) -> None:
-        """Its connections stand, but it beats no more."""
+        """The worker stays connected but stops sending heartbeats."""
         async with raw_host(deployment) as host, open_stream(deployment, host.host):
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
@@ -326,7 +323,7 @@ class TestPresence:
                 await deployment.start_run(1)
                 assert (await held).task_token
 
-    async def test_rows_that_cannot_be_read_are_taken_to_be_as_they_were(
+    async def test_cache_serves_known_workers_during_database_outage(
         self, deployment: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         pool = await open_pool(deployment.settings.database_system_url, size=1)

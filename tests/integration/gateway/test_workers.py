@@ -1,4 +1,4 @@
-"""Workers of the SDK behind the gateway: what they need is let through, and a pushed cancel arrives."""
+"""Real Temporal SDK workers behind the gateway."""
 
 import asyncio
 from datetime import timedelta
@@ -21,8 +21,8 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-async def test_scan_worker_makes_no_call_that_is_refused(deployment: World) -> None:
-    """A new version of the SDK may make other calls; this tells which."""
+async def test_allowlist_covers_all_sdk_calls(deployment: World) -> None:
+    """Fails with the method's name if an SDK upgrade adds a call."""
     with structlog.testing.capture_logs() as logs:
         async with core_of(deployment.settings), deployment.scan_worker():
             run_id = await deployment.start_run(3)
@@ -32,7 +32,7 @@ async def test_scan_worker_makes_no_call_that_is_refused(deployment: World) -> N
     assert await deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_run_goes_on_when_the_gateway_is_back(deployment: World) -> None:
+async def test_run_survives_gateway_restart(deployment: World) -> None:
     async with core_of(deployment.settings), deployment.scan_worker():
         run_id = await deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: deployment.has_status(run_id, "in_progress", 3))
@@ -59,7 +59,7 @@ async def test_scan_worker_reaches_a_gateway_behind_tls(deployment: World) -> No
         await worker.wait()
 
 
-async def test_doctor_tells_the_gateway_from_temporal_itself(deployment: World) -> None:
+async def test_doctor_distinguishes_gateway_from_temporal(deployment: World) -> None:
     async def level(address: str) -> Level:
         settings = deployment.settings.model_copy(update={"gateway_public_address": address})
         (check,) = await check_gateway(settings)
@@ -72,14 +72,13 @@ async def test_doctor_tells_the_gateway_from_temporal_itself(deployment: World) 
 
 @workflow.defn(sandboxed=False)
 class CancelsSilence:
-    """Starts an activity that never beats, and cancels it when told to."""
+    """A workflow that starts an activity without heartbeats and cancels it on a signal."""
 
     def __init__(self) -> None:
         self._is_enough = False
 
     @workflow.run
     async def run(self, queue: str) -> None:
-        """Ends when the activity has."""
         silence = workflow.start_activity(
             "silence",
             task_queue=queue,
@@ -92,11 +91,10 @@ class CancelsSilence:
 
     @workflow.signal
     def enough(self) -> None:
-        """Cancels the activity."""
         self._is_enough = True
 
 
-async def test_cancel_is_pushed_to_an_activity_that_never_beats(deployment: World) -> None:
+async def test_cancel_is_pushed_to_activity_without_heartbeats(deployment: World) -> None:
     begun, cancelled = asyncio.Event(), asyncio.Event()
 
     @activity.defn

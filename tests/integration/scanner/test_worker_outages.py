@@ -1,4 +1,4 @@
-"""Servers that go away while the real scan worker is at work: nothing is lost, nothing is done twice."""
+"""Server outages during a scan neither lose nor repeat jobs."""
 
 import asyncio
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-async def test_api_restart_is_not_noticed_by_what_runs(full_deployment: World) -> None:
+async def test_jobs_survive_api_restart(full_deployment: World) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -24,7 +24,7 @@ async def test_api_restart_is_not_noticed_by_what_runs(full_deployment: World) -
     assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_results_wait_for_an_api_that_is_away(full_deployment: World) -> None:
+async def test_results_are_spooled_during_api_outage(full_deployment: World) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -39,7 +39,7 @@ async def test_results_wait_for_an_api_that_is_away(full_deployment: World) -> N
     assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_temporal_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+async def test_jobs_survive_temporal_restart(full_deployment: World, stack: Stack) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -50,7 +50,7 @@ async def test_temporal_restart_is_survived(full_deployment: World, stack: Stack
     assert await full_deployment.attempts(run_id) == {"completed": 3}
 
 
-async def test_database_restart_is_survived(full_deployment: World, stack: Stack) -> None:
+async def test_jobs_survive_database_restart(full_deployment: World, stack: Stack) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))

@@ -1,4 +1,4 @@
-"""The scan worker process: how it becomes a worker, when it refuses to be one, when it ends."""
+"""The scan worker's lifecycle: enrollment, rejection and shutdown."""
 
 import asyncio
 import stat
@@ -18,7 +18,7 @@ from tests.support.waiting import WAIT_S, until
 pytestmark = pytest.mark.integration
 
 
-async def test_credential_is_kept_for_its_owner_alone_and_used_at_the_next_start(deployment: World) -> None:
+async def test_credential_is_saved_privately_and_reused(deployment: World) -> None:
     async with deployment.scan_worker():
         pass
     (file,) = (deployment.folder / "one").glob("worker.json")
@@ -32,18 +32,18 @@ async def test_credential_is_kept_for_its_owner_alone_and_used_at_the_next_start
 async def test_worker_without_any_secret_refuses_to_start(deployment: World) -> None:
     settings = replace(deployment.scan_settings(), enrolment_key="")
 
-    with pytest.raises(JoinFailed, match="neither a credential nor an enrolment key"):
+    with pytest.raises(JoinFailed, match="no saved credential"):
         await run_scan_worker(settings, asyncio.Event())
 
 
-async def test_worker_that_is_refused_says_why(deployment: World) -> None:
+async def test_invalid_enrollment_key_is_reported(deployment: World) -> None:
     settings = replace(deployment.scan_settings(), enrolment_key="rl_wrong")
 
     with pytest.raises(JoinFailed, match="key is not valid"):
         await run_scan_worker(settings, asyncio.Event())
 
 
-async def test_unknown_credential_is_replaced_by_a_new_enrolment(deployment: World) -> None:
+async def test_unknown_credential_triggers_reenrollment(deployment: World) -> None:
     settings = deployment.scan_settings()
     save_credential(settings.state_dir, Credential(str(uuid4()), f"rlw_{uuid4().hex}_{'x' * 43}"))
 
@@ -62,7 +62,7 @@ async def test_second_worker_on_the_same_folder_is_refused(deployment: World) ->
     assert refused.value.code == "worker.state_in_use"
 
 
-async def test_worker_that_was_replaced_ends(deployment: World) -> None:
+async def test_replaced_worker_exits(deployment: World) -> None:
     running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
     await until(lambda: deployment.is_online("one"))
 
@@ -73,7 +73,7 @@ async def test_worker_that_was_replaced_ends(deployment: World) -> None:
             await running
 
 
-async def test_revoked_worker_ends(deployment: World) -> None:
+async def test_revoked_worker_exits(deployment: World) -> None:
     running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
     await until(lambda: deployment.is_online("one"))
 
@@ -84,24 +84,24 @@ async def test_revoked_worker_ends(deployment: World) -> None:
             await running
 
 
-async def test_worker_waits_for_an_api_that_is_not_there_yet(deployment: World) -> None:
+async def test_worker_waits_for_api_at_startup(deployment: World) -> None:
     await deployment.stop_api()
     async with asyncio.TaskGroup() as group:
         stop = asyncio.Event()
         with structlog.testing.capture_logs() as logs:
             group.create_task(run_scan_worker(deployment.scan_settings(), stop))
-            await until(lambda: "join_not_answered" in {each["event"] for each in logs})
+            await until(lambda: "join_api_unavailable" in {each["event"] for each in logs})
         await deployment.start_api()
         await until(lambda: deployment.is_online("one"))
         stop.set()
 
 
-async def test_stop_before_the_join_ends_the_worker(deployment: World) -> None:
+async def test_worker_can_be_stopped_before_joining(deployment: World) -> None:
     await deployment.stop_api()
     stop = asyncio.Event()
     with structlog.testing.capture_logs() as logs:
         running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), stop))
-        await until(lambda: "join_not_answered" in {each["event"] for each in logs})
+        await until(lambda: "join_api_unavailable" in {each["event"] for each in logs})
     stop.set()
 
     async with asyncio.timeout(WAIT_S):

@@ -1,7 +1,6 @@
-"""A scan worker with foreign programs: it says what it carries, and what they find reaches the inventory.
+"""A scan worker with external programs, from tool detection to the inventory.
 
-The programs are small scripts under the names of those that cannot be installed here; they write what those
-write. The real ones that are on this machine run in `test_lab_programs.py`.
+Small scripts imitate programs that may not be installed. The lab tests run the real ones.
 """
 
 import asyncio
@@ -52,7 +51,7 @@ SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder in front of PATH with the ProjectDiscovery programs."""
+    """Put fake ProjectDiscovery programs first on PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
     for name, banner in BANNERS.items():
@@ -76,7 +75,7 @@ async def worker_with(full_deployment: World, **toolsets: int) -> AsyncIterator[
 
 
 async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
-    """Starts a run of naabu over so many targets."""
+    """Start a naabu run on the given addresses."""
     definition = parse_definition(
         {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": "8080"}}}}
     )
@@ -90,9 +89,7 @@ async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
 
 
 @pytest.mark.slow
-async def test_what_a_foreign_program_finds_reaches_the_inventory(
-    full_deployment: World, programs: Path
-) -> None:
+async def test_external_program_results_reach_inventory(full_deployment: World, programs: Path) -> None:
     async with worker_with(full_deployment, probe=1, naabu=1):
         run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
 
@@ -103,13 +100,11 @@ async def test_what_a_foreign_program_finds_reaches_the_inventory(
     attempts = await full_deployment.pool.fetch(
         "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
     )
-    unreadable = "1 parts of the output could not be read: a line of output is no JSON"
+    unreadable = "1 part(s) of the output could not be read: a line of output is no JSON"
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
 
 
-async def test_worker_tells_which_tools_it_carries_in_which_version(
-    full_deployment: World, programs: Path
-) -> None:
+async def test_worker_reports_detected_tools_and_versions(full_deployment: World, programs: Path) -> None:
     (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
     (programs / "nmap").chmod(0o755)
 
@@ -122,13 +117,13 @@ async def test_worker_tells_which_tools_it_carries_in_which_version(
     assert row["tools"] == dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), "9.8.7")
 
 
-async def test_worker_with_none_of_its_programs_ends_with_the_reason(
+async def test_worker_without_usable_toolset_exits(
     full_deployment: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
 
-    with pytest.raises(JoinFailed, match="none of its tool sets"):
+    with pytest.raises(JoinFailed, match="None of the toolsets naabu is usable"):
         await run_scan_worker(settings, asyncio.Event())
 
 

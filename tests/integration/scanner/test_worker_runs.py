@@ -1,4 +1,4 @@
-"""The real scan worker at work: real API, PostgreSQL, Temporal, children."""
+"""Runs executed by a real scan worker against the real API, PostgreSQL and Temporal."""
 
 from uuid import UUID
 
@@ -21,13 +21,12 @@ async def worker_id(full_deployment: World, name: str = "one") -> str:
 
 
 async def tools_of(full_deployment: World, name: str = "one") -> list[int]:
-    """Tool processes of a worker, wherever they are."""
+    """Return the PIDs of a worker's tool processes."""
     prefix = f"{await worker_id(full_deployment, name)}/"
     return [pid for pid, mark in marked_processes() if mark.startswith(prefix)]
 
 
 async def has_all(full_deployment: World, worker: str, count: int) -> bool:
-    """Whether so many jobs are in progress at a worker."""
     held: int = await full_deployment.pool.fetchval(
         "SELECT count(*) FROM jobs WHERE worker_id = $1 AND status = 'in_progress'", UUID(worker)
     )
@@ -48,10 +47,10 @@ async def test_run_completes_through_the_worker(full_deployment: World) -> None:
 
 
 @pytest.mark.slow
-async def test_batch_beats_while_its_child_lives(full_deployment: World, stack: Stack) -> None:
+async def test_running_batch_sends_heartbeats(full_deployment: World, stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
 
-    async def has_beaten(run_id: UUID) -> bool:
+    async def has_heartbeat(run_id: UUID) -> bool:
         description = await client.get_workflow_handle(names.run_workflow_id(run_id)).describe()
         pending = description.raw_description.pending_activities
         return any(b"incarnation" in p.data for a in pending for p in a.heartbeat_details.payloads)
@@ -59,7 +58,7 @@ async def test_batch_beats_while_its_child_lives(full_deployment: World, stack: 
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(1, {"sleep_ms": 6_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 1))
-        await until(lambda: has_beaten(run_id))
+        await until(lambda: has_heartbeat(run_id))
 
         assert await full_deployment.closed(run_id) == "completed"
 
@@ -78,7 +77,7 @@ async def test_cancelled_run_kills_its_tools_at_once(full_deployment: World) -> 
 
 
 @pytest.mark.slow
-async def test_cancelled_job_is_dropped_and_its_siblings_complete_in_their_first_attempt(
+async def test_cancelling_job_does_not_restart_its_siblings(
     full_deployment: World,
 ) -> None:
     async with full_deployment.scan_worker(slots=1):
@@ -97,7 +96,7 @@ async def test_cancelled_job_is_dropped_and_its_siblings_complete_in_their_first
 
 
 @pytest.mark.slow
-async def test_drained_worker_gives_back_what_it_cannot_finish(full_deployment: World) -> None:
+async def test_drained_worker_releases_unfinished_jobs(full_deployment: World) -> None:
     async with full_deployment.scan_worker() as stop:
         run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -110,7 +109,7 @@ async def test_drained_worker_gives_back_what_it_cannot_finish(full_deployment: 
     assert await full_deployment.pool.fetchval("SELECT status FROM workers WHERE name = 'one'") == "offline"
 
 
-async def test_worker_told_to_stop_gives_its_jobs_to_another_at_once_and_uncharged(
+async def test_stopped_worker_releases_jobs_without_charging_attempts(
     full_deployment: World,
 ) -> None:
     full_deployment.limits = ScanLimits()
@@ -136,7 +135,7 @@ async def test_worker_told_to_stop_gives_its_jobs_to_another_at_once_and_uncharg
 
 
 @pytest.mark.slow
-async def test_killed_worker_takes_its_tools_with_it_and_another_does_the_jobs(
+async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     full_deployment: World,
 ) -> None:
     process = await full_deployment.spawn_scan_worker()
@@ -157,7 +156,7 @@ async def test_killed_worker_takes_its_tools_with_it_and_another_does_the_jobs(
 
 
 @pytest.mark.slow
-async def test_killed_worker_that_comes_back_goes_on(full_deployment: World) -> None:
+async def test_killed_worker_resumes_after_restart(full_deployment: World) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
     await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -173,8 +172,8 @@ async def test_killed_worker_that_comes_back_goes_on(full_deployment: World) -> 
     assert await full_deployment.pool.fetchval("SELECT count(*) FROM workers") == 1
 
 
-@pytest.mark.breaks_invariants  # the attempt moves on without a claim
-async def test_jobs_that_have_gone_on_without_the_worker_are_dropped_at_its_next_heartbeat(
+@pytest.mark.breaks_invariants  # The test increments the attempt without a claim.
+async def test_heartbeat_cancels_stale_attempts(
     full_deployment: World,
 ) -> None:
     async with full_deployment.scan_worker():

@@ -1,4 +1,4 @@
-"""Both ways in which a scan worker's result reaches the merge: inline, and as an object in the bucket."""
+"""Result staging, both inline and through the bucket."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 @asynccontextmanager
 async def core_without_results(settings: Settings) -> AsyncIterator[None]:
-    """Core worker and command relay: what is staged stays so."""
+    """Run without the result worker, so that results stay staged."""
     stop = asyncio.Event()
     tasks = [asyncio.create_task(run(settings, stop)) for run in (run_core, run_command_relay)]
     try:
@@ -36,7 +36,6 @@ async def core_without_results(settings: Settings) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def results(settings: Settings) -> AsyncIterator[None]:
-    """The result worker."""
     stop = asyncio.Event()
     task = asyncio.create_task(run_results(settings, stop))
     try:
@@ -48,14 +47,14 @@ async def results(settings: Settings) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def listening() -> AsyncIterator[int]:
-    """A port of the loopback that is open."""
+    """Listen on a loopback port and yield its number."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
 
 
 async def scan(world: World, port: int) -> UUID:
-    """Starts a run that looks at one port of the loopback."""
+    """Start a run that scans one loopback port."""
     definition = parse_definition(
         {"name": "test", "jobs": {"ports": {"run": "portprobe", "config": {"ports": str(port)}}}}
     )
@@ -70,7 +69,7 @@ async def scan(world: World, port: int) -> UUID:
     ("inline_bytes", "is_object"), [(65_536, False), (0, True)], ids=["inline", "object"]
 )
 @pytest.mark.slow
-async def test_result_is_merged_from_where_the_setting_puts_it(
+async def test_inline_limit_decides_where_result_is_staged(
     settings: Settings, pool: Pool, tmp_path: Path, inline_bytes: int, is_object: bool
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))

@@ -1,4 +1,4 @@
-"""A scan host that speaks to the gateway without an SDK: it sends what it likes."""
+"""A raw gRPC client that sends arbitrary requests to the gateway as a scan worker."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -31,8 +31,6 @@ AnswerT = TypeVar("AnswerT", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class RawHost:
-    """A credential, and a connection to the gateway."""
-
     world: World
     channel: aio.Channel
     token: str
@@ -41,11 +39,9 @@ class RawHost:
 
     @property
     def queue(self) -> str:
-        """The queue that it may poll."""
         return self.host.joined.queues[0].task_queue
 
     async def send(self, path: str, request: bytes, timeout_s: float = 20) -> bytes:
-        """Sends bytes to whatever method."""
         metadata = [("authorization", f"Bearer {self.token}")] if self.token else []
         if self.incarnation:
             metadata.append((names.GATEWAY_INCARNATION_KEY, self.incarnation))
@@ -55,30 +51,29 @@ class RawHost:
     async def call(
         self, method: str, request: Message, answer: type[AnswerT], timeout_s: float = 20
     ) -> AnswerT:
-        """Calls a method of the workflow service."""
+        """Call a method of the workflow service."""
         return answer.FromString(await self.send(SERVICE + method, request.SerializeToString(), timeout_s))
 
     async def poll(self, queue: str | None = None, timeout_s: float = 20) -> PollActivityTaskQueueResponse:
-        """Polls a queue, its own unless another is named."""
+        """Poll a queue, by default the worker's own."""
         request = PollActivityTaskQueueRequest(
             namespace="default", task_queue=TaskQueue(name=queue or self.queue)
         )
         return await self.call("PollActivityTaskQueue", request, PollActivityTaskQueueResponse, timeout_s)
 
     async def beat(self, task_token: bytes) -> None:
-        """Sends a heartbeat of a task."""
         request = RecordActivityTaskHeartbeatRequest(namespace="default", task_token=task_token)
         await self.call("RecordActivityTaskHeartbeat", request, RecordActivityTaskHeartbeatResponse)
 
     async def complete(self, task_token: bytes) -> None:
-        """Says that a task is done, with a result of nothing."""
+        """Complete a task without a result payload."""
         request = RespondActivityTaskCompletedRequest(namespace="default", task_token=task_token)
         await self.call("RespondActivityTaskCompleted", request, RespondActivityTaskCompletedResponse)
 
 
 @asynccontextmanager
 async def raw_host(world: World, secret: str | None = None) -> AsyncIterator[RawHost]:
-    """An enrolled host whose control stream is not open."""
+    """Enroll a worker without opening its control stream."""
     address = f"127.0.0.1:{world.settings.gateway_port}"
     async with joined_host(world, secret) as host, aio.insecure_channel(address) as channel:
         yield RawHost(world, channel, host.joined.token or "", host.incarnation, host)
@@ -86,7 +81,7 @@ async def raw_host(world: World, secret: str | None = None) -> AsyncIterator[Raw
 
 @asynccontextmanager
 async def present_host(world: World, secret: str | None = None) -> AsyncIterator[RawHost]:
-    """An enrolled host that is there, however long the test takes."""
+    """Enroll a worker and keep it present with a control stream and heartbeats."""
     async with raw_host(world, secret) as host, open_stream(world, host.host):
         beating = asyncio.create_task(_beat(host.host))
         try:
@@ -97,7 +92,7 @@ async def present_host(world: World, secret: str | None = None) -> AsyncIterator
 
 
 async def _beat(host: Host) -> None:
-    with suppress(Refused):  # the test has ended this life
+    with suppress(Refused):  # The test has replaced or revoked the worker.
         while True:
             await host.api.heartbeat(NOTHING)
             await asyncio.sleep(BEAT_S)
@@ -105,7 +100,7 @@ async def _beat(host: Host) -> None:
 
 @asynccontextmanager
 async def refused(code: StatusCode) -> AsyncIterator[None]:
-    """The block ends with this status of a call."""
+    """Assert that the block fails with the given gRPC status."""
     with pytest.raises(aio.AioRpcError) as error:
         yield
     assert error.value.code() is code, error.value.details()

@@ -1,4 +1,4 @@
-"""Small servers on loopback for tests of the probes, and a way to run one job in this process."""
+"""Loopback HTTP, TCP and DNS servers for probe tests, and an in-process job runner."""
 
 import asyncio
 import ipaddress
@@ -28,7 +28,7 @@ LOOPBACK = ["127.0.0.0/8", "::1/128"]
 async def run_job(
     probe: RunJob, target: Mapping[str, Any], **options: Any
 ) -> tuple[list[Mapping[str, object]], ProbeResult]:
-    """Runs one job of a probe; records in the order of appearance."""
+    """Run one probe job and return its records and outcome."""
     records: list[Mapping[str, object]] = []
 
     async def emit(record: Mapping[str, object]) -> None:
@@ -78,7 +78,7 @@ class WebServer:
 async def serve_http(
     respond: Callable[[Request], Reply | bytes], *, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[WebServer]:
-    """Serves until the end of the block; bytes are sent as they are and end the connection."""
+    """Serve HTTP. If `respond` returns bytes, send them verbatim and close the connection."""
     web = WebServer(host)
     if tls is not None:
         tls.sni_callback = lambda _, name, __: web.server_names.append(name)
@@ -108,7 +108,7 @@ async def serve_tcp(
     host: str = "127.0.0.1",
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[int]:
-    """A TCP server on a free port; a conversation that breaks off is not an error."""
+    """Serve TCP on a free port, ignoring broken connections."""
     writers: set[asyncio.StreamWriter] = set()
     conversations: set[asyncio.Task[Any]] = set()
 
@@ -141,7 +141,7 @@ Zone = Mapping[str, Mapping[str, Sequence[str]]]
 
 
 class DnsServer(asyncio.DatagramProtocol):
-    """Answers for the names of `zone` (without final dot; `*` stands for every other name), NXDOMAIN else."""
+    """A DNS server for `zone`, whose names have no trailing dot. `*` matches all other names."""
 
     def __init__(self, zone: Zone) -> None:
         self.zone = zone
@@ -192,7 +192,7 @@ class DnsServer(asyncio.DatagramProtocol):
 
 @asynccontextmanager
 async def serve_dns(zone: Zone) -> AsyncIterator[DnsServer]:
-    """A DNS server on one free port, UDP and TCP; `address` is what the option `resolver` takes."""
+    """Serve DNS over UDP and TCP on a free port. Pass its `address` as the `resolver` option."""
     server = DnsServer(zone)
     async with serve_tcp(server.converse) as port:
         transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
@@ -207,7 +207,7 @@ async def serve_dns(zone: Zone) -> AsyncIterator[DnsServer]:
 
 
 def server_context(folder: Path, *, name: str = "app.test", days: int = 30) -> ssl.SSLContext:
-    """Context of a TLS server with a self-signed certificate that ends in `days`."""
+    """Create a TLS server context with a self-signed certificate that expires in `days`."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     now = datetime.now(UTC)

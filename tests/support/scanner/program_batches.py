@@ -1,4 +1,4 @@
-"""Small programs that stand where the tools do, and batches of them."""
+"""Adapters and batches that run small scripts in place of external tools."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -35,8 +35,6 @@ from tests.support.waiting import WAIT_S
 
 
 class Lines:
-    """Reads one JSON object a line."""
-
     def feed(self, line: bytes) -> Sequence[RawRecord]:
         return [dict(read_object(line).values)]
 
@@ -48,7 +46,7 @@ class Lines:
 
 
 def argv_of(script: str) -> tuple[str, ...]:
-    """A shell starts faster than Python: where a test has little time."""
+    """Run a script with Python, or with the faster-starting shell if it begins with `#!sh`."""
     return ("sh" if script.startswith("#!sh") else "tool", "-c", script)
 
 

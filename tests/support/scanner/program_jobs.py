@@ -1,4 +1,4 @@
-"""Jobs that tests of foreign programs are about, and what they ask of an adapter."""
+"""Sample jobs and helpers for tool adapter tests."""
 
 import json
 

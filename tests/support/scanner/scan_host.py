@@ -1,7 +1,6 @@
-"""A scan host in the test's own process: claims and stages straight in the database, its tool is a function.
+"""A fake scan worker whose tool is a function, so that tests control the outcome of each attempt.
 
-It stands where the real scan worker does, behind the same activity name, claim and stage functions; tests of
-the real worker and of the worker API are elsewhere. A test decides the outcome of each attempt.
+It serves the real activity name, but claims and stages directly in the database instead of through the API.
 """
 
 import hashlib
@@ -35,7 +34,7 @@ from runlane.storage import Storage, object_key
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What the tool says of one attempt; `outcome` None: the host says nothing and the attempt is lost."""
+    """The result of an attempt. With an `outcome` of None, nothing is staged and the attempt is lost."""
 
     outcome: Outcome | None = Outcome.COMPLETED
     records: list[object] = field(default_factory=list)
@@ -43,7 +42,7 @@ class Done:
 
 
 ToolFunction = Callable[[str, ClaimedJob], Done | Awaitable[Done]]
-"""Given a step and a job. One that waits keeps its whole batch in progress meanwhile."""
+"""Called with the step ID and the job. While it waits, its whole batch stays in progress."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,18 +54,17 @@ class ScanHost:
     worker_id: UUID
     incarnation: UUID
     storage: Storage | None = None
-    """Where its results go as objects; None: they are staged inline."""
+    """If set, results are uploaded instead of staged inline."""
     batches: list[BatchInput] = field(default_factory=list)
     jobs: list[ClaimedJob] = field(default_factory=list)
 
     async def claim(self, dispatch_id: UUID, claim_key: str, slots: int) -> ClaimResult:
-        """Claims the jobs of a dispatch."""
         request = ClaimRequest(dispatch_id, claim_key, self.worker_id, self.incarnation, slots)
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_jobs(conn, request)
 
     async def delivery(self, dispatch_id: UUID, said: Sequence[tuple[ClaimedJob, Done]]) -> ResultSubmission:
-        """What the tool said of these jobs, as one delivery; with a bucket its records are there already."""
+        """Build a delivery from job results, uploading the records if storage is configured."""
         members = [
             JobOutcome(
                 job.job_id, job.attempt, done.outcome, done.error, complete=True, reachable=True, coverage={}
@@ -93,11 +91,10 @@ class ScanHost:
         return ObjectRef(key, len(body), hashlib.sha256(body).digest())
 
     async def first(self, done: Done) -> ResultSubmission:
-        """A delivery about the first job that it claimed."""
+        """Build a delivery for the first claimed job."""
         return await self.delivery(UUID(self.batches[0].dispatch_id), [(self.jobs[0], done)])
 
     async def stage(self, delivery: ResultSubmission) -> StagingResult:
-        """Stages a delivery."""
         async with self.pool.acquire() as conn, conn.transaction():
             return await stage_results(conn, delivery)
 
@@ -112,7 +109,7 @@ async def enrol(
     network_id: UUID | None = None,
     toolset: str = "probe",
 ) -> ScanHost:
-    """Enrols a worker of the workspace, or one that all share; nothing serves its queue."""
+    """Insert an online worker without starting to poll its queue."""
     incarnation = uuid4()
     worker_id = await pool.fetchval(
         """INSERT INTO workers (scope, workspace_id, network_id, name, token_digest, incarnation, status,
@@ -135,7 +132,7 @@ async def enrol(
 async def serve(
     host: ScanHost, client: Client, tool: ToolFunction, *, slots: int = 50, queue: str | None = None
 ) -> AsyncIterator[None]:
-    """Serves a queue, or the probe queue of the host's workspace, `slots` batches at once."""
+    """Poll a queue, by default the workspace's probe queue, with `slots` concurrent batches."""
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(batch: BatchInput) -> BatchResult:

@@ -1,4 +1,4 @@
-"""Something that does TLS in front of a port, as a proxy of an installation does."""
+"""A TLS-terminating proxy for tests."""
 
 import asyncio
 import ssl
@@ -18,7 +18,7 @@ from tests.support.tcp_proxy import forward
 
 @dataclass(frozen=True, slots=True)
 class Front:
-    """Where it listens, and whose certificates have to be trusted for it."""
+    """The proxy's address and the CA certificate that clients must trust."""
 
     address: str
     authority: Path
@@ -26,7 +26,7 @@ class Front:
 
 @asynccontextmanager
 async def tls_in_front_of(port: int, folder: Path) -> AsyncIterator[Front]:
-    """Takes TLS connections for HTTP/2 to `localhost` and passes on what is in them."""
+    """Accept HTTP/2 over TLS on `localhost` and forward it to a loopback port."""
     authority, chain = certificates(folder)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(chain)
@@ -43,7 +43,7 @@ async def tls_in_front_of(port: int, folder: Path) -> AsyncIterator[Front]:
 
 
 def certificates(folder: Path) -> tuple[Path, Path]:
-    """An authority, and a server certificate of it with its key."""
+    """Write a CA certificate and a server certificate with its key, and return both paths."""
     authority_key, server_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     authority = _builder("Test Authority", "Test Authority", authority_key)
     authority = authority.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -1,4 +1,4 @@
-"""An installation for tests of scan workers: the API on a real port, core, results, relay, scan workers."""
+"""A test deployment for scan workers, with the API and gateway on real ports."""
 
 import asyncio
 import os
@@ -29,17 +29,14 @@ from tests.support.waiting import WAIT_S, until
 
 
 async def is_true(found: Awaitable[object]) -> bool:
-    """Whether something was found."""
     return bool(await found)
 
 
 async def is_false(found: Awaitable[object]) -> bool:
-    """Whether nothing was found."""
     return not await found
 
 
 def free_port() -> int:
-    """A port of the loopback that nobody listens on now."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
@@ -48,14 +45,12 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def api_on(settings: Settings) -> AsyncIterator[None]:
-    """Serves the API on its port."""
     async with open_app(settings) as app, served(app, settings.api_port):
         yield
 
 
 @asynccontextmanager
 async def gateway_on(settings: Settings) -> AsyncIterator[None]:
-    """Serves the gateway on its port."""
     stop = asyncio.Event()
     serving = asyncio.create_task(run_gateway(settings, stop))
     try:
@@ -67,14 +62,13 @@ async def gateway_on(settings: Settings) -> AsyncIterator[None]:
 
 
 def is_listening(port: int) -> bool:
-    """Whether somebody accepts connections."""
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @asynccontextmanager
 async def core_of(settings: Settings) -> AsyncIterator[None]:
-    """Core worker, result worker and command relay."""
+    """Run the core worker, result worker and command relay."""
     stop = asyncio.Event()
     tasks = [
         asyncio.create_task(run_core(settings, stop)),
@@ -90,7 +84,7 @@ async def core_of(settings: Settings) -> AsyncIterator[None]:
 
 @dataclass(slots=True)
 class World:
-    """A workspace with an enrolment key, and what a test asks of it."""
+    """A workspace with an enrollment key, a restartable API and gateway, and query helpers."""
 
     settings: Settings
     pool: Pool
@@ -102,23 +96,18 @@ class World:
     gateway: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     async def start_api(self) -> None:
-        """Serves the API on the port that it had."""
         await self.api.enter_async_context(api_on(self.settings))
 
     async def stop_api(self) -> None:
-        """Stops the API as a deployment does."""
         await self.api.aclose()
 
     async def start_gateway(self) -> None:
-        """Serves the gateway on the port that it had."""
         await self.gateway.enter_async_context(gateway_on(self.settings))
 
     async def stop_gateway(self) -> None:
-        """Stops the gateway as a deployment does."""
         await self.gateway.aclose()
 
     def scan_settings(self, name: str = "one", *, slots: int = 4) -> ScanSettings:
-        """Settings of a scan worker with a state folder of its own."""
         return ScanSettings(
             api_url=self.settings.api_url,
             state_dir=self.folder / name,
@@ -130,7 +119,7 @@ class World:
 
     @asynccontextmanager
     async def scan_worker(self, name: str = "one", *, slots: int = 4) -> AsyncIterator[asyncio.Event]:
-        """A scan worker in this process, online; gives its stop."""
+        """Run a scan worker in this process and yield its stop event once it is online."""
         stop = asyncio.Event()
         worker = asyncio.create_task(run_scan_worker(self.scan_settings(name, slots=slots), stop))
         try:
@@ -141,7 +130,7 @@ class World:
             await worker
 
     async def spawn_scan_worker(self, name: str = "one", **more: str) -> asyncio.subprocess.Process:
-        """A scan worker as a process of its own, online; `more` is added to its environment."""
+        """Start a scan worker process with extra environment variables and wait until it is online."""
         env = {
             "PATH": os.environ["PATH"],
             "RUNLANE_API_URL": self.settings.api_url,
@@ -161,7 +150,7 @@ class World:
         return process
 
     async def is_online(self, name: str) -> bool:
-        """Whether the worker is there and its control stream is open."""
+        """Return whether the worker is online with an open control stream."""
         return bool(
             await self.pool.fetchval(
                 "SELECT status = 'online' AND stream_seen_at IS NOT NULL FROM workers WHERE name = $1", name
@@ -169,7 +158,7 @@ class World:
         )
 
     async def start_run(self, count: int, config: Mapping[str, object] | None = None) -> UUID:
-        """Starts a run of one no-op step over so many targets."""
+        """Start a run with one no-op step on `count` targets."""
         step: dict[str, object] = {"run": "noop", "config": dict(config or {})}
         definition = parse_definition({"name": "test", "jobs": {"only": step}})
         async with self.pool.acquire() as conn, conn.transaction():
@@ -187,12 +176,12 @@ class World:
         return started.run_id
 
     async def statuses(self, run_id: UUID) -> dict[str, int]:
-        """Jobs of a run by status."""
+        """Count a run's jobs by status."""
         rows = await self.pool.fetch("SELECT status, count(*) FROM jobs WHERE run_id = $1 GROUP BY 1", run_id)
         return {row["status"]: row["count"] for row in rows}
 
     async def attempts(self, run_id: UUID) -> dict[str, int]:
-        """Attempts of a run by outcome."""
+        """Count a run's attempts by outcome."""
         rows = await self.pool.fetch(
             """SELECT coalesce(a.outcome, 'open') AS outcome, count(*) FROM job_attempts a
                JOIN jobs j ON j.id = a.job_id WHERE j.run_id = $1 GROUP BY 1""",
@@ -201,11 +190,11 @@ class World:
         return {row["outcome"]: row["count"] for row in rows}
 
     async def has_status(self, run_id: UUID, status: str, count: int) -> bool:
-        """Whether so many jobs of the run have the status."""
+        """Return whether at least `count` jobs have the status."""
         return (await self.statuses(run_id)).get(status, 0) >= count
 
     async def has_staged(self, run_id: UUID, count: int) -> bool:
-        """Whether so many outcomes of the run have been delivered."""
+        """Return whether at least `count` attempts have been staged."""
         staged: int = await self.pool.fetchval(
             """SELECT count(*) FROM job_attempts a JOIN jobs j ON j.id = a.job_id
                WHERE j.run_id = $1 AND a.staged_at IS NOT NULL""",
@@ -214,17 +203,16 @@ class World:
         return staged >= count
 
     async def run_status(self, run_id: UUID) -> str:
-        """Status of a run."""
         return str(await self.pool.fetchval("SELECT status FROM job_histories WHERE id = $1", run_id))
 
     async def closed(self, run_id: UUID, wait_s: float = WAIT_S) -> str:
-        """Waits for the end of a run; answers how it ended."""
+        """Wait for a run to finish and return its status."""
 
         async def is_closed() -> bool:
             try:
                 return await self.run_status(run_id) in {"completed", "failed", "cancelled"}
             except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
-                return False  # the test has just killed the server
+                return False  # The test may have just killed PostgreSQL.
 
         await until(is_closed, wait_s)
         return await self.run_status(run_id)
@@ -232,7 +220,7 @@ class World:
 
 @asynccontextmanager
 async def world_of(settings: Settings, pool: Pool, folder: Path) -> AsyncIterator[World]:
-    """A workspace, and the API and the gateway for it on free ports."""
+    """Create a workspace and serve the API and gateway on free ports."""
     port = free_port()
     served = settings.model_copy(
         update={"api_port": port, "api_url": f"http://127.0.0.1:{port}", "gateway_port": free_port()}

@@ -1,4 +1,4 @@
-"""A worker's side of the API without a worker behind it: joins, claims, opens its stream, as a test says."""
+"""Helpers that call the worker API step by step, without running a scan worker."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -23,8 +23,6 @@ NOTHING = Beat(slots_free=1, is_draining=False, running=())
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A worker's side of the API without a worker behind it."""
-
     api: WorkerApi
     joined: Joined
     incarnation: str
@@ -46,7 +44,7 @@ async def joined_host(
 
 @asynccontextmanager
 async def open_stream(world: World, host: Host) -> AsyncIterator["asyncio.Queue[Mapping[str, object]]"]:
-    """The control stream of a host, read into a queue."""
+    """Open a worker's control stream and yield a queue of its messages."""
     messages: asyncio.Queue[Mapping[str, object]] = asyncio.Queue()
 
     async def read() -> None:
@@ -80,7 +78,7 @@ async def column(world: World, host: Host, name: str) -> object:
 
 
 async def dispatch(world: World, run_id: UUID, queue: str | None = None) -> str:
-    """Dispatches all jobs of a run as one batch, as its workflow would."""
+    """Dispatch all jobs of a run as one batch, as its workflow would."""
     async with world.pool.acquire() as conn, conn.transaction():
         dispatch_id = await conn.fetchval(
             """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
@@ -97,7 +95,7 @@ async def dispatch(world: World, run_id: UUID, queue: str | None = None) -> str:
 
 @asynccontextmanager
 async def claimed_host(world: World, count: int = 2) -> AsyncIterator[tuple[Host, str, Claimed]]:
-    """A host that holds the jobs of a run."""
+    """Join a worker and claim the jobs of a new run."""
     async with joined_host(world) as host:
         dispatch_id = await dispatch(world, await world.start_run(count))
         yield host, dispatch_id, await host.api.claim(dispatch_id, "key", count)
@@ -123,10 +121,8 @@ async def post(world: World, path: str, body: object, **headers: str) -> httpx2.
 
 
 async def has(world: World, host: Host, name: str, value: object) -> bool:
-    """Whether the host's row has that value."""
     return await column(world, host, name) == value
 
 
 async def has_no(world: World, host: Host, name: str) -> bool:
-    """Whether the host's row has no such value."""
     return await column(world, host, name) is None

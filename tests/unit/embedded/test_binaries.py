@@ -1,4 +1,4 @@
-"""Where server programs are found, and which servers the environment already names."""
+"""Lookup of server executables and detection of external servers."""
 
 from pathlib import Path
 
@@ -16,19 +16,19 @@ def _programs(folder: Path, names: tuple[str, ...]) -> Path:
     return folder
 
 
-def test_the_chosen_postgres_folder_comes_before_every_wheel(tmp_path: Path) -> None:
+def test_configured_postgres_folder_takes_precedence(tmp_path: Path) -> None:
     chosen = _programs(tmp_path / "pg", binaries.POSTGRES_PROGRAMS)
 
     assert binaries.postgres_bin({"RUNLANE_PG_BIN": str(chosen)}) == chosen
 
 
-def test_a_postgres_folder_without_all_programs_is_passed_over(tmp_path: Path) -> None:
+def test_incomplete_postgres_folder_is_skipped(tmp_path: Path) -> None:
     partial = _programs(tmp_path / "pg", ("postgres",))
 
     assert binaries.postgres_bin({"RUNLANE_PG_BIN": str(partial)}) == binaries.postgres_bin({})
 
 
-def test_every_embedded_server_has_its_program() -> None:
+def test_every_server_executable_is_found() -> None:
     assert binaries.valkey_server().is_file()
     assert binaries.temporal_cli().is_file()
     assert binaries.object_store_argv()[1:] == ("-P", "-m", "nanio")
@@ -46,6 +46,6 @@ def test_a_server_is_external_only_when_all_its_variables_are_set() -> None:
     assert not is_external("valkey", given)
 
 
-def test_a_server_named_by_half_is_refused() -> None:
+def test_partial_server_settings_are_rejected() -> None:
     with pytest.raises(StackError, match="RUNLANE_S3_SECRET_KEY"):
         is_external("s3", {"RUNLANE_S3_ENDPOINT": "http://s3.test", "RUNLANE_S3_ACCESS_KEY": "a"})

@@ -1,4 +1,4 @@
-"""The compose file and the image: they name what exists, pin what they pull, and hold no secret."""
+"""Static checks of the Compose file and Dockerfile: references, pinned versions, secrets and networks."""
 
 import re
 import subprocess
@@ -69,7 +69,7 @@ def _ours(compose: Compose) -> Iterator[tuple[str, Service]]:
     return ((name, each) for name, each in compose.services.items() if each.image.startswith(OUR_IMAGE))
 
 
-def test_every_process_is_a_command_of_the_program(compose: Compose) -> None:
+def test_every_service_command_exists_in_cli(compose: Compose) -> None:
     for name, service in _ours(compose):
         commands = _commands_of(get_command(app))
         for word in service.command:
@@ -78,7 +78,7 @@ def test_every_process_is_a_command_of_the_program(compose: Compose) -> None:
         assert not commands, f"{name} is a group of commands"
 
 
-def test_all_processes_are_there_and_only_scanning_is_optional(compose: Compose) -> None:
+def test_all_services_but_scan_worker_start_by_default(compose: Compose) -> None:
     started = {" ".join(each.command) for _, each in _ours(compose) if not each.profiles}
 
     assert started == STARTS_WITHOUT_BEING_ASKED
@@ -100,13 +100,13 @@ def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
     assert users == ["runlane"]
 
 
-def test_the_image_holds_every_package_of_the_product() -> None:
+def test_image_contains_every_package() -> None:
     copied = re.findall(r"^COPY (\w+) \1$", (ROOT / "Dockerfile").read_text(), flags=re.MULTILINE)
 
     assert set(PACKAGES) == set(copied)
 
 
-def test_every_dependency_says_what_it_waits_for(compose: Compose) -> None:
+def test_every_dependency_has_a_usable_condition(compose: Compose) -> None:
     for name, service in compose.services.items():
         for other, dependency in service.depends_on.items():
             target = compose.services[other]
@@ -131,14 +131,14 @@ def test_no_environment_holds_a_password(compose: Compose) -> None:
             assert not re.search(r"://[^/\s]*:[^/\s]*@", value), f"{name}: {variable}"
 
 
-def test_every_setting_of_a_process_is_read_by_it(compose: Compose) -> None:
+def test_services_use_only_known_settings(compose: Compose) -> None:
     known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
     for name, service in _ours(compose):
         secrets = {secret.upper() for secret in service.secrets}
         assert (set(service.environment) | secrets) <= known, name
 
 
-def test_servers_are_published_to_this_machine_only(compose: Compose) -> None:
+def test_ports_are_published_only_on_loopback(compose: Compose) -> None:
     published = {name: each.ports for name, each in compose.services.items() if each.ports}
 
     assert set(published) == {"api", "temporal-ui"}
@@ -169,7 +169,7 @@ def test_object_store_internals_listen_on_loopback(compose: Compose) -> None:
     )
 
 
-def test_what_sends_to_integrations_gets_out_and_has_their_secrets(compose: Compose) -> None:
+def test_result_worker_has_egress_and_secret_keys(compose: Compose) -> None:
     sender = compose.services["worker-results"]
 
     assert sender.networks == ["servers", "outside"]
@@ -177,7 +177,7 @@ def test_what_sends_to_integrations_gets_out_and_has_their_secrets(compose: Comp
     assert "runlane_secret_keys" in sender.secrets
 
 
-def test_handlers_of_work_items_get_out(compose: Compose) -> None:
+def test_queue_worker_has_egress(compose: Compose) -> None:
     assert compose.services["worker-queue"].networks == ["servers", "outside"]
 
 
@@ -190,9 +190,7 @@ def test_mounted_files_exist(compose: Compose) -> None:
     assert {source for source in mounted if not source.startswith("./")} == set(compose.volumes)
 
 
-def test_drawn_secrets_are_all_that_compose_needs_and_stay_when_drawn_again(
-    compose: Compose, tmp_path: Path
-) -> None:
+def test_secret_generation_is_complete_and_idempotent(compose: Compose, tmp_path: Path) -> None:
     folder = tmp_path / "a folder"
     draw = ["sh", str(ROOT / "deploy" / "make-secrets.sh"), str(folder)]
     subprocess.run(draw, check=True, capture_output=True)
@@ -232,7 +230,7 @@ def test_the_image_has_the_tested_versions_and_none_of_the_embedded_servers() ->
     "name",
     ["requirements.lock", "requirements-dev.lock", "deploy/requirements.lock", "deploy/build.lock"],
 )
-def test_locks_have_hashes_and_name_no_host(name: str) -> None:
+def test_lock_files_have_hashes_and_no_urls(name: str) -> None:
     text = (ROOT / name).read_text()
 
     assert "://" not in text

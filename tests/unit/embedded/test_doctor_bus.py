@@ -1,4 +1,4 @@
-"""What the doctor says of the event bus."""
+"""The doctor's event bus check."""
 
 from dataclasses import replace
 
@@ -16,18 +16,18 @@ BUS = BusStatus([LANE], last_seq=90_010, published_seq=90_010, epoch=1, unpublis
                 oldest_unpublished_s=0, commands_aside=0)  # fmt: skip
 
 
-def test_lane_that_lags_is_named_with_what_it_is_behind() -> None:
+def test_lagging_lane_is_reported_with_its_lag() -> None:
     check = judge(BUS)
 
     assert check.level is Level.WARN
     assert "lane notifications is lagging, 90000 events behind" in check.detail
 
 
-def test_events_that_wait_for_the_stream_are_told_though_no_lane_lags() -> None:
+def test_unpublished_events_are_reported_without_lane_lag() -> None:
     well = replace(LANE, health="ok")
 
     check = judge(replace(BUS, lanes=[well], unpublished=7, oldest_unpublished_s=LAGGING_AFTER_S + 1))
 
     assert check.level is Level.WARN
-    assert "7 events are not on the stream yet, the oldest for 61 s" in check.detail
+    assert "7 events are unpublished, the oldest for 61 s" in check.detail
     assert judge(replace(BUS, lanes=[well])).level is Level.OK

@@ -1,4 +1,4 @@
-"""The state folder: kept ports and secrets, one supervisor, identity of processes."""
+"""The state folder: saved ports and secrets, the supervisor lock and process records."""
 
 import os
 import socket
@@ -53,7 +53,7 @@ def test_files_with_secrets_are_readable_by_their_owner_only(folder: Path) -> No
     assert (folder / "logs").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_secret_that_an_older_file_lacks_is_added(folder: Path) -> None:
+def test_missing_secret_is_generated(folder: Path) -> None:
     (folder / "state.json").write_text('{"ports": {}, "secrets": {"redis": "kept"}, "processes": {}}')
 
     state = State.load(folder)
@@ -72,7 +72,7 @@ def test_an_unreadable_state_file_is_refused_and_left_alone(folder: Path, conten
     assert (folder / "state.json").read_text() == content
 
 
-def test_a_port_given_up_is_drawn_anew(folder: Path) -> None:
+def test_released_port_is_reallocated(folder: Path) -> None:
     state = State.load(folder)
     port = state.port("s3")
     with socket.create_server((LOOPBACK, port)):
@@ -82,7 +82,7 @@ def test_a_port_given_up_is_drawn_anew(folder: Path) -> None:
         assert state.port("s3") != port
 
 
-def test_processes_are_remembered_in_the_order_of_their_start(folder: Path) -> None:
+def test_processes_are_recorded_in_start_order(folder: Path) -> None:
     state = State.load(folder)
     me = ProcessRecord.of(os.getpid())
     assert me is not None
@@ -92,7 +92,7 @@ def test_processes_are_remembered_in_the_order_of_their_start(folder: Path) -> N
     assert list(State.load(folder).processes) == ["b", "a"]
 
 
-def test_a_second_supervisor_is_refused_and_told_who_holds_the_folder(folder: Path) -> None:
+def test_lock_conflict_reports_holder_pid(folder: Path) -> None:
     with hold_lock(folder), pytest.raises(StackBusy, match=f"pid {os.getpid()}"), hold_lock(folder):
         pass
 
@@ -100,7 +100,7 @@ def test_a_second_supervisor_is_refused_and_told_who_holds_the_folder(folder: Pa
         assert lock_holder(folder) is not None
 
 
-def test_a_pid_with_another_start_time_is_not_our_process() -> None:
+def test_reused_pid_is_not_the_recorded_process() -> None:
     me = ProcessRecord.of(os.getpid())
     assert me is not None
 

@@ -1,4 +1,4 @@
-"""The pure rules of the gateway: seals, what of a request is passed on, and how often one may call."""
+"""Gateway logic without servers: token signing, request rewriting and rate limiting."""
 
 from uuid import UUID, uuid4
 
@@ -30,9 +30,9 @@ def rule(method: str) -> Rule:
     return RULES[f"/temporal.api.workflowservice.v1.WorkflowService/{method}"]
 
 
-class TestSeals:
+class TestTaskTokens:
     @given(st.binary(min_size=1, max_size=200))
-    def test_only_the_life_that_a_token_was_given_to_opens_it(self, token: bytes) -> None:
+    def test_token_is_valid_only_for_its_incarnation(self, token: bytes) -> None:
         sealed = SEAL.wrap("activity", token)
 
         assert SEAL.unwrap("activity", sealed) == token
@@ -49,13 +49,13 @@ class TestSeals:
             SEAL.unwrap("nexus", sealed)
 
     @given(st.binary(max_size=200))
-    def test_bytes_of_somebody_elses_making_open_nothing(self, sealed: bytes) -> None:
+    def test_forged_token_is_rejected(self, sealed: bytes) -> None:
         with pytest.raises(Fault):
             SEAL.unwrap("activity", sealed)
 
 
 class TestRequests:
-    def test_fields_that_act_on_others_are_not_passed_on(self) -> None:
+    def test_fields_affecting_other_workers_are_dropped(self) -> None:
         asked = api.PollActivityTaskQueueRequest(
             namespace="default",
             task_queue=TaskQueue(name=QUEUE, normal_name="core"),
@@ -83,7 +83,7 @@ class TestRequests:
         assert sent.worker_instance_key != "key"
         assert sent.worker_control_task_queue.startswith("temporal-sys/worker-commands/default/")
 
-    def test_pushed_cancel_names_the_task_as_the_worker_knows_it(self) -> None:
+    def test_pushed_cancel_uses_signed_token(self) -> None:
         commands = ExecuteCommandsRequest()
         commands.commands.add().cancel_activity.task_token = b"task"
         commands.commands.add()
@@ -99,7 +99,7 @@ class TestRequests:
         assert [each.cancel_activity.task_token for each in said.commands] == [SEAL.wrap("activity", b"task")]
         assert SEAL.unwrap("nexus", got.task_token) == b"command"
 
-    def test_worker_speaks_for_itself_alone(self) -> None:
+    def test_heartbeat_is_restricted_to_own_identity_and_queues(self) -> None:
         beat = api.RecordWorkerHeartbeatRequest(
             namespace="default",
             identity="forged",
@@ -116,7 +116,7 @@ class TestRequests:
             rule("RecordWorkerHeartbeat").inbound(beat.SerializeToString(), CALLER)
 
 
-class TestAnswers:
+class TestActivityResults:
     @pytest.mark.parametrize("count", [0, 2, 100])
     def test_result_always_has_one_payload(self, count: int) -> None:
         said = Payloads(payloads=[Payload(data=b"x")] * count)
@@ -126,14 +126,14 @@ class TestAnswers:
         ]
         assert not activity_results.details(said).payloads
 
-    def test_result_that_can_be_read_is_passed_on(self) -> None:
+    def test_result_is_forwarded_within_size_limit(self) -> None:
         said = Payloads(payloads=[Payload(metadata={"encoding": b"json/plain"}, data=b"1")])
 
         assert activity_results.result(said) == said
         said.payloads[0].data = b"x" * (activity_results.MOST_BYTES + 1)
         assert activity_results.result(said).payloads[0].data == b""
 
-    def test_failure_keeps_its_kind_and_loses_its_causes(self) -> None:
+    def test_failure_keeps_type_but_not_causes(self) -> None:
         said = Failure(message="m " * 10_000, cause=Failure(message="inner"))
         said.application_failure_info.type = "WorkerShutdown"
         said.application_failure_info.details.payloads.add().data = b"{"
@@ -145,14 +145,14 @@ class TestAnswers:
         assert not kept.HasField("cause")
         assert not kept.application_failure_info.HasField("details")
 
-    def test_failure_of_another_kind_becomes_one_of_the_tool(self) -> None:
+    def test_any_failure_becomes_application_failure(self) -> None:
         said = Failure(message="m")
         said.terminated_failure_info.SetInParent()
 
         assert activity_results.failure(said).HasField("application_failure_info")
 
 
-def test_bucket_lets_a_burst_through_and_then_a_steady_rate() -> None:
+def test_token_bucket_allows_burst_then_steady_rate() -> None:
     bucket = rate_limiter.Bucket(now_s=0.0)
 
     assert sum(bucket.take(0.0) for _ in range(2 * int(rate_limiter.BURST))) == rate_limiter.BURST

@@ -1,4 +1,4 @@
-"""A batch with true children: outcomes, limits, crashes and cancelling."""
+"""Probe batches with real child processes: outcomes, limits, crashes and cancellation."""
 
 import asyncio
 import os
@@ -64,7 +64,7 @@ async def test_batch_completes_every_job_with_its_records(launcher: Launcher) ->
     assert all(member.complete and member.reachable for member in members)
 
 
-async def test_member_says_what_was_run_for_it(launcher: Launcher) -> None:
+async def test_result_records_command_line(launcher: Launcher) -> None:
     (member,) = await run(launcher, spec(1, {"sleep_ms": 1}))
 
     line = '{"job":"j0","target":{"host":"h","kind":"host"},"options":{"attempt":1,"sleep_ms":1}}'
@@ -79,7 +79,7 @@ async def test_no_process_is_left_when_the_batch_ends(launcher: Launcher) -> Non
     assert processes_of(batch_spec) == []
 
 
-async def test_failure_and_fatal_are_told_apart(launcher: Launcher) -> None:
+async def test_retryable_and_fatal_failures_have_different_outcomes(launcher: Launcher) -> None:
     failed = await run(launcher, spec(1, {"fail_first": 1}))
     fatal = await run(launcher, spec(1, {"fatal": "no such thing"}))
 
@@ -87,7 +87,7 @@ async def test_failure_and_fatal_are_told_apart(launcher: Launcher) -> None:
     assert [(member.outcome, member.error) for member in fatal] == [(Outcome.FATAL, "no such thing")]
 
 
-async def test_later_attempt_of_a_job_is_told_to_the_tool(launcher: Launcher) -> None:
+async def test_tool_receives_attempt_number(launcher: Launcher) -> None:
     batch_spec = replace(
         spec(1, {"fail_first": 1}), jobs=(ClaimedJob("j0", 2, {"host": "h", "kind": "host"}),)
     )
@@ -95,14 +95,14 @@ async def test_later_attempt_of_a_job_is_told_to_the_tool(launcher: Launcher) ->
     assert outcomes(await run(launcher, batch_spec)) == {"j0": Outcome.COMPLETED}
 
 
-async def test_crash_ends_all_jobs_in_turn_and_says_why(launcher: Launcher) -> None:
+async def test_crashing_tool_fails_each_job_with_its_stderr(launcher: Launcher) -> None:
     members = await run(launcher, spec(3, {"exit": 3, "stderr_bytes": 30}, kind=tool(parallelism=1)))
 
     assert outcomes(members) == {f"j{number}": Outcome.TOOL_FAILED for number in range(3)}
-    assert members[0].error == "the tool ended early with exit code 3: " + "x" * 30
+    assert members[0].error == "The tool exited unexpectedly with code 3: " + "x" * 30
 
 
-async def test_killed_child_fails_only_the_jobs_at_work(launcher: Launcher) -> None:
+async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
     batch_spec = spec(4, {"sleep_ms": 300}, kind=tool(parallelism=2))
     batch = StreamBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
@@ -123,30 +123,30 @@ async def test_frozen_child_is_killed_after_half_the_heartbeat(launcher: Launche
     members = await run(launcher, spec(2, {"freeze_ms": 600_000}, kind=tool(heartbeat_s=4.0)))
 
     assert outcomes(members) == {"j0": Outcome.TIMED_OUT, "j1": Outcome.TIMED_OUT}
-    assert members[0].error == "the tool gave no life sign"
+    assert members[0].error == "The tool stopped producing output."
 
 
 @pytest.mark.slow
-async def test_freeze_of_the_worker_itself_is_not_blamed_on_the_child(launcher: Launcher) -> None:
+async def test_stalled_worker_does_not_time_out_its_child(launcher: Launcher) -> None:
     batch_spec = spec(1, {"sleep_ms": 7_000}, kind=tool(heartbeat_s=8.0))
     batch = StreamBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
     await until(lambda: bool(processes_of(batch_spec)))
 
-    time.sleep(4.5)  # noqa: ASYNC251  # the loop stands still: that is the case
+    time.sleep(4.5)  # noqa: ASYNC251  # Deliberately stall the event loop.
 
     async with asyncio.timeout(WAIT_S):
         await running
     assert outcomes(batch.take_finished()) == {"j0": Outcome.COMPLETED}
 
 
-async def test_slow_job_is_not_silent(launcher: Launcher) -> None:
+async def test_slow_job_does_not_hit_idle_timeout(launcher: Launcher) -> None:
     members = await run(launcher, spec(1, {"sleep_ms": 6_000}, kind=tool(heartbeat_s=8.0)))
 
     assert outcomes(members) == {"j0": Outcome.COMPLETED}
 
 
-async def test_job_over_its_own_limit_fails_and_the_others_go_on(launcher: Launcher) -> None:
+async def test_job_timeout_does_not_block_next_job(launcher: Launcher) -> None:
     members = await run(launcher, spec(2, {"sleep_ms": 60_000, "timeout_s": 0.3}, kind=tool(parallelism=1)))
 
     assert outcomes(members) == {"j0": Outcome.TOOL_FAILED, "j1": Outcome.TOOL_FAILED}
@@ -165,7 +165,7 @@ async def test_cancelled_job_is_dropped_and_its_siblings_complete(launcher: Laun
     assert batch.open_jobs() == []
 
 
-async def test_child_says_that_it_has_dropped_a_cancelled_job(launcher: Launcher) -> None:
+async def test_child_confirms_cancellation(launcher: Launcher) -> None:
     heard: set[str] = set()
     at_work = replace(spec(2, {"records": 1, "linger_ms": 600_000}), hear=lambda job, _: heard.add(job))
     batch = StreamBatch(launcher, at_work, lambda: None)
@@ -191,7 +191,7 @@ async def test_cancel_of_another_attempt_changes_nothing(launcher: Launcher) -> 
     assert outcomes(batch.take_finished()) == {"j0": Outcome.COMPLETED}
 
 
-async def test_child_dies_with_its_last_job(launcher: Launcher) -> None:
+async def test_cancelling_last_job_kills_child(launcher: Launcher) -> None:
     batch_spec = spec(2, {"sleep_ms": 600_000})
     batch = StreamBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
@@ -206,7 +206,7 @@ async def test_child_dies_with_its_last_job(launcher: Launcher) -> None:
     assert batch.take_finished() == []
 
 
-async def test_stopped_batch_keeps_what_had_ended_and_gives_up_the_rest(launcher: Launcher) -> None:
+async def test_stop_keeps_finished_jobs_and_abandons_the_rest(launcher: Launcher) -> None:
     finished = asyncio.Event()
     at_once = TOOLS["noop"].parallelism
     batch = StreamBatch(launcher, spec(at_once + 5, {"sleep_ms": 1_000}), finished.set)
@@ -223,14 +223,14 @@ async def test_stopped_batch_keeps_what_had_ended_and_gives_up_the_rest(launcher
     assert len(ended) + len(given_up) == at_once + 5
 
 
-async def test_job_that_says_too_much_is_cut_and_its_siblings_are_not(launcher: Launcher) -> None:
+async def test_output_limit_applies_per_job(launcher: Launcher) -> None:
     members = await run(launcher, spec(2, {"records": 500}, kind=tool(parallelism=1), job_output_bytes=2_000))
 
     assert outcomes(members) == {"j0": Outcome.COMPLETED, "j1": Outcome.COMPLETED}
     assert all(not member.complete and 1_900 < sum(map(len, member.records)) <= 2_000 for member in members)
 
 
-async def test_lost_launcher_costs_nobody_anything(launcher: Launcher) -> None:
+async def test_jobs_survive_launcher_crash(launcher: Launcher) -> None:
     batch_spec = spec(2, {"sleep_ms": 400})
     batch = StreamBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
@@ -244,7 +244,7 @@ async def test_lost_launcher_costs_nobody_anything(launcher: Launcher) -> None:
     assert outcomes(batch.take_finished()) == {"j0": Outcome.COMPLETED, "j1": Outcome.COMPLETED}
 
 
-async def test_host_that_cannot_start_the_tool_gives_its_jobs_back(launcher: Launcher) -> None:
+async def test_jobs_are_rejected_if_tool_cannot_start(launcher: Launcher) -> None:
     members = await run(launcher, spec(2, kind=tool(name="unheard-of")))
 
     assert outcomes(members) == {"j0": Outcome.REJECTED, "j1": Outcome.REJECTED}

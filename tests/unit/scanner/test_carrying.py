@@ -1,4 +1,4 @@
-"""Which claims a host carries: a manifest is read again, and the host's own list decides."""
+"""Tool selection for claims: manifest revalidation and the host's image allowlist."""
 
 import subprocess
 import sys
@@ -49,7 +49,7 @@ def reason(containers: ContainerHost | None, claimed: Claimed) -> str:
     return said.reason
 
 
-async def test_allowed_connector_is_carried_in_its_version() -> None:
+async def test_allowed_connector_resolves_with_its_version() -> None:
     for tool_id in ("echo", "echo_0123456789ab"):
         carried = carry(PROGRAMS, host(DIGEST), claim(tool_id))
 
@@ -57,12 +57,12 @@ async def test_allowed_connector_is_carried_in_its_version() -> None:
         assert (carried.version, carried.tool.toolset) == ("2.1", "container")
 
 
-async def test_connector_that_is_not_allowed_is_sent_back() -> None:
-    assert reason(host(), claim()) == f"this host does not allow the image {short(DIGEST)} of echo"
-    assert reason(None, claim()) == "this host runs no containers"
+async def test_disallowed_connector_is_rejected() -> None:
+    assert reason(host(), claim()) == f"Image {short(DIGEST)} of echo is not allowed on this host."
+    assert reason(None, claim()) == "Container mode is disabled on this host."
 
 
-async def test_manifest_is_read_again_by_the_host() -> None:
+async def test_host_revalidates_manifest() -> None:
     asks_for_more = {**ECHO, "network": "host", "privileged": True, "limits": {"memory_mb": -1}}
 
     said = reason(host(DIGEST), claim(connector=asks_for_more))
@@ -70,13 +70,13 @@ async def test_manifest_is_read_again_by_the_host() -> None:
     assert all(place in said for place in ("network", "privileged", "limits.memory_mb"))
 
 
-async def test_manifest_of_another_tool_is_sent_back() -> None:
-    assert "came with a job of other" in reason(host(DIGEST), claim("other"))
+async def test_manifest_of_another_tool_is_rejected() -> None:
+    assert "does not match tool other" in reason(host(DIGEST), claim("other"))
 
 
-async def test_tool_that_is_unknown_or_not_installed_is_sent_back() -> None:
-    assert reason(None, claim("nothing", None)) == "this host does not know the tool nothing"
-    assert reason(None, claim("naabu", None)) == "this host does not carry the tool naabu"
+async def test_unknown_or_missing_tool_is_rejected() -> None:
+    assert reason(None, claim("nothing", None)) == "Tool nothing is unknown to this worker."
+    assert reason(None, claim("naabu", None)) == "Tool naabu is not installed on this host."
     assert isinstance(carry(PROGRAMS, None, claim("nmap", None)), Carried)
 
 
@@ -93,7 +93,7 @@ def test_connector_of_a_claim_is_optional() -> None:
     assert read_claimed({**raw, "connector": dict(ECHO)}).connector == ECHO
 
 
-def test_images_are_allowed_by_digests_alone(tmp_path: Path) -> None:
+def test_allowlist_accepts_only_digests(tmp_path: Path) -> None:
     other = f"sha256:{'1' * 64}"
     listed = tmp_path / "images"
     listed.write_text(f"# ours\n{DIGEST}  # echo\n\n{other}\n")
@@ -106,14 +106,14 @@ def test_images_are_allowed_by_digests_alone(tmp_path: Path) -> None:
 
 
 def test_worker_without_container_mode_loads_no_sdk() -> None:
-    program = "import sys, runlane.scan.worker; print('docker' in sys.modules)"
+    program = "import sys, runlane.scanner.worker; print('docker' in sys.modules)"
 
     said = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True)
 
     assert said.stdout.strip() == "False"
 
 
-def test_container_is_told_no_more_than_its_limits() -> None:
+def test_container_config_grants_no_extra_privileges() -> None:
     limits = read_manifest(ECHO).limits
     spec = ContainerSpec(DIGEST, ("/a", "b"), True, limits.memory_mb * MIB, limits.cpus, limits.pids, 0)
 

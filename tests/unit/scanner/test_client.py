@@ -1,4 +1,4 @@
-"""The worker's client before servers that hang up, answer nonsense or without end, or stand behind a path."""
+"""The worker API client against disconnects, malformed or endless responses, and path prefixes."""
 
 import asyncio
 import traceback
@@ -21,7 +21,7 @@ LIFE = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", 1, "life")
 
 @dataclass
 class Server:
-    """A server on loopback; says what it is told to each request, and hangs up where that is nothing."""
+    """A scripted loopback server that closes the connection if the handler yields nothing."""
 
     answer: Callable[["Server", str], AsyncIterator[bytes]]
     url: str = ""
@@ -34,7 +34,7 @@ class Server:
             while await self._exchange(reader, writer):
                 pass
         except (asyncio.IncompleteReadError, ConnectionError):
-            pass  # the client hung up
+            pass  # The client disconnected.
         writer.close()
 
     async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
@@ -105,9 +105,7 @@ async def broken_bucket(server: Server, head: str) -> AsyncIterator[bytes]:
 
 class TestConnection:
     @pytest.mark.parametrize("kind", ["close", "abort"])
-    async def test_connection_that_the_server_closes_while_it_is_idle_is_no_lost_call(
-        self, kind: str
-    ) -> None:
+    async def test_client_reconnects_after_idle_connection_is_closed(self, kind: str) -> None:
         async with served(nothing_new) as server, WorkerApi(server.url) as api:
             await api.leave()
             getattr(server.open[0].transport, kind)()
@@ -116,26 +114,26 @@ class TestConnection:
 
         assert len(server.open) == 2
 
-    async def test_call_that_is_hung_up_on_may_be_made_again(self) -> None:
+    async def test_disconnect_is_retryable(self) -> None:
         async with served(hang_up) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable):
                 await api.leave()
 
-    async def test_connection_serves_one_call_after_the_other(self) -> None:
+    async def test_connection_is_reused(self) -> None:
         async with served(nothing_new) as server, WorkerApi(server.url) as api:
             for _ in range(3):
                 await api.leave()
 
         assert (len(server.open), len(server.heads)) == (1, 3)
 
-    async def test_absent_server_may_be_called_again(self) -> None:
+    async def test_unreachable_server_is_retryable(self) -> None:
         async with served(nothing_new) as server:
             pass
         async with WorkerApi(server.url) as api:
-            with pytest.raises(Unavailable, match="the API does not answer"):
+            with pytest.raises(Unavailable, match="The API is unreachable"):
                 await api.leave()
 
-    async def test_proxy_of_the_environment_is_not_used(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_proxy_variables_are_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
         async with served(nothing_new) as server, WorkerApi(server.url) as api:
             await api.leave()
@@ -145,7 +143,7 @@ class TestConnection:
 
 class TestRequest:
     @pytest.mark.parametrize("path", ["", "/", "/behind/a%2Fb", "/behind/a%2Fb/"])
-    async def test_path_of_the_address_stands_before_every_call(self, path: str) -> None:
+    async def test_base_url_path_prefixes_requests(self, path: str) -> None:
         async with served(nothing_new) as server, WorkerApi(server.url + path) as api:
             await api.leave()
 
@@ -158,7 +156,7 @@ class TestRequest:
 
         assert len(server.heads) == 1
 
-    async def test_upload_is_sent_to_the_address_as_it_was_signed(self) -> None:
+    async def test_upload_uses_presigned_url_unchanged(self) -> None:
         body = b"x" * 3_000_000
         async with served(bucket) as server, WorkerApi(server.url) as api:
             staged = await api.upload("d", body)
@@ -170,8 +168,8 @@ class TestRequest:
         assert not any(name in upload.lower() for name in ("content-type", "authorization", "chunked"))
 
 
-class TestAnswer:
-    async def test_answer_that_does_not_end_is_cut_off(self) -> None:
+class TestResponse:
+    async def test_response_size_is_limited(self) -> None:
         async with served(no_end) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable, match="more than 67108864 bytes"):
                 await api.leave()
@@ -187,7 +185,7 @@ class TestAnswer:
         assert TOKEN not in joining.value.detail
         assert "Signature" not in uploading.value.detail
 
-    async def test_stream_that_can_no_longer_be_read_is_broken(self) -> None:
+    async def test_malformed_control_stream_is_retryable(self) -> None:
         was_heard = asyncio.Event()
 
         async def break_off(server: Server, head: str) -> AsyncIterator[bytes]:
@@ -199,7 +197,7 @@ class TestAnswer:
             messages = api.stream()
             assert await anext(messages) == {"hello": 1}
             was_heard.set()
-            with pytest.raises(Unavailable, match="the control stream broke"):
+            with pytest.raises(Unavailable, match="The control stream failed"):
                 await anext(messages)
 
 

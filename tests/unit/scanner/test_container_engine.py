@@ -1,4 +1,4 @@
-"""The engine as we ask it: conflicts that it cannot be brought to have by itself, and TLS on the way."""
+"""The engine client against a fake server, for TLS and for conflicts that are hard to provoke."""
 
 import json
 import ssl
@@ -20,10 +20,10 @@ from tests.support.waiting import until
 
 @dataclass(slots=True)
 class Asked:
-    """What an engine that has one container was asked for, and what it answers."""
+    """State of a fake engine with one container."""
 
     status: str | None = "running"
-    """State of the container; None: it is gone."""
+    """None if the container does not exist."""
     has_conflict: bool = True
     removed: list[str] = field(default_factory=list)
     url: str = ""
@@ -33,30 +33,30 @@ class Asked:
 def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
     asked = Asked()
 
-    class Answers(BaseHTTPRequestHandler):
+    class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_GET(self) -> None:
             if self.path.endswith("/version"):
-                self._answer(200, {"ApiVersion": "1.41"})
+                self._respond(200, {"ApiVersion": "1.41"})
             elif "/containers/json" in self.path:
-                self._answer(200, [{"Id": "one"}])
+                self._respond(200, [{"Id": "one"}])
             elif asked.status is None:
-                self._answer(404, {"message": "No such container"})
+                self._respond(404, {"message": "No such container"})
             else:
-                self._answer(200, {"State": {"Status": asked.status}})
+                self._respond(200, {"State": {"Status": asked.status}})
 
         def do_DELETE(self) -> None:
             if asked.has_conflict:
-                self._answer(409, {"message": "conflict"})
+                self._respond(409, {"message": "conflict"})
             else:
                 asked.removed.append(self.path.partition("/containers/")[2].partition("?")[0])
-                self._answer(204, None)
+                self._respond(204, None)
 
         def log_message(self, *_: object) -> None:
             pass
 
-        def _answer(self, status: int, body: object) -> None:
+        def _respond(self, status: int, body: object) -> None:
             text = b"" if body is None else json.dumps(body).encode()
             self.send_response(status)
             self.send_header("Content-Type", "application/json")
@@ -64,7 +64,7 @@ def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
             self.end_headers()
             self.wfile.write(text)
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Answers)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     if context is not None:
         server.socket = context.wrap_socket(server.socket, server_side=True)
     asked.url = f"tcp://localhost:{server.server_address[1]}"
@@ -88,7 +88,7 @@ async def opened(url: str) -> AsyncIterator[Engine]:
 
 
 @pytest.mark.parametrize("status", ["removing", None])
-async def test_container_that_somebody_else_removes_needs_no_removal(status: str | None) -> None:
+async def test_concurrent_removal_is_not_an_error(status: str | None) -> None:
     with engine_on() as asked:
         asked.status = status
         async with opened(asked.url) as engine:
@@ -96,7 +96,7 @@ async def test_container_that_somebody_else_removes_needs_no_removal(status: str
 
 
 @pytest.mark.parametrize("status", ["running", "dead"])
-async def test_container_that_the_engine_does_not_remove_is_not_taken_for_removed(status: str) -> None:
+async def test_conflict_is_an_error_if_container_remains(status: str) -> None:
     with engine_on() as asked:
         asked.status = status
         async with opened(asked.url) as engine:
@@ -106,7 +106,7 @@ async def test_container_that_the_engine_does_not_remove_is_not_taken_for_remove
 
 @pytest.fixture
 def mutual_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
-    """What an engine asks for that knows its clients; the environment has what they need."""
+    """Return a server context that requires client certificates, and configure the client to match."""
     authority, chain = certificates(tmp_path)
     for name, source in (("ca.pem", authority), ("cert.pem", chain), ("key.pem", chain)):
         (tmp_path / name).write_bytes(source.read_bytes())
@@ -120,7 +120,7 @@ def mutual_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContex
     return context
 
 
-async def test_engine_behind_tls_is_reached_with_the_certificates_of_the_environment(
+async def test_client_uses_tls_certificates_from_environment(
     mutual_tls: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with engine_on(mutual_tls) as asked:
@@ -134,13 +134,13 @@ async def test_engine_behind_tls_is_reached_with_the_certificates_of_the_environ
     assert found == ["one"]
 
 
-async def test_guard_of_a_killed_worker_reaches_an_engine_behind_tls(mutual_tls: ssl.SSLContext) -> None:
+async def test_watchdog_removes_containers_over_tls(mutual_tls: ssl.SSLContext) -> None:
     with engine_on(mutual_tls) as asked:
         asked.has_conflict = False
         async with guarded(asked.url, "incarnation"):
-            pass  # ends without a word that all is clear, as one that is killed
+            pass  # Exit without reporting a clean shutdown, like a killed worker.
         await until(lambda: asked.removed)
-        # it looks once more, for what was made late
+        # The second pass catches containers that were created late.
         await until(lambda: len(asked.removed) > 1)
 
     assert set(asked.removed) == {"one"}

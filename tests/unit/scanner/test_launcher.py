@@ -1,4 +1,4 @@
-"""Children of the launcher: how they start, what they may do, and that none is left."""
+"""The launcher: starting, confining and cleaning up child processes."""
 
 import asyncio
 import json
@@ -30,7 +30,7 @@ time.sleep(0 if input() else 0)
 
 WORKER = """
 import asyncio
-from runlane.scan.children import ChildSpec, Launcher
+from runlane.scanner.children import ChildSpec, Launcher
 
 async def main():
     launcher = Launcher()
@@ -92,7 +92,7 @@ async def run(launcher: Launcher, spec: ChildSpec, data: bytes = b"") -> tuple[l
         return lines, await child.wait(), child
 
 
-async def test_launcher_that_is_closed_at_once_leaves_no_descriptor() -> None:
+async def test_immediate_close_leaks_no_descriptors() -> None:
     before = open_descriptors()
 
     async with Launcher():
@@ -108,7 +108,7 @@ async def test_a_batch_of_jobs_runs_in_a_forked_probe(launcher: Launcher) -> Non
     assert info == ExitInfo(0)
 
 
-async def test_a_program_is_run_with_its_input_and_exit_code(launcher: Launcher) -> None:
+async def test_program_streams_and_exit_code_are_forwarded(launcher: Launcher) -> None:
     lines, info, child = await run(
         launcher, program("sh", "-c", "cat; echo last >&2; exit 3"), b"one\ntwo\nthree"
     )
@@ -118,7 +118,7 @@ async def test_a_program_is_run_with_its_input_and_exit_code(launcher: Launcher)
     assert child.stderr_tail == b"last\n"
 
 
-async def test_arguments_reach_the_program_as_they_are(launcher: Launcher) -> None:
+async def test_arguments_are_not_interpreted_by_a_shell(launcher: Launcher) -> None:
     lines, _, _ = await run(launcher, program("printf", "%s\\n", "$(id)", "; ls", "a  b"))
 
     assert lines == [b"$(id)", b"; ls", b"a  b"]
@@ -167,7 +167,7 @@ async def test_only_the_three_standard_descriptors_are_open(launcher: Launcher) 
     assert lines == [b"0", b"1", b"2", b"3"]  # 3 is the directory that ls itself reads
 
 
-async def test_the_wall_limit_ends_a_child_with_sigterm(launcher: Launcher) -> None:
+async def test_timeout_sends_sigterm(launcher: Launcher) -> None:
     _, info, _ = await run(launcher, program("sleep", "600", timeout_s=0.1))
 
     assert info == ExitInfo(-signal.SIGTERM, wall_exceeded=True)
@@ -181,7 +181,7 @@ async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(launcher: 
     assert info == ExitInfo(-signal.SIGKILL, wall_exceeded=True)
 
 
-async def test_limits_are_in_force(launcher: Launcher) -> None:
+async def test_resource_limits_are_applied(launcher: Launcher) -> None:
     limits = Limits(address_space_bytes=512 * 1024**2, file_size_bytes=1024**2, open_files=64)
     lines, _, _ = await run(
         launcher, program("sh", "-c", "ulimit -v; ulimit -f; ulimit -n; ulimit -c", limits=limits)
@@ -190,7 +190,7 @@ async def test_limits_are_in_force(launcher: Launcher) -> None:
     assert lines == [b"524288", b"2048", b"64", b"0"]
 
 
-async def test_a_probe_that_eats_memory_fails_alone(launcher: Launcher) -> None:
+async def test_out_of_memory_child_does_not_affect_siblings(launcher: Launcher) -> None:
     limits = Limits(address_space_bytes=400 * 1024**2)
     async with await launcher.launch(probe()) as sibling:
         big = program(sys.executable, "-c", "x = bytearray(10**9)", limits=limits)
@@ -217,14 +217,14 @@ async def test_a_line_that_is_too_long_kills_the_child(launcher: Launcher) -> No
     assert lines == [b"first"]
 
 
-async def test_only_the_end_of_the_diagnostics_is_kept(launcher: Launcher) -> None:
+async def test_only_stderr_tail_is_kept(launcher: Launcher) -> None:
     _, _, child = await run(launcher, program("sh", "-c", "yes | head -c 100000 >&2; echo end >&2"))
 
     assert len(child.stderr_tail) == 16 * 1024
     assert child.stderr_tail.endswith(b"end\n")
 
 
-async def test_kill_reaches_what_the_child_has_started(launcher: Launcher) -> None:
+async def test_kill_includes_descendants(launcher: Launcher) -> None:
     async with await launcher.launch(program("sh", "-c", "sleep 600 & echo $!; wait")) as child:
         grandchild = int(await anext(child.lines()))
         child.kill()
@@ -234,14 +234,14 @@ async def test_kill_reaches_what_the_child_has_started(launcher: Launcher) -> No
     await until(lambda: is_gone(grandchild))
 
 
-async def test_what_a_child_leaves_in_its_group_goes_with_it(launcher: Launcher) -> None:
+async def test_process_group_is_killed_when_child_exits(launcher: Launcher) -> None:
     lines, info, _ = await run(launcher, program("sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!"))
 
     assert info.code == 0
     await until(lambda: is_gone(int(lines[0])))
 
 
-async def test_a_daemon_that_left_the_group_goes_too(launcher: Launcher) -> None:
+async def test_daemonized_descendant_is_killed_when_child_exits(launcher: Launcher) -> None:
     async with (
         await launcher.launch(probe(attempt="another")) as sibling,
         await launcher.launch(program(sys.executable, "-c", LEAVE_A_DAEMON)) as child,
@@ -255,7 +255,7 @@ async def test_a_daemon_that_left_the_group_goes_too(launcher: Launcher) -> None
         assert not sibling.has_ended
 
 
-async def test_output_of_an_ended_child_is_not_lost_to_a_late_reader(launcher: Launcher) -> None:
+async def test_output_is_readable_after_exit(launcher: Launcher) -> None:
     async with await launcher.launch(program("seq", "1", "5000")) as child:
         await child.wait()
 
@@ -269,14 +269,14 @@ async def test_leaving_the_context_kills_the_child(launcher: Launcher) -> None:
     assert (await child.wait()).code == -signal.SIGKILL
 
 
-async def test_an_unknown_probe_is_refused_and_the_launcher_goes_on(launcher: Launcher) -> None:
-    with pytest.raises(Unavailable, match="no probe rubbish"):
+async def test_launcher_survives_unknown_probe(launcher: Launcher) -> None:
+    with pytest.raises(Unavailable, match="Unknown probe rubbish"):
         await launcher.launch(probe(probe="rubbish"))
 
     assert (await run(launcher, probe()))[1] == ExitInfo(0)
 
 
-async def test_a_lost_launcher_ends_its_children_and_is_replaced(launcher: Launcher) -> None:
+async def test_crashed_launcher_is_replaced_and_its_children_killed(launcher: Launcher) -> None:
     spec = program("sh", "-c", "sleep 600 & echo $!; wait")
     async with await launcher.launch(spec) as child:
         grandchild = int(await anext(child.lines()))
@@ -327,7 +327,7 @@ async def test_a_launch_that_is_cancelled_leaves_no_child(launcher: Launcher) ->
     await until(lambda: "unwanted" not in {mark for _, mark in marked_processes()})
 
 
-def test_it_works_on_uvloop() -> None:
+def test_launcher_works_on_uvloop() -> None:
     async def scenario() -> tuple[list[bytes], ExitInfo, Child]:
         async with Launcher() as launcher:
             return await run(launcher, program("cat"), b"x" * 200_000 + b"\n")

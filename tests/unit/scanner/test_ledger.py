@@ -1,11 +1,11 @@
-"""What a batch remembers of its jobs, without any process."""
+"""Job state tracking in a probe batch, without processes."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.protocol import ClaimedJob, Member
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.ledger import WALL_MARGIN_S, JobLimits, Ledger
+from runlane.scanner.ledger import WALL_MARGIN_S, Ledger
 from runlane.scanner.lines import DoneLine, RecordLine
 
 
@@ -13,7 +13,7 @@ def make_ledger(
     count: int, *, parallelism: int = 2, timeout_s: float = 10, output_bytes: int = 100
 ) -> Ledger:
     jobs = [ClaimedJob(f"j{number}", number + 1, {}) for number in range(count)]
-    ledger = Ledger(jobs, JobLimits(timeout_s, output_bytes, parallelism))
+    ledger = Ledger(jobs, output_bytes, timeout_s, parallelism)
     ledger.start_child(0.0)
     return ledger
 
@@ -26,10 +26,10 @@ def ids(members: list[Member]) -> list[str]:
     return [member.job_id for member in members]
 
 
-def test_finished_job_has_its_records_and_what_the_child_said() -> None:
+def test_result_combines_records_and_done_message() -> None:
     ledger = make_ledger(1)
-    ledger.record(RecordLine("j0", b"{}"), 1.0)
-    ledger.done(completed("j0"), 1.0)
+    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
+    ledger.on_done(completed("j0"), 1.0)
 
     assert ledger.take_finished() == [
         Member(
@@ -46,9 +46,9 @@ def test_finished_job_has_its_records_and_what_the_child_said() -> None:
     assert ledger.is_over
 
 
-def test_finished_job_is_handed_out_once() -> None:
+def test_result_is_returned_once() -> None:
     ledger = make_ledger(2)
-    ledger.done(completed("j0"), 1.0)
+    ledger.on_done(completed("j0"), 1.0)
 
     assert ids(ledger.take_finished()) == ["j0"]
     assert ledger.take_finished() == []
@@ -56,18 +56,18 @@ def test_finished_job_is_handed_out_once() -> None:
 
 def test_second_outcome_of_a_job_is_ignored() -> None:
     ledger = make_ledger(2)
-    ledger.done(completed("j0"), 1.0)
-    ledger.done(DoneLine("j0", Outcome.FATAL), 1.0)
+    ledger.on_done(completed("j0"), 1.0)
+    ledger.on_done(DoneLine("j0", Outcome.FATAL), 1.0)
 
     assert [member.outcome for member in ledger.take_finished()] == [Outcome.COMPLETED]
 
 
-def test_cancelled_job_leaves_nothing_behind() -> None:
+def test_cancelled_job_has_no_result() -> None:
     ledger = make_ledger(2)
-    ledger.record(RecordLine("j0", b"{}"), 1.0)
-    ledger.drop("j0", 1.0)
-    ledger.record(RecordLine("j0", b"{}"), 2.0)
-    ledger.done(completed("j0"), 2.0)
+    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
+    ledger.on_cancel("j0", 1.0)
+    ledger.on_record(RecordLine("j0", b"{}"), 2.0)
+    ledger.on_done(completed("j0"), 2.0)
 
     assert ledger.take_finished() == []
     assert [job.job_id for job in ledger.open_jobs()] == ["j1"]
@@ -80,9 +80,9 @@ def test_cancel_is_for_one_attempt_only() -> None:
     assert not ledger.holds("j0", 2)
 
 
-def test_dead_child_costs_only_the_jobs_that_may_have_been_at_work() -> None:
+def test_crash_fails_only_running_jobs() -> None:
     ledger = make_ledger(5, parallelism=2)
-    ledger.done(completed("j0"), 1.0)
+    ledger.on_done(completed("j0"), 1.0)
     ledger.take_finished()
 
     ledger.blame(Outcome.TOOL_FAILED, "crashed")
@@ -91,17 +91,17 @@ def test_dead_child_costs_only_the_jobs_that_may_have_been_at_work() -> None:
     assert [job.job_id for job in ledger.open_jobs()] == ["j3", "j4"]
 
 
-def test_next_child_starts_the_rest_without_what_the_dead_one_found() -> None:
+def test_restart_discards_earlier_records() -> None:
     ledger = make_ledger(3, parallelism=1)
-    ledger.record(RecordLine("j1", b"{}"), 1.0)
+    ledger.on_record(RecordLine("j1", b"{}"), 1.0)
     ledger.blame(Outcome.TOOL_FAILED, "crashed")
     ledger.start_child(2.0)
-    ledger.done(completed("j1"), 3.0)
+    ledger.on_done(completed("j1"), 3.0)
 
     assert [(member.job_id, member.records) for member in ledger.take_finished()] == [("j0", ()), ("j1", ())]
 
 
-def test_clock_of_a_job_runs_only_while_it_may_be_at_work() -> None:
+def test_timeout_starts_when_job_starts() -> None:
     ledger = make_ledger(2, parallelism=1, timeout_s=10)
 
     assert ledger.expire(10 + WALL_MARGIN_S) == []
@@ -110,42 +110,42 @@ def test_clock_of_a_job_runs_only_while_it_may_be_at_work() -> None:
     assert ledger.expire(20.3 + 2 * WALL_MARGIN_S) == ["j1"]
 
 
-def test_job_over_its_limit_keeps_what_it_has_found() -> None:
+def test_timed_out_job_keeps_its_records() -> None:
     ledger = make_ledger(1)
-    ledger.record(RecordLine("j0", b"{}"), 1.0)
+    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
     ledger.expire(100.0)
 
     (member,) = ledger.take_finished()
     assert (member.outcome, member.complete, member.records) == (Outcome.TIMED_OUT, False, (b"{}",))
 
 
-def test_output_over_the_cap_is_cut_and_not_complete() -> None:
+def test_truncated_output_is_incomplete() -> None:
     ledger = make_ledger(1, output_bytes=5)
 
-    assert ledger.record(RecordLine("j0", b"12345"), 1.0)
-    assert not ledger.record(RecordLine("j0", b"6"), 1.0)
+    assert ledger.on_record(RecordLine("j0", b"12345"), 1.0)
+    assert not ledger.on_record(RecordLine("j0", b"6"), 1.0)
     (member,) = ledger.take_finished()
     assert (member.outcome, member.complete, member.records) == (Outcome.COMPLETED, False, (b"12345",))
 
 
-def test_unreadable_line_makes_the_jobs_at_work_incomplete() -> None:
+def test_invalid_line_marks_running_jobs_incomplete() -> None:
     ledger = make_ledger(3, parallelism=2)
-    ledger.doubt()
+    ledger.on_invalid_line()
     for number in range(3):
-        ledger.done(completed(f"j{number}"), 1.0)
+        ledger.on_done(completed(f"j{number}"), 1.0)
 
     assert [member.complete for member in ledger.take_finished()] == [False, False, True]
 
 
-def test_job_that_the_child_drops_unasked_has_failed() -> None:
+def test_unrequested_cancellation_fails_job() -> None:
     ledger = make_ledger(1)
-    ledger.done(DoneLine("j0", None), 1.0)
+    ledger.on_done(DoneLine("j0", None), 1.0)
 
     assert [member.outcome for member in ledger.take_finished()] == [Outcome.TOOL_FAILED]
 
 
 MOVES = st.lists(
-    st.tuples(st.sampled_from(["record", "done", "drop", "expire", "blame", "child"]), st.integers(0, 5)),
+    st.tuples(st.sampled_from(["record", "done", "drop", "expire", "crash", "child"]), st.integers(0, 5)),
     max_size=60,
 )
 
@@ -161,15 +161,15 @@ def test_every_job_ends_at_most_once_and_none_is_forgotten(
         job_id = f"j{number}"
         match move:
             case "record":
-                ledger.record(RecordLine(job_id, b"x" * 40), now)
+                ledger.on_record(RecordLine(job_id, b"x" * 40), now)
             case "done":
-                ledger.done(completed(job_id), now)
+                ledger.on_done(completed(job_id), now)
             case "drop":
                 dropped |= {job_id} if ledger.holds(job_id, number + 1) else set()
-                ledger.drop(job_id, now)
+                ledger.on_cancel(job_id, now)
             case "expire":
                 ledger.expire(now * 5.0)
-            case "blame":
+            case "crash":
                 ledger.blame(Outcome.TOOL_FAILED, "x")
             case _:
                 ledger.start_child(now)

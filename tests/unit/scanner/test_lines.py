@@ -1,4 +1,4 @@
-"""Lines from a child: what is read, cut and refused."""
+"""Parsing and encoding of the probe line protocol."""
 
 import json
 
@@ -30,7 +30,7 @@ def test_record_is_kept_as_json_text() -> None:
     assert read_line(b'{"job": "a", "record": {"port": 80}}') == RecordLine("a", b'{"port":80}')
 
 
-def test_tick_is_a_life_sign() -> None:
+def test_tick_is_parsed() -> None:
     assert read_line(b'{"tick": 3}') == Tick()
 
 
@@ -43,13 +43,13 @@ def test_tick_is_a_life_sign() -> None:
         ("cancelled", None),
     ],
 )
-def test_outcome_of_the_stream_becomes_one_of_ours(said: str, outcome: Outcome | None) -> None:
+def test_probe_outcome_maps_to_attempt_outcome(said: str, outcome: Outcome | None) -> None:
     line = read_line(done(outcome=said, error=None, complete=True, reachable=True, coverage={"ports": "80"}))
 
     assert line == DoneLine("a", outcome, None, complete=True, reachable=True, coverage={"ports": "80"})
 
 
-def test_done_without_a_known_outcome_is_a_failure_of_the_tool() -> None:
+def test_unknown_outcome_is_a_tool_failure() -> None:
     line = read_line(done(outcome="sideways"))
 
     assert isinstance(line, DoneLine)
@@ -63,7 +63,7 @@ def test_oversized_coverage_is_dropped_and_the_result_is_not_complete() -> None:
     assert (line.complete, line.coverage) == (False, {})
 
 
-def test_long_error_is_cut() -> None:
+def test_long_error_is_truncated() -> None:
     line = read_line(done(outcome="failed", error="e" * 10_000))
 
     assert isinstance(line, DoneLine)
@@ -88,16 +88,16 @@ JSON = st.recursive(
 
 
 @given(st.sampled_from(["record", "done", "tick"]), JSON)
-def test_any_json_in_a_known_place_is_read_without_an_error(key: str, value: object) -> None:
+def test_any_json_under_a_known_key_parses_without_error(key: str, value: object) -> None:
     assert read_line(json.dumps({"job": "a", key: value}).encode()) is not None
 
 
 @given(JSON)
-def test_what_is_no_line_of_the_protocol_is_garbled(value: object) -> None:
+def test_non_object_line_is_invalid(value: object) -> None:
     assert read_line(json.dumps([value]).encode()) == Garbled()
 
 
-def test_what_is_nested_deep_is_dropped_and_the_result_is_not_complete() -> None:
+def test_deeply_nested_values_are_dropped() -> None:
     deep = b'{"a":' * 900 + b"{}" + b"}" * 900
 
     assert read_line(b'{"job":"a","record":%b}' % deep) == Garbled()

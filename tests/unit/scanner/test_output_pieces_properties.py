@@ -1,4 +1,4 @@
-"""Output of containers and programs means the same, however it is cut on its way."""
+"""Output decoding is independent of chunk boundaries."""
 
 import struct
 
@@ -13,7 +13,7 @@ cuts = st.lists(st.integers(min_value=1, max_value=30), min_size=1, max_size=20)
 
 
 def chunks(data: bytes, sizes: list[int]) -> list[bytes]:
-    """The data in pieces of these sizes, over and over."""
+    """Split data into chunks, cycling through the given sizes."""
     found = []
     while data:
         for size in sizes:
@@ -23,9 +23,7 @@ def chunks(data: bytes, sizes: list[int]) -> list[bytes]:
 
 
 @given(pieces, cuts)
-def test_streams_of_a_container_are_told_apart_however_they_arrive(
-    sent: list[tuple[bool, bytes]], sizes: list[int]
-) -> None:
+def test_frames_decode_identically_for_any_chunking(sent: list[tuple[bool, bytes]], sizes: list[int]) -> None:
     data = b"".join(struct.pack(">BxxxL", 2 if bad else 1, len(text)) + text for bad, text in sent)
     frames = Frames()
 
@@ -38,7 +36,7 @@ def test_streams_of_a_container_are_told_apart_however_they_arrive(
 
 
 @given(st.binary(max_size=300), cuts)
-def test_lines_are_the_same_however_they_arrive(output: bytes, sizes: list[int]) -> None:
+def test_lines_split_identically_for_any_chunking(output: bytes, sizes: list[int]) -> None:
     splitter = Splitter(1_000)
 
     lines = [line for chunk in chunks(output, sizes) for line in splitter.feed(chunk)]
@@ -48,7 +46,7 @@ def test_lines_are_the_same_however_they_arrive(output: bytes, sizes: list[int])
     assert not splitter.is_over
 
 
-def test_too_much_output_and_too_long_a_line_are_over() -> None:
+def test_splitter_enforces_size_and_line_limits() -> None:
     much, long = Splitter(3), Splitter(MAX_LINE_BYTES * 2)
 
     assert much.feed(b"ab\ncd\n") == []

@@ -1,4 +1,4 @@
-"""Batches of foreign programs, one child each or one for many: small programs stand where the tools do."""
+"""Per-job and shared-process batches, with small scripts standing in for external tools."""
 
 import asyncio
 import os
@@ -75,7 +75,7 @@ async def test_every_job_has_its_own_records(host: ProgramHost, adapter: Adapter
     assert list(host.folder.iterdir()) == []
 
 
-async def test_members_of_one_child_share_it(host: ProgramHost) -> None:
+async def test_only_shared_batch_reuses_one_process(host: ProgramHost) -> None:
     script = (
         'import os, sys\nfor l in sys.stdin: print(\'{"host": "%s", "n": %d}\' % (l.strip(), os.getpid()))'
     )
@@ -88,7 +88,7 @@ async def test_members_of_one_child_share_it(host: ProgramHost) -> None:
 
 
 @pytest.mark.parametrize("adapter", [each("pass"), many("pass")], ids=["each", "many"])
-async def test_a_clean_end_without_output_is_a_result(host: ProgramHost, adapter: Adapter) -> None:
+async def test_clean_exit_without_output_completes_job(host: ProgramHost, adapter: Adapter) -> None:
     members = await run(batch_of(host, adapter, "a"))
 
     assert outcomes(members) == {"a": Outcome.COMPLETED}
@@ -96,9 +96,7 @@ async def test_a_clean_end_without_output_is_a_result(host: ProgramHost, adapter
 
 
 @pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
-async def test_a_program_that_is_not_there_is_no_empty_result(
-    host: ProgramHost, make: Callable[[str], Adapter]
-) -> None:
+async def test_missing_program_rejects_jobs(host: ProgramHost, make: Callable[[str], Adapter]) -> None:
     members = await run(batch_of(replace(host, paths={"tool": "/nowhere/tool"}), make(ECHO), "a", "b"))
 
     assert outcomes(members) == {"a": Outcome.REJECTED, "b": Outcome.REJECTED}
@@ -106,7 +104,7 @@ async def test_a_program_that_is_not_there_is_no_empty_result(
 
 
 @pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
-async def test_an_unreadable_line_costs_itself_and_the_completeness(
+async def test_unreadable_line_is_skipped_and_marks_result_incomplete(
     host: ProgramHost, make: Callable[[str], Adapter]
 ) -> None:
     script = 'import sys; h = sys.stdin.readline().strip(); print(\'{"host":"%s"}\\n{"host":\\n[]\' % h)'
@@ -118,13 +116,11 @@ async def test_an_unreadable_line_costs_itself_and_the_completeness(
         False,
         [{"host": "a.test"}],
     )
-    assert member.error == "2 parts of the output could not be read: a line of output is no JSON"
+    assert member.error == "2 part(s) of the output could not be read: a line of output is no JSON"
 
 
 @pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
-async def test_timeout_keeps_and_labels_what_was_found(
-    host: ProgramHost, make: Callable[[str], Adapter]
-) -> None:
+async def test_timed_out_job_keeps_its_records(host: ProgramHost, make: Callable[[str], Adapter]) -> None:
     members = await run(
         batch_of(host, make(FOUND_THEN_SLEEP), "a", "b", options={"timeout_s": 6}, parallelism=2)
     )
@@ -133,7 +129,7 @@ async def test_timeout_keeps_and_labels_what_was_found(
     assert {name: records(member) for name, member in members.items()} == {
         name: [{"host": f"{name}.test", "n": 1}] for name in "ab"
     }
-    assert (members["a"].error or "").startswith("over the limit of")
+    assert (members["a"].error or "").startswith("The job timed out after")
 
 
 async def test_silent_program_is_killed(host: ProgramHost) -> None:
@@ -141,17 +137,17 @@ async def test_silent_program_is_killed(host: ProgramHost) -> None:
         members = await run(batch_of(host, adapter, "a"))
 
         assert outcomes(members) == {"a": Outcome.TIMED_OUT}
-        assert members["a"].error == "the tool gave no life sign"
+        assert members["a"].error == "The tool stopped producing output."
 
 
-async def test_diagnostics_are_a_life_sign(host: ProgramHost) -> None:
+async def test_stderr_output_resets_idle_timeout(host: ProgramHost) -> None:
     batch = batch_of(host, each(LIFE_SIGNS, silence_s=5), "a")
 
     assert outcomes(await run(batch)) == {"a": Outcome.COMPLETED}
 
 
 @pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
-async def test_program_that_says_too_much_is_killed(
+async def test_program_exceeding_output_limit_is_killed(
     host: ProgramHost, make: Callable[[str], Adapter]
 ) -> None:
     script = "while True: print('{\"host\": \"%s\"}' % ('x' * 60))"
@@ -159,20 +155,20 @@ async def test_program_that_says_too_much_is_killed(
     members = await run(batch_of(host, make(script), "a", batch_output_bytes=50_000))
 
     assert outcomes(members) == {"a": Outcome.TOOL_FAILED}
-    assert members["a"].error == "the tool wrote too much"
+    assert members["a"].error == "The tool exceeded its output limit."
 
 
-async def test_job_that_found_too_much_is_cut_and_says_so(host: ProgramHost) -> None:
+async def test_truncated_records_are_reported(host: ProgramHost) -> None:
     script = 'import sys\nh = sys.stdin.readline().strip()\nfor n in range(99): print(\'{"host": "%s"}\' % h)'
 
     member = (await run(batch_of(host, many(script), "a", job_output_bytes=100)))["a"]
 
     assert (member.outcome, member.complete) == (Outcome.COMPLETED, False)
     assert sum(map(len, member.records)) <= 100
-    assert (member.error or "").startswith("output cut after")
+    assert (member.error or "").startswith("The output was truncated after")
 
 
-async def test_exit_code_fails_the_job_with_its_diagnostics(host: ProgramHost) -> None:
+async def test_nonzero_exit_fails_job_with_stderr(host: ProgramHost) -> None:
     script = "import sys; sys.stderr.write('no route'); sys.exit(3)"
 
     members = await run(batch_of(host, each(script), "a"))
@@ -180,7 +176,7 @@ async def test_exit_code_fails_the_job_with_its_diagnostics(host: ProgramHost) -
     assert (members["a"].outcome, members["a"].error) == (Outcome.TOOL_FAILED, "exit code 3: no route")
 
 
-async def test_one_bad_member_does_not_fail_the_others(host: ProgramHost) -> None:
+async def test_one_bad_job_does_not_fail_shared_batch(host: ProgramHost) -> None:
     script = FAILS_WITH_BAD
 
     members = await run(batch_of(host, many(script), "a", "b", "bad", "c", "d"))
@@ -192,7 +188,7 @@ async def test_one_bad_member_does_not_fail_the_others(host: ProgramHost) -> Non
     assert all(len(members[name].records) == 1 for name in "abcd")
 
 
-async def test_stages_hand_on_what_they_found(host: ProgramHost) -> None:
+async def test_stage_receives_records_of_previous_stage(host: ProgramHost) -> None:
     members = await run(batch_of(host, each(ECHO, ECHO), "a"))
 
     assert records(members["a"]) == [{"host": "a.test+", "n": 1}]
@@ -221,7 +217,7 @@ async def test_option_outside_the_schema_is_fatal_and_starts_nothing(
     assert not host.folder.exists()
 
 
-async def test_cancelled_job_dies_alone(host: ProgramHost) -> None:
+async def test_cancel_kills_only_that_job(host: ProgramHost) -> None:
     batch = batch_of(host, each(FOUND_THEN_SLEEP), "a", "b", parallelism=2)
     running = asyncio.create_task(batch.run())
     await until(lambda: len(processes_of(batch)) == 2)
@@ -240,7 +236,7 @@ async def test_cancelled_job_dies_alone(host: ProgramHost) -> None:
 
 @pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
 @pytest.mark.parametrize("is_stop", [False, True], ids=["cancel", "stop"])
-async def test_batch_that_is_dropped_while_it_starts_leaves_nothing_running(
+async def test_cancel_during_startup_leaves_no_process(
     host: ProgramHost, make: Callable[[str], Adapter], is_stop: bool
 ) -> None:
     for turns in range(12):
@@ -259,7 +255,7 @@ async def test_batch_that_is_dropped_while_it_starts_leaves_nothing_running(
         assert processes_of(batch) == []
 
 
-async def test_stopped_batch_keeps_what_had_ended_and_gives_up_the_rest(host: ProgramHost) -> None:
+async def test_stop_keeps_finished_jobs_and_abandons_the_rest(host: ProgramHost) -> None:
     finished = asyncio.Event()
     script = "#!sh\nread -r name; case $name in a.*) exit 0;; esac; exec sleep 600"
     batch = batch_of(host, each(script), "a", "b", on_finished=finished.set)
@@ -275,7 +271,7 @@ async def test_stopped_batch_keeps_what_had_ended_and_gives_up_the_rest(host: Pr
     assert [job.job_id for job in batch.open_jobs()] == ["b"]
 
 
-async def test_output_of_a_cancelled_member_is_discarded_and_the_others_go_on(host: ProgramHost) -> None:
+async def test_shared_process_discards_only_cancelled_jobs_output(host: ProgramHost) -> None:
     go = host.folder.parent / "go"
     script = WAITS.replace("GATE", str(go))
     batch = batch_of(host, many(script), "a", "b")
@@ -290,7 +286,7 @@ async def test_output_of_a_cancelled_member_is_discarded_and_the_others_go_on(ho
     assert records(members["b"]) == [{"host": "b.test"}]
 
 
-async def test_child_dies_with_its_last_member(host: ProgramHost) -> None:
+async def test_cancelling_last_job_kills_shared_process(host: ProgramHost) -> None:
     batch = batch_of(host, many(SLEEP), "a", "b")
     running = asyncio.create_task(batch.run())
     await until(lambda: bool(processes_of(batch)))
@@ -306,7 +302,7 @@ async def test_child_dies_with_its_last_member(host: ProgramHost) -> None:
 
 
 @pytest.mark.parametrize("adapter", [each(ECHO), many(ECHO)], ids=["each", "many"])
-async def test_lost_launcher_costs_nobody_anything(host: ProgramHost, adapter: Adapter) -> None:
+async def test_jobs_survive_launcher_crash(host: ProgramHost, adapter: Adapter) -> None:
     gate = host.folder.parent / "gate"
     wait = WAITS.replace("GATE", str(gate))
     batch = batch_of(host, each(wait) if isinstance(adapter.execution, PerJob) else many(wait), "a")
@@ -320,7 +316,7 @@ async def test_lost_launcher_costs_nobody_anything(host: ProgramHost, adapter: A
     assert outcomes(await running) == {"a": Outcome.COMPLETED}
 
 
-async def test_private_folder_and_home_are_all_that_a_program_is_told_of(
+async def test_program_gets_private_folder_and_minimal_environment(
     host: ProgramHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")

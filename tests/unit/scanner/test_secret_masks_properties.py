@@ -1,4 +1,4 @@
-"""What leaves a batch holds no secret, however a tool repeats it."""
+"""Secrets are masked in all results, however a tool encodes them."""
 
 import json
 from base64 import b64encode
@@ -23,7 +23,7 @@ OPTIONS = st.recursive(
 
 
 @given(AROUND, SECRETS, AROUND)
-def test_secret_is_masked_as_it_is_and_as_others_spell_it(before: str, secret: str, after: str) -> None:
+def test_secret_is_masked_in_every_encoding(before: str, secret: str, after: str) -> None:
     masks = Masks([secret])
     of_go = json.dumps(secret).translate({ord(each): f"\\u{ord(each):04x}" for each in "<>&"})
 
@@ -40,9 +40,7 @@ def test_secret_is_masked_as_it_is_and_as_others_spell_it(before: str, secret: s
 
 
 @given(AROUND, SECRETS, st.data())
-def test_error_that_was_cut_in_a_secret_shows_no_piece_of_it(
-    before: str, secret: str, data: st.DataObject
-) -> None:
+def test_truncated_secret_is_masked(before: str, secret: str, data: st.DataObject) -> None:
     start = data.draw(st.integers(0, len(secret) - PIECE))
     cut = secret[start : start + data.draw(st.integers(PIECE, len(secret) - start))]
 
@@ -53,7 +51,7 @@ def test_error_that_was_cut_in_a_secret_shows_no_piece_of_it(
 
 
 @given(AROUND, AROUND)
-def test_batch_without_secrets_passes_as_it_is(text: str, record: str) -> None:
+def test_result_is_unchanged_without_secrets(text: str, record: str) -> None:
     member = Member("job", 1, Outcome.COMPLETED, text, records=(record.encode(),), argv=(text,))
 
     assert Masks().member(member) is member
@@ -61,7 +59,7 @@ def test_batch_without_secrets_passes_as_it_is(text: str, record: str) -> None:
 
 
 @given(SECRETS)
-def test_all_that_is_said_of_a_job_is_masked(secret: str) -> None:
+def test_all_result_fields_are_masked(secret: str) -> None:
     record = json.dumps({"title": f"hello {secret}"}).encode()
     member = Member(
         "job", 1, Outcome.TOOL_FAILED, f"no: {secret}", True, True, {"url": secret}, (record,), ("x", secret)
@@ -74,7 +72,7 @@ def test_all_that_is_said_of_a_job_is_masked(secret: str) -> None:
 
 
 @given(st.text("0123456789", min_size=PIECE, max_size=18).filter(lambda digits: digits[0] != "0"))
-def test_secret_of_digits_is_masked_in_numbers_and_leaves_json(secret: str) -> None:
+def test_masking_numeric_secret_keeps_json_valid(secret: str) -> None:
     record = b'{"length":%b,"title":"no %b"}' % (secret.encode(), secret.encode())
     coverage = {"port": int(secret), "at": [f"{secret}.test", 1, None]}
     member = Member("job", 1, Outcome.COMPLETED, None, True, True, coverage, (record,))
@@ -86,7 +84,7 @@ def test_secret_of_digits_is_masked_in_numbers_and_leaves_json(secret: str) -> N
 
 
 @given(OPTIONS)
-def test_options_are_resolved_wherever_they_refer_to_a_secret(options: object) -> None:
+def test_nested_secret_references_are_resolved(options: object) -> None:
     values = {name: f"value of {name}" for name in find_secret_names(options)}
 
     done = resolve_references(options, values)

@@ -1,4 +1,4 @@
-"""Results on disk until the API has them."""
+"""Packing, spooling and delivery of results."""
 
 import asyncio
 import stat
@@ -24,7 +24,7 @@ def member(job_id: str, *records: bytes, error: str | None = None) -> Member:
 
 
 class Api:
-    """A server of the one route that deliveries need; answers with the statuses it is told, then with 200."""
+    """A fake results endpoint that returns the queued statuses and then 200."""
 
     def __init__(self) -> None:
         self.statuses: list[int] = []
@@ -45,7 +45,7 @@ class Api:
         )
         self.bodies.append(orjson.loads(await reader.readexactly(length)))
         status = self.statuses.pop(0) if self.statuses else 200
-        text = orjson.dumps({"accepted": ["a"], "stale": [], "code": "result.test", "detail": "said so"})
+        text = orjson.dumps({"accepted": ["a"], "stale": [], "code": "result.test", "detail": "Test error."})
         head_out = f"HTTP/1.1 {status} X\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n"
         writer.write(head_out.encode() + text)
         await writer.drain()
@@ -73,7 +73,7 @@ def files(folder: Path) -> list[Path]:
 
 
 class TestPack:
-    def test_body_has_a_line_for_each_job_that_found_something(self) -> None:
+    def test_body_has_one_line_per_job_with_records(self) -> None:
         (package,) = pack(IDENTITY, [member("a", b"1", b"2"), member("b"), member("c", b"3")])
 
         assert package.body is not None
@@ -88,13 +88,13 @@ class TestPack:
         assert package.body is None
         assert [job["job_id"] for job in package.fields["members"]] == ["a", "b"]  # type: ignore[attr-defined]
 
-    def test_batch_that_was_not_begun_has_no_version(self) -> None:
-        """The API refused it: a batch that a host did not carry was not even told to be rejected."""
+    def test_rejected_batch_has_null_tool_version(self) -> None:
+        """The API refuses an empty version string."""
         (package,) = pack(BatchIdentity("d", "i", "bench", ""), [member("a")])
 
         assert orjson.loads(package.header)["members"][0]["tool_version"] is None
 
-    def test_nothing_makes_no_package(self) -> None:
+    def test_no_results_produce_no_packages(self) -> None:
         assert pack(IDENTITY, []) == []
 
     def test_header_that_would_be_too_large_is_split(self) -> None:
@@ -105,7 +105,7 @@ class TestPack:
 
 
 class TestSpool:
-    async def test_package_comes_back_as_it_was(self, tmp_path: Path) -> None:
+    async def test_package_round_trips(self, tmp_path: Path) -> None:
         spool = Spool(tmp_path, 1_000_000)
         (package,) = pack(IDENTITY, [member("a", b'{"x":1}')])
 
@@ -115,7 +115,7 @@ class TestSpool:
         assert await spool.load(path) == package
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
-    async def test_full_spool_takes_nothing_more(self, tmp_path: Path) -> None:
+    async def test_full_spool_rejects_package(self, tmp_path: Path) -> None:
         spool = Spool(tmp_path, 100)
 
         assert await spool.put(Package(b"{}", b"x" * 90)) is not None
@@ -130,7 +130,7 @@ class TestSpool:
 
 
 class TestDelivery:
-    async def test_result_waits_on_disk_while_the_api_fails_and_is_gone_after(
+    async def test_spooled_result_is_deleted_after_delivery(
         self, server: Api, client: WorkerApi, tmp_path: Path
     ) -> None:
         server.statuses = [503, 503]
@@ -142,7 +142,7 @@ class TestDelivery:
         assert len(server.bodies) == 3
         assert files(tmp_path) == []
 
-    async def test_result_that_stays_undelivered_lies_on_disk_for_the_next_time(
+    async def test_undelivered_result_is_redelivered_from_spool(
         self, server: Api, client: WorkerApi, tmp_path: Path
     ) -> None:
         server.statuses = [503] * 100
@@ -164,10 +164,10 @@ class TestDelivery:
         with pytest.raises(Invalid) as refused:
             await Deliverer(client, Spool(tmp_path, 1_000_000), 1000).deliver(package, WAIT_S)
 
-        assert (refused.value.code, refused.value.detail) == ("result.test", "said so")
+        assert (refused.value.code, refused.value.detail) == ("result.test", "Test error.")
         assert files(tmp_path) == []
 
-    async def test_spool_is_kept_when_the_process_is_refused_and_not_the_package(
+    async def test_package_is_kept_if_worker_is_rejected(
         self, server: Api, client: WorkerApi, tmp_path: Path
     ) -> None:
         spool = Spool(tmp_path, 1_000_000)
@@ -181,15 +181,15 @@ class TestDelivery:
         assert len(files(tmp_path)) == 1
 
 
-class TestUntilAnswered:
-    async def test_call_is_made_again_until_it_is_answered(self) -> None:
+class TestRetries:
+    async def test_transient_error_is_retried(self) -> None:
         assert await until_answered(failing(Unavailable("away"), 2), WAIT_S) == "answer"
 
-    async def test_refusal_is_final(self) -> None:
+    async def test_permanent_error_is_not_retried(self) -> None:
         with pytest.raises(Refused):
             await until_answered(failing(Refused("no"), 1), WAIT_S)
 
-    async def test_patience_ends(self) -> None:
+    async def test_retries_stop_at_timeout(self) -> None:
         with pytest.raises(Unavailable):
             await until_answered(failing(Unavailable("away"), 1000), 0.2)
 

@@ -1,4 +1,4 @@
-"""Rings of recent lines: bounded, and sent only while somebody looks."""
+"""Live output buffers: size limits and subscriptions."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -11,7 +11,7 @@ from tests.support.waiting import until
 
 
 class Api:
-    """Takes what is sent; the first sendings fail as often as told."""
+    """A fake API that fails the first `failures` calls and records the rest."""
 
     def __init__(self, failures: int = 0) -> None:
         self.failures = failures
@@ -38,7 +38,7 @@ async def tails(api: Api) -> AsyncIterator[Tails]:
     await asyncio.wait([sending])
 
 
-async def test_remembered_lines_come_first_then_each_new_one_once(api: Api, tails: Tails) -> None:
+async def test_subscriber_gets_buffered_lines_then_new_lines(api: Api, tails: Tails) -> None:
     tails.open([("a", 1)])
     tails.hear(("a", 1), b"one")
     tails.hear(("a", 2), b"of another attempt")
@@ -50,18 +50,18 @@ async def test_remembered_lines_come_first_then_each_new_one_once(api: Api, tail
     assert api.sent == [("a", 1, 0, ["one"]), ("a", 1, 1, ["two"])]
 
 
-async def test_nothing_is_sent_that_nobody_asked_for(api: Api, tails: Tails) -> None:
+async def test_only_subscribed_jobs_are_sent(api: Api, tails: Tails) -> None:
     tails.open([("a", 1), ("b", 1)])
     for key in (("a", 1), ("b", 1)):
         tails.hear(key, b"line")
     tails.ask("b", 1, is_new=True)
-    tails.ask("c", 1, is_new=True)  # not in hand
+    tails.ask("c", 1, is_new=True)  # Not running on this worker.
     await until(lambda: bool(api.sent))
 
     assert api.sent == [("b", 1, 0, ["line"])]
 
 
-async def test_last_lines_of_a_job_that_has_ended_are_sent(api: Api, tails: Tails) -> None:
+async def test_final_lines_are_sent_after_job_ends(api: Api, tails: Tails) -> None:
     tails.open([("a", 1)])
     tails.ask("a", 1, is_new=True)
     tails.hear(("a", 1), b"last words")
@@ -71,7 +71,7 @@ async def test_last_lines_of_a_job_that_has_ended_are_sent(api: Api, tails: Tail
     assert api.sent == [("a", 1, 0, ["last words"])]
 
 
-async def test_chatty_job_is_remembered_by_its_end_only(api: Api, tails: Tails) -> None:
+async def test_buffer_keeps_only_latest_lines(api: Api, tails: Tails) -> None:
     tails.open([("a", 1), ("b", 1)])
     for number in range(10 * MAX_LINES):
         tails.hear(("a", 1), b"%d" % number)
@@ -87,7 +87,7 @@ async def test_chatty_job_is_remembered_by_its_end_only(api: Api, tails: Tails) 
     assert len(wide) <= MAX_BYTES // MAX_LINE
 
 
-async def test_api_that_is_away_costs_lines_and_nothing_else(api: Api, tails: Tails) -> None:
+async def test_sending_resumes_after_api_failure(api: Api, tails: Tails) -> None:
     api.failures = 1
     tails.open([("a", 1)])
     tails.hear(("a", 1), b"one")
