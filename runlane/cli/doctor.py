@@ -11,8 +11,8 @@ from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.checks import Examine, run_checks
 from runlane.doctor.containers import check_containers
-from runlane.doctor.gateway import check_gateway
 from runlane.doctor.results import Check, Level
+from runlane.doctor.temporal import check_gateway
 from runlane.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings

@@ -3,13 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from runlane.doctor.bus import check_bus
-from runlane.doctor.program import check_machine, check_program
+from runlane.doctor.host import check_machine, check_program
 from runlane.doctor.results import Check
-from runlane.doctor.servers import check_postgres, check_redis, check_s3
-from runlane.doctor.sweeps import check_sweeps
-from runlane.doctor.temporal import check_temporal
-from runlane.doctor.transactions import check_transactions
+from runlane.doctor.servers import check_bus, check_postgres, check_redis, check_s3, check_transactions
+from runlane.doctor.temporal import check_sweeps, check_temporal
 from runlane.settings import Settings
 
 Examine = Callable[[Settings], Awaitable[list[Check]]]

@@ -15,18 +15,24 @@ import urllib3
 from minio import Minio
 from minio.error import MinioException
 
+from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, read_bus
 from runlane.core import names
 from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.results import ANSWER_TIMEOUT_S, Check, Level
-from runlane.maintenance.db_health import describe_role
+from runlane.maintenance.db_health import OpenTransaction, describe_role, oldest_transaction, sees_all
 from runlane.settings import Settings
 
 MINIMUM_POSTGRES: Final = 18
 """Required for uuidv7() and column lists in SET NULL."""
 MINIMUM_REDIS: Final = (7, 0)
 UNSET: Final = "is not set. Set it, or start the embedded servers with `runlane up`."
+
+LONG_S: Final = 300.0
+"""Far longer than any Runlane statement, and long enough for many dead rows to accumulate."""
+
+_TRANSACTION_CHECK: Final = "oldest transaction"
 
 
 @asynccontextmanager
@@ -149,3 +155,52 @@ def _round_trip(settings: Settings) -> None:
                     raise ValueError("The test object was read back with different content.")
         finally:
             client.remove_object(names.RESULTS_BUCKET, key)
+
+
+async def check_bus(settings: Settings) -> list[Check]:
+    """Check for unpublished events and lagging lanes. Skipped if PostgreSQL is unreachable."""
+    if not settings.database_system_url:
+        return []
+    try:
+        async with connect(settings.database_system_url) as connection:
+            bus = await read_bus(connection)
+    except (*DRIVER_ERRORS, ValueError):
+        return []  # Reported by check_postgres.
+    return [judge(bus)]
+
+
+def judge(bus: BusStatus) -> Check:
+    faults = []
+    if bus.oldest_unpublished_s > LAGGING_AFTER_S:
+        waits = f"{bus.unpublished} events are unpublished, the oldest for"
+        faults.append(f"{waits} {bus.oldest_unpublished_s:.0f} s")
+    faults += [
+        f"lane {lane.lane} is {lane.health}, {lane.lag_events} events behind"
+        for lane in bus.lanes
+        if lane.health != "ok"
+    ]
+    if faults:
+        return Check("event bus", Level.WARN, f"{'; '.join(faults)}. See `runlane lane status`.")
+    return Check("event bus", Level.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
+
+
+async def check_transactions(settings: Settings) -> list[Check]:
+    """Check for long-running transactions. Skipped if PostgreSQL is unreachable."""
+    if not settings.database_system_url:
+        return []
+    try:
+        async with connect(settings.database_system_url) as connection:
+            oldest, sees = await oldest_transaction(connection), await sees_all(connection)
+    except (*DRIVER_ERRORS, ValueError):
+        return []  # Reported by check_postgres.
+    return [judge_transactions(oldest, is_blind=not sees)]
+
+
+def judge_transactions(oldest: OpenTransaction | None, *, is_blind: bool) -> Check:
+    if oldest is not None and oldest.open_s >= LONG_S:
+        detail = f"Open for {oldest.open_s / 60:.0f} min: {oldest.who}. It blocks vacuum and slows dispatch."
+        return Check(_TRANSACTION_CHECK, Level.WARN, detail)
+    if is_blind:
+        detail = "Other roles' transactions are hidden. GRANT pg_read_all_stats to the system role."
+        return Check(_TRANSACTION_CHECK, Level.WARN, detail)
+    return Check(_TRANSACTION_CHECK, Level.OK, "none" if oldest is None else f"{oldest.open_s:.0f} s")

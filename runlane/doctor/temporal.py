@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
 
+from grpc import StatusCode, aio, ssl_channel_credentials
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.api.taskqueue.v1 import TaskQueue
@@ -22,7 +23,9 @@ from temporalio.service import RPCError
 
 from runlane.doctor.results import ANSWER_TIMEOUT_S, Check, Level
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
+from runlane.maintenance.model import SWEEPS
 from runlane.settings import Settings
+from workflows.sweep_schedules import SweepState, has_failed, read_schedule
 
 CONNECT_TIMEOUT_S: Final = 5.0
 CAPABILITIES: Final[Mapping[str, str]] = {
@@ -39,6 +42,10 @@ SETTLE_S: Final = (0.15, 0.5, 1.5)
 CROWD: Final = 12
 FAIR_PLACE: Final = 4
 """A fair server delivers the test task second; this allows some slack."""
+
+_TLS: Final = "https://"
+_QUESTION: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"
+"""Temporal serves this method to anyone, whereas the gateway requires a token."""
 
 
 async def check_temporal(settings: Settings) -> list[Check]:
@@ -162,3 +169,52 @@ async def _delete(client: Client, ids: list[str]) -> None:
             await client.workflow_service.delete_workflow_execution(request)
         except RPCError:
             return  # The server is unavailable. The remaining workflows will time out.
+
+
+async def check_sweeps(settings: Settings) -> list[Check]:
+    """Check for missing, paused or failing sweep schedules. Skipped if Temporal is unreachable."""
+    if not settings.temporal_address:
+        return []
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+            states = await asyncio.gather(*(read_schedule(client, sweep) for sweep in SWEEPS.values()))
+            failed = await asyncio.gather(*(has_failed(client, state) for state in states))
+    except (RPCError, RuntimeError, TimeoutError):
+        return []  # Reported by check_temporal.
+    return [_judge(states, [s.sweep.name for s, is_failed in zip(states, failed, strict=True) if is_failed])]
+
+
+def _judge(states: list[SweepState], failed: list[str]) -> Check:
+    missing = [state.sweep.name for state in states if not state.exists]
+    paused = [f"{s.sweep.name} ({s.note})" if s.note else s.sweep.name for s in states if s.is_paused]
+    problems = {"Missing (start `runlane worker core`)": missing, "Paused": paused, "Last run failed": failed}
+    if detail := " ".join(f"{label}: {', '.join(sweeps)}." for label, sweeps in problems.items() if sweeps):
+        return Check("sweeps", Level.WARN, detail)
+    return Check("sweeps", Level.OK, f"{len(states)} schedules")
+
+
+async def check_gateway(settings: Settings) -> list[Check]:
+    """Check that the workers' address leads to the gateway and not directly to Temporal."""
+    address = settings.gateway_address
+    code = await _answer_to_a_stranger(address)
+    if code is StatusCode.UNAUTHENTICATED:
+        return [Check("gateway", Level.OK, f"{address} requires authentication.")]
+    if code is StatusCode.OK:
+        detail = f"{address} gives scan workers unrestricted access to Temporal. Use the gateway's address."
+        return [Check("gateway", Level.FAIL, detail)]
+    detail = f"{address} returned {code.name}, so scan workers cannot get jobs. Run `runlane gateway`."
+    return [Check("gateway", Level.WARN, detail)]
+
+
+async def _answer_to_a_stranger(address: str) -> StatusCode:
+    host = address.removeprefix(_TLS)
+    is_tls = host != address
+    channel = aio.secure_channel(host, ssl_channel_credentials()) if is_tls else aio.insecure_channel(host)
+    async with channel:
+        ask: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_QUESTION)
+        try:
+            await ask(b"", timeout=ANSWER_TIMEOUT_S)
+        except aio.AioRpcError as error:
+            return error.code()
+        return StatusCode.OK

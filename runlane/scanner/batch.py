@@ -11,23 +11,22 @@ import structlog
 from runlane.core.errors import Unavailable
 from runlane.protocol import ClaimedJob, Member
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.argv import ProbeArgv
-from runlane.scanner.book import Book
 from runlane.scanner.children import Child, ChildSpec, ExitInfo, Launcher, call_periodically
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import Limits
-from runlane.scanner.ledger import Ledger
 from runlane.scanner.lines import (
     NO_OUTPUT_ERROR,
     OUTPUT_LIMIT_ERROR,
     DoneLine,
     Garbled,
+    ProbeArgv,
     RecordLine,
     append_stderr,
     cancel_line,
     job_lines,
     read_line,
 )
+from runlane.scanner.tracker import Book, Ledger
 from runlane.tools import Tool
 
 log = structlog.get_logger(__name__)

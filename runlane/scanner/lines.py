@@ -17,6 +17,19 @@ MAX_COVERAGE_BYTES: Final = 16_384
 OUTPUT_LIMIT_ERROR: Final = "The tool exceeded its output limit."
 NO_OUTPUT_ERROR: Final = "The tool stopped producing output."
 
+_OUTCOMES: Final[Mapping[str, Outcome | None]] = {
+    "completed": Outcome.COMPLETED,
+    "failed": Outcome.TOOL_FAILED,
+    "fatal": Outcome.FATAL,
+    "skipped": Outcome.SKIPPED,
+    "cancelled": None,
+}
+MAX_VALUE_BYTES: Final = 200
+"""Longer option values, such as word lists, are recorded only by their size."""
+
+MAX_LINE_BYTES: Final = 1024 * 1024
+"""A tool that writes a longer line is killed."""
+
 
 @dataclass(frozen=True, slots=True)
 class Tick:
@@ -55,14 +68,6 @@ class Garbled:
 
 
 Line: TypeAlias = Tick | RecordLine | DoneLine | Garbled
-
-_OUTCOMES: Final[Mapping[str, Outcome | None]] = {
-    "completed": Outcome.COMPLETED,
-    "failed": Outcome.TOOL_FAILED,
-    "fatal": Outcome.FATAL,
-    "skipped": Outcome.SKIPPED,
-    "cancelled": None,
-}
 
 
 def append_stderr(error: str, stderr: str) -> str:
@@ -129,3 +134,46 @@ def _job_line(job: ClaimedJob, common: bytes) -> bytes:
 
 def cancel_line(job_id: str) -> bytes:
     return orjson.dumps({"cancel": job_id}) + b"\n"
+
+
+class ProbeArgv:
+    """Builder of the command line recorded for a probe job: the probe's module and its input line.
+
+    Piping that line to `python -m <module>` repeats the job.
+    """
+
+    def __init__(self, probe: str, options: Mapping[str, object]) -> None:
+        self._module = f"runlane.probes.{probe}"
+        self._options = {name: _told(value) for name, value in options.items()}
+
+    def of(self, job: ClaimedJob) -> tuple[str, ...]:
+        return self._module, job_lines([job], self._options).decode().rstrip("\n")
+
+
+def _told(value: object) -> object:
+    size = len(orjson.dumps(value))
+    return value if size <= MAX_VALUE_BYTES else f"[{size} bytes]"
+
+
+class Splitter:
+    """Incremental line splitter with limits on total size and line length."""
+
+    def __init__(self, most_bytes: int) -> None:
+        self._most_bytes = most_bytes
+        self._rest = b""
+        self.heard_bytes = 0
+
+    @property
+    def is_over(self) -> bool:
+        return self.heard_bytes > self._most_bytes or len(self._rest) > MAX_LINE_BYTES
+
+    def feed(self, chunk: bytes) -> list[bytes]:
+        """Return the lines completed by this chunk, without newlines, or none once a limit is exceeded."""
+        self.heard_bytes += len(chunk)
+        *lines, self._rest = (self._rest + chunk).split(b"\n")
+        return [] if self.is_over else lines
+
+    def rest(self) -> list[bytes]:
+        """Return the final line if it has no trailing newline."""
+        rest, self._rest = self._rest, b""
+        return [rest] if rest else []

@@ -9,8 +9,7 @@ from runlane.protocol import Claimed
 from runlane.scanner.batch import Batch, BatchSpec, StreamBatch
 from runlane.scanner.containers.host import ContainerHost, short
 from runlane.scanner.containers.job import ContainerRunner
-from runlane.scanner.each import EachBatch
-from runlane.scanner.many import ManyBatch
+from runlane.scanner.program_batches import EachBatch, ManyBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS, Tool
 from runlane.tools.adapters import ADAPTERS

@@ -27,7 +27,7 @@ from runlane.scanner.control import Control
 from runlane.scanner.credentials import Rotation, Token
 from runlane.scanner.delivery import Deliverer
 from runlane.scanner.enrollment import JoinFailed, folder_lock, join
-from runlane.scanner.polling import Poller, Temporal
+from runlane.scanner.poller import Poller, Temporal
 from runlane.scanner.programs import ProgramHost
 from runlane.scanner.spool import Spool
 from runlane.scanner.tool_detection import find_tools

@@ -17,13 +17,11 @@ import structlog
 from runlane.core import names
 from runlane.core.errors import Defect, NotFound, Refused, Unavailable
 from runlane.protocol import ClaimedJob
-from runlane.scanner.children import CHECK_INTERVAL_S
+from runlane.scanner.children import CHECK_INTERVAL_S, STDERR_TAIL_BYTES
 from runlane.scanner.containers import MIB, ContainerSpec
 from runlane.scanner.containers.host import ContainerHost
-from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR
-from runlane.scanner.pipes import STDERR_TAIL_BYTES
-from runlane.scanner.running import How, RunEnd
-from runlane.scanner.splitting import Splitter
+from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR, Splitter
+from runlane.scanner.programs import How, RunEnd
 from runlane.tools.adapters.adapter import Command
 from runlane.tools.connectors import Manifest
 

@@ -16,7 +16,7 @@ from runlane.scanner.config import ContainerSettings, ScanLimits
 from runlane.scanner.containers.engine import Engine
 from runlane.scanner.containers.host import ContainerHost, Places
 from runlane.scanner.containers.job import ContainerRunner
-from runlane.scanner.each import EachBatch
+from runlane.scanner.program_batches import EachBatch
 from runlane.tools.adapters.adapter import PerJob
 from runlane.tools.connectors import Manifest, read_manifest
 from tests.support.paths import ROOT

@@ -19,7 +19,7 @@ from runlane.scanner.containers.host import clear, short
 from runlane.settings import Settings
 from runlane.tools.connectors import Network
 from tests.integration.containers.container_jobs import BUSYBOX, DONE, host_on, run, script
-from tests.integration.containers.door import door_to
+from tests.integration.containers.engine_proxy import door_to
 from tests.integration.containers.registry import registry
 from tests.support.waiting import until
 

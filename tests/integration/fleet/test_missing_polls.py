@@ -20,7 +20,7 @@ from runlane.maintenance.model import Part, Report
 from runlane.registry.fleet import polls
 from runlane.registry.fleet.polls import WorkerPoll
 from runlane.registry.runs.explain import explain_run
-from runlane.scanner import polling
+from runlane.scanner import poller
 from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
 from tests.support.registry.dispatched_run import Shape, dispatched_run
@@ -50,7 +50,7 @@ async def deployment(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[World]:
     monkeypatch.setattr(poll_recorder, "NOTE_S", 0.1)
-    monkeypatch.setattr(polling, "_ABANDON_S", 1.0)
+    monkeypatch.setattr(poller, "_ABANDON_S", 1.0)
     async with world_of(settings, pool, tmp_path) as world:
         yield world
 

@@ -11,7 +11,7 @@ from temporalio.api.workflowservice import v1 as api
 
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.scanner.credentials import Rotation, Token, load_credential
-from runlane.scanner.polling import Temporal, connect
+from runlane.scanner.poller import Temporal, connect
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.scanner.gateway_host import RawHost, present_host, raw_host, refused
 from tests.support.scanner.worker_harness import World, core_of

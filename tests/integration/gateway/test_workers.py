@@ -11,8 +11,8 @@ from temporalio.client import Client
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from runlane.core import names
-from runlane.doctor.gateway import check_gateway
 from runlane.doctor.results import Level
+from runlane.doctor.temporal import check_gateway
 from tests.support.scanner.gateway_host import present_host
 from tests.support.scanner.tls_proxy import tls_in_front_of
 from tests.support.scanner.worker_harness import World, core_of

@@ -21,7 +21,7 @@ from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
-from runlane.scanner.each import EachBatch
+from runlane.scanner.program_batches import EachBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.scanner.tool_detection import Toolbox, find_tools
 from runlane.tools import TOOLS, Category, parse_records

@@ -17,7 +17,7 @@ from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.doctor.results import Level
-from runlane.doctor.sweeps import check_sweeps
+from runlane.doctor.temporal import check_sweeps
 from runlane.maintenance.model import SWEEPS, Part, Retention
 from runlane.maintenance.retention import rules
 from runlane.settings import Settings

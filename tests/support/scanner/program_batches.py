@@ -12,8 +12,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import Batch, BatchSpec
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
-from runlane.scanner.each import EachBatch
-from runlane.scanner.many import ManyBatch
+from runlane.scanner.program_batches import EachBatch, ManyBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS
 from runlane.tools.adapters.adapter import (

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from runlane.core.processes import python_argv
-from runlane.doctor.program import PACKAGES
+from runlane.doctor.host import PACKAGES
 
 
 @pytest.mark.parametrize("unbuffered", [False, True])

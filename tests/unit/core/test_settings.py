@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from runlane.doctor.program import check_machine
+from runlane.doctor.host import check_machine
 from runlane.doctor.results import Level
 from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
 from runlane.work.kinds import MAX_ATTEMPTS, Limits

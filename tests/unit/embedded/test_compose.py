@@ -12,7 +12,7 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from runlane.cli import app
-from runlane.doctor.program import PACKAGES
+from runlane.doctor.host import PACKAGES
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 from runlane.settings import Settings
 from tests.support.paths import ROOT

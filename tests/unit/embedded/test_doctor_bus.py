@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, LaneStatus
-from runlane.doctor.bus import judge
 from runlane.doctor.results import Level
+from runlane.doctor.servers import judge
 
 LANE = LaneStatus(
     lane="notifications", last_seq=10, read_seq=10, lost=0, heartbeat_at=None, lag_events=90_000, lag_s=600,

@@ -7,7 +7,7 @@ import pytest
 from runlane.events import scrub_argv
 from runlane.events.redaction.literal import CREDENTIAL_WORDS
 from runlane.protocol import ClaimedJob
-from runlane.scanner.argv import ProbeArgv
+from runlane.scanner.lines import ProbeArgv
 
 TOKEN = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2Vj"
 

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 
 from runlane.protocol import ClaimedJob, Member
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.ledger import WALL_MARGIN_S, Ledger
 from runlane.scanner.lines import DoneLine, RecordLine
+from runlane.scanner.tracker import WALL_MARGIN_S, Ledger
 
 
 def make_ledger(

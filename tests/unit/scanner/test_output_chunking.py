@@ -5,8 +5,8 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.scanner.containers.frames import Frames
-from runlane.scanner.splitting import MAX_LINE_BYTES, Splitter
+from runlane.scanner.containers.attachment import Frames
+from runlane.scanner.lines import MAX_LINE_BYTES, Splitter
 
 pieces = st.lists(st.tuples(st.booleans(), st.binary(min_size=0, max_size=40)), max_size=20)
 cuts = st.lists(st.integers(min_value=1, max_value=30), min_size=1, max_size=20)
