@@ -24,7 +24,7 @@ from runlane.core.validation import field_errors
 from runlane.registry.lifecycle.states import Outcome
 
 
-class Skew(StrEnum):
+class ProtocolSkew(StrEnum):
     """A worker's protocol version relative to the API's."""
 
     NONE = "none"
@@ -33,16 +33,16 @@ class Skew(StrEnum):
     TOO_NEW = "too new"
 
 
-def skew_of(worker: int, api: int) -> Skew:
+def compare_protocols(worker: int, api: int) -> ProtocolSkew:
     match api - worker:
         case 0:
-            return Skew.NONE
+            return ProtocolSkew.NONE
         case 1:
-            return Skew.BEHIND
+            return ProtocolSkew.BEHIND
         case behind if behind > 0:
-            return Skew.TOO_OLD
+            return ProtocolSkew.TOO_OLD
         case _:
-            return Skew.TOO_NEW
+            return ProtocolSkew.TOO_NEW
 
 
 ResponseT = TypeVar("ResponseT")
@@ -64,7 +64,7 @@ class JoinRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
+class AssignedQueue:
     """A Temporal task queue that this worker may poll, and its number of concurrent batches."""
 
     toolset: str
@@ -73,14 +73,14 @@ class Queue:
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinResponse:
     """The response to a join request."""
 
     worker_id: str
     token: str | None = field(repr=False)
     """Returned only once, at enrollment."""
     heartbeat_s: StrictFloat
-    queues: tuple[Queue, ...]
+    queues: tuple[AssignedQueue, ...]
     temporal_address: Annotated[str, Field(validation_alias=AliasPath("temporal", "address"))]
     temporal_namespace: Annotated[str, Field(validation_alias=AliasPath("temporal", "namespace"))]
     inline_bytes: StrictInt
@@ -90,7 +90,7 @@ class Joined:
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
+class HeartbeatRequest:
     """A heartbeat request."""
 
     slots_free: int
@@ -109,7 +109,7 @@ class JobAttempt:
 
 
 @dataclass(frozen=True, slots=True)
-class BeatAnswer:
+class HeartbeatResponse:
     """The response to a heartbeat."""
 
     cancels: Annotated[tuple[JobAttempt, ...], Field(validation_alias="cancel")]
@@ -128,7 +128,7 @@ class ClaimedJob:
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class ClaimedBatch:
     """The response to a claim request."""
 
     tool_id: str = ""
@@ -145,7 +145,7 @@ class Claimed:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class AttemptResult:
     """The outcome and records of one job in a batch."""
 
     job_id: str
@@ -171,7 +171,7 @@ class StagedObject:
 
 
 @dataclass(frozen=True, slots=True)
-class StageAnswer:
+class StageResponse:
     """The IDs of the jobs whose results the API accepted or rejected as stale."""
 
     accepted: tuple[str, ...]
@@ -187,7 +187,7 @@ class UploadSlot:
 
 
 @dataclass(frozen=True, slots=True)
-class Credential:
+class TokenResponse:
     """The response to a token rotation."""
 
     token: str = field(repr=False)
@@ -213,9 +213,9 @@ def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> Respons
         raise Defect(f"The API sent an invalid {model.__name__} response: {errors}") from None
 
 
-def read_claimed(raw: Mapping[str, object]) -> Claimed:
+def parse_claim(raw: Mapping[str, object]) -> ClaimedBatch:
     """Validate a claim response, which describes the tool only if it contains jobs."""
     if raw.get("jobs") == []:
-        return Claimed()
+        return ClaimedBatch()
     required = dict.fromkeys(("tool_id", "category", "run_id", "options", "jobs"))
-    return parse_response(Claimed, {**required, **raw})
+    return parse_response(ClaimedBatch, {**required, **raw})

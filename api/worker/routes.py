@@ -33,7 +33,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unavailable
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
-from runlane.protocol import Skew, skew_of
+from runlane.protocol import ProtocolSkew, compare_protocols
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import DispatchContext, Worker
@@ -69,10 +69,10 @@ async def join(request: Request) -> Response:
 
 async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble) -> None:
     """Raise `Conflict` if the worker's protocol version is not supported."""
-    skew = skew_of(head.protocol, names.WORKER_PROTOCOL)
-    if skew in {Skew.NONE, Skew.BEHIND}:
+    skew = compare_protocols(head.protocol, names.WORKER_PROTOCOL)
+    if skew in {ProtocolSkew.NONE, ProtocolSkew.BEHIND}:
         return
-    advice = "Upgrade the worker." if skew is Skew.TOO_OLD else "Upgrade the API first."
+    advice = "Upgrade the worker." if skew is ProtocolSkew.TOO_OLD else "Upgrade the API first."
     detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
     if isinstance(caller, Worker):
         async with resources_of(request).system_pool.acquire() as conn:

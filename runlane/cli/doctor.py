@@ -9,27 +9,27 @@ from redis.exceptions import RedisError
 
 from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.doctor.checks import Examine, run_checks
+from runlane.doctor.checks import Diagnostic, run_checks
 from runlane.doctor.containers import check_containers
-from runlane.doctor.results import Check, Level
+from runlane.doctor.results import CheckLevel, CheckResult
 from runlane.doctor.temporal import check_gateway
 from runlane.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
 
-SIGNS: Final = {Level.OK: "✓", Level.WARN: "!", Level.FAIL: "✗"}
+SIGNS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.FAIL: "✗"}
 
 
-async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[Check]:
+async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:
     """Check the local stack, or the servers configured in the environment."""
     adopt_running_stack(state_dir)
-    more: list[Examine] = [check_gateway, check_containers]
+    more: list[Diagnostic] = [check_gateway, check_containers]
     if invariants:
         more.append(partial(_check_invariants, at_rest=at_rest))
     return await run_checks(Settings.load(), more)
 
 
-async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[Check]:
+async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:
     redis: Redis = Redis.from_url(settings.redis_url or "redis://127.0.0.1", protocol=2, socket_timeout=10)
     try:
         pool = await open_pool(settings.database_system_url, size=1, name="runlane-doctor")
@@ -43,12 +43,14 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[Check]
         finally:
             await pool.close()
     except (*DRIVER_ERRORS, RedisError) as error:
-        return [Check("invariants", Level.FAIL, f"The check could not run: {error}")]
+        return [CheckResult("invariants", CheckLevel.FAIL, f"The check could not run: {error}")]
     finally:
         await redis.aclose()
     if not violations:
-        return [Check("invariants", Level.OK, f"All {len(INVARIANTS)} invariants hold.")]
+        return [CheckResult("invariants", CheckLevel.OK, f"All {len(INVARIANTS)} invariants hold.")]
     return [
-        Check(each.name, Level.FAIL, f"{each.count} violations: {each.sentence} ({', '.join(each.sample)})")
+        CheckResult(
+            each.name, CheckLevel.FAIL, f"{each.count} violations: {each.sentence} ({', '.join(each.sample)})"
+        )
         for each in violations
     ]

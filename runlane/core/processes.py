@@ -15,7 +15,7 @@ from typing import Final
 
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_ROUNDS: Final = 50
+_MAX_KILL_PASSES: Final = 50
 
 
 def python_argv(module: str, *arguments: str, unbuffered: bool = False) -> tuple[str, ...]:
@@ -27,16 +27,16 @@ def python_argv(module: str, *arguments: str, unbuffered: bool = False) -> tuple
     return (sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 
 
-def kill_process(pid: int, number: signal.Signals = signal.SIGKILL) -> None:
+def kill_process(pid: int, signum: signal.Signals = signal.SIGKILL) -> None:
     """Signal a process, ignoring one that has exited or belongs to another user."""
     with suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, number)
+        os.kill(pid, signum)
 
 
-def kill_group(pid: int, number: signal.Signals = signal.SIGKILL) -> bool:
+def kill_group(pid: int, signum: signal.Signals = signal.SIGKILL) -> bool:
     """Signal the process group led by `pid` and return whether the signal was sent."""
     try:
-        os.killpg(pid, number)
+        os.killpg(pid, signum)
     except (ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies are left.
         return False
     return True
@@ -48,7 +48,7 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def mark_of(pid: int, variable: str) -> str | None:
+def read_mark(pid: int, variable: str) -> str | None:
     """Read a variable from a process's environment, or return None if it is unset or unreadable."""
     try:
         block = Path(f"/proc/{pid}/environ").read_bytes()
@@ -64,18 +64,18 @@ def mark_of(pid: int, variable: str) -> str | None:
 def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
     """Yield the PID and mark of each of this user's processes that has the variable."""
     for directory in Path("/proc").glob("[0-9]*"):
-        mark = mark_of(int(directory.name), variable)
+        mark = read_mark(int(directory.name), variable)
         if mark is not None:
             yield int(directory.name), mark
 
 
 def kill_marked(variable: str, mark: str) -> None:
     """Kill all other processes with the mark, repeating a bounded number of times to catch new forks."""
-    for _ in range(_ROUNDS):
-        found = [pid for pid, its in marked_processes(variable) if its == mark and pid != os.getpid()]
-        if not found:
+    for _ in range(_MAX_KILL_PASSES):
+        pids = [pid for pid, value in marked_processes(variable) if value == mark and pid != os.getpid()]
+        if not pids:
             return
-        for pid in found:
+        for pid in pids:
             kill_process(pid)
 
 
@@ -86,8 +86,8 @@ def kill_descendants() -> None:
         with suppress(OSError, IndexError):  # The process has exited.
             parent = int((directory / "stat").read_bytes().rpartition(b")")[2].split()[1])
             children.setdefault(parent, []).append(int(directory.name))
-    found = children.pop(os.getpid(), [])
-    while found:
-        pid = found.pop()
-        found += children.pop(pid, [])
+    pids = children.pop(os.getpid(), [])
+    while pids:
+        pid = pids.pop()
+        pids += children.pop(pid, [])
         kill_process(pid)

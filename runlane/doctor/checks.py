@@ -3,16 +3,16 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from runlane.doctor.host import check_machine, check_program
-from runlane.doctor.results import Check
+from runlane.doctor.host import check_installation, check_machine
+from runlane.doctor.results import CheckResult
 from runlane.doctor.servers import check_bus, check_postgres, check_redis, check_s3, check_transactions
 from runlane.doctor.temporal import check_sweeps, check_temporal
 from runlane.settings import Settings
 
-Examine = Callable[[Settings], Awaitable[list[Check]]]
+Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
 """A diagnostic. It reports problems, including unreachable servers, as results instead of raising."""
 
-SERVERS: tuple[Examine, ...] = (
+SERVER_CHECKS: tuple[Diagnostic, ...] = (
     check_postgres,
     check_transactions,
     check_redis,
@@ -23,14 +23,14 @@ SERVERS: tuple[Examine, ...] = (
 )
 
 
-async def run_checks(settings: Settings, more: Sequence[Examine] = ()) -> list[Check]:
-    """Run the standard checks and `more` concurrently, returning the results in a fixed order.
+async def run_checks(settings: Settings, extra: Sequence[Diagnostic] = ()) -> list[CheckResult]:
+    """Run the standard checks and `extra` concurrently, returning the results in a fixed order.
 
     The checks create and then delete one S3 object and a few Temporal workflows.
     """
-    answers = await asyncio.gather(
-        asyncio.to_thread(check_program),
+    groups = await asyncio.gather(
+        asyncio.to_thread(check_installation),
         asyncio.to_thread(check_machine, settings),
-        *(examine(settings) for examine in (*SERVERS, *more)),
+        *(diagnostic(settings) for diagnostic in (*SERVER_CHECKS, *extra)),
     )
-    return [check for answer in answers for check in answer]
+    return [check for group in groups for check in group]

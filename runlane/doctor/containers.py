@@ -4,10 +4,10 @@ from collections.abc import Collection
 from typing import Final
 
 from runlane.core.errors import Invalid, Unavailable
-from runlane.doctor.results import Check, Level
-from runlane.scanner.config import read_digests
-from runlane.scanner.containers.engine import Engine
-from runlane.scanner.containers.host import short
+from runlane.doctor.results import CheckLevel, CheckResult
+from runlane.scanner.config import parse_digests
+from runlane.scanner.containers.engine import ContainerEngine
+from runlane.scanner.containers.host import short_digest
 from runlane.settings import Settings
 
 _ENGINE: Final = "container engine"
@@ -15,47 +15,52 @@ _IMAGES: Final = "connectors"
 _DISABLED: Final = "Not in use, because RUNLANE_CONTAINER_ALLOWED_IMAGES is empty."
 
 
-async def check_containers(settings: Settings) -> list[Check]:
+async def check_containers(settings: Settings) -> list[CheckResult]:
     """Check the engine's resource limits, the connector network and the allowed images."""
     try:
-        allowed = read_digests(settings.container_allowed_images)
+        allowed = parse_digests(settings.container_allowed_images)
     except Invalid as error:
-        return [Check(_IMAGES, Level.FAIL, f"RUNLANE_CONTAINER_ALLOWED_IMAGES: {error.detail}")]
+        return [CheckResult(_IMAGES, CheckLevel.FAIL, f"RUNLANE_CONTAINER_ALLOWED_IMAGES: {error.detail}")]
     try:
-        engine = await Engine.open(settings.engine_url, 1)
+        engine = await ContainerEngine.open(settings.engine_url, 1)
     except Unavailable as error:
         if allowed:
-            return [Check(_ENGINE, Level.WARN, f"Connectors cannot run. {error.detail}")]
-        return [Check(_ENGINE, Level.OK, _DISABLED)]
+            return [CheckResult(_ENGINE, CheckLevel.WARN, f"Connectors cannot run. {error.detail}")]
+        return [CheckResult(_ENGINE, CheckLevel.OK, _DISABLED)]
     try:
-        return [await _engine(engine, settings.engine_url), await _images(engine, settings, allowed)]
+        return [
+            await _check_engine(engine, settings.engine_url),
+            await _check_images(engine, settings, allowed),
+        ]
     except (Invalid, Unavailable) as error:
-        return [Check(_ENGINE, Level.WARN, error.detail)]
+        return [CheckResult(_ENGINE, CheckLevel.WARN, error.detail)]
     finally:
         engine.close()
 
 
-async def _engine(engine: Engine, url: str) -> Check:
-    facts = await engine.facts()
-    named = f"{facts.version} (API {facts.api_version}) at {url}"
-    if facts.lacks:
-        return Check(_ENGINE, Level.WARN, f"{named} cannot limit {', '.join(facts.lacks)}")
-    return Check(_ENGINE, Level.OK, named)
+async def _check_engine(engine: ContainerEngine, url: str) -> CheckResult:
+    info = await engine.get_info()
+    description = f"{info.version} (API {info.api_version}) at {url}"
+    if info.unsupported_limits:
+        return CheckResult(
+            _ENGINE, CheckLevel.WARN, f"{description} cannot limit {', '.join(info.unsupported_limits)}"
+        )
+    return CheckResult(_ENGINE, CheckLevel.OK, description)
 
 
-async def _images(engine: Engine, settings: Settings, allowed: Collection[str]) -> Check:
+async def _check_images(engine: ContainerEngine, settings: Settings, allowed: Collection[str]) -> CheckResult:
     if not allowed:
-        return Check(_IMAGES, Level.OK, _DISABLED)
+        return CheckResult(_IMAGES, CheckLevel.OK, _DISABLED)
     network = settings.container_network
     driver = await engine.network_driver(network)
     if driver == "host":
         detail = f"Network {network!r} uses the host driver. Set RUNLANE_CONTAINER_NETWORK to a bridge."
-        return Check(_IMAGES, Level.FAIL, detail)
-    absent = [short(digest) for digest in sorted(allowed) if await engine.image(digest) is None]
+        return CheckResult(_IMAGES, CheckLevel.FAIL, detail)
+    absent = [short_digest(digest) for digest in sorted(allowed) if await engine.find_image(digest) is None]
     if absent and not settings.container_pull_images:
         # Only a warning: looking up a registry digest needs the repository name from the manifest.
-        return Check(_IMAGES, Level.WARN, f"No local image has these IDs: {', '.join(absent)}.")
+        return CheckResult(_IMAGES, CheckLevel.WARN, f"No local image has these IDs: {', '.join(absent)}.")
     if driver is None:
         detail = f"Network {network!r} does not exist, so connectors that need it cannot run."
-        return Check(_IMAGES, Level.WARN, detail)
-    return Check(_IMAGES, Level.OK, f"{len(allowed)} allowed images, network {network}")
+        return CheckResult(_IMAGES, CheckLevel.WARN, detail)
+    return CheckResult(_IMAGES, CheckLevel.OK, f"{len(allowed)} allowed images, network {network}")

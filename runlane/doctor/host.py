@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from runlane.doctor.results import Check, Level
+from runlane.doctor.results import CheckLevel, CheckResult
 from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
 from runlane.settings import Settings, alias_conflicts, unknown_variables
@@ -24,24 +24,24 @@ OPTIONAL_TOOLS: Final = {
     },
     "dockerd": "a private container engine for tests",
 }
-OTHER_NAMES: Final = {
+PROGRAM_ALIASES: Final = {
     program.name: program.aliases for toolset in Toolset for program in required_programs(toolset)
 }
-FREE_BYTES: Final = 1 << 30
+MIN_FREE_BYTES: Final = 1 << 30
 VERSION_TIMEOUT_S: Final = 20
 
 
-def check_program() -> list[Check]:
+def check_installation() -> list[CheckResult]:
     """Check Runlane's packages, unknown environment variables and the available executables."""
     return [
-        _packages(),
-        _variables(),
-        *_embedded(),
-        *(_tool(name, use) for name, use in OPTIONAL_TOOLS.items()),
+        _check_packages(),
+        _check_variables(),
+        *_check_embedded_servers(),
+        *(_check_optional_tool(name, use) for name, use in OPTIONAL_TOOLS.items()),
     ]
 
 
-def check_machine(settings: Settings) -> list[Check]:
+def check_machine(settings: Settings) -> list[CheckResult]:
     """Check the key pepper, free disk space and conflicting setting aliases."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
@@ -49,60 +49,64 @@ def check_machine(settings: Settings) -> list[Check]:
     state_dir = settings.state_dir.absolute()
     folder = next(path for path in (state_dir, *state_dir.parents) if path.exists())
     free = shutil.disk_usage(folder).free
-    level = Level.OK if free > FREE_BYTES else Level.WARN
+    level = CheckLevel.OK if free > MIN_FREE_BYTES else CheckLevel.WARN
     return [
-        Check("key pepper", Level.OK if strong else Level.FAIL, detail),
-        Check("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}"),
-        *(Check("settings", Level.WARN, said) for said in alias_conflicts(settings)),
+        CheckResult("key pepper", CheckLevel.OK if strong else CheckLevel.FAIL, detail),
+        CheckResult("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}"),
+        *(CheckResult("settings", CheckLevel.WARN, conflict) for conflict in alias_conflicts(settings)),
     ]
 
 
-def _packages() -> Check:
+def _check_packages() -> CheckResult:
     """Check that no other distribution shadows one of Runlane's top-level packages."""
     folders: set[Path] = set()
     for name in PACKAGES:
         try:
             origin = importlib.import_module(name).__file__
         except ImportError as error:
-            return Check("packages", Level.FAIL, f"{name}: {error}")
+            return CheckResult("packages", CheckLevel.FAIL, f"{name}: {error}")
         if origin is None:
-            return Check("packages", Level.FAIL, f"{name} is shadowed by a namespace package.")
+            return CheckResult("packages", CheckLevel.FAIL, f"{name} is shadowed by a namespace package.")
         folders.add(Path(origin).resolve().parent.parent)
     if len(folders) > 1:
         locations = ", ".join(map(str, sorted(folders)))
-        return Check("packages", Level.FAIL, f"Loaded from several locations: {locations}. Use a clean venv.")
-    return Check("packages", Level.OK, f"all in {folders.pop()}")
+        return CheckResult(
+            "packages", CheckLevel.FAIL, f"Loaded from several locations: {locations}. Use a clean venv."
+        )
+    return CheckResult("packages", CheckLevel.OK, f"all in {folders.pop()}")
 
 
-def _variables() -> Check:
+def _check_variables() -> CheckResult:
     unknown = unknown_variables()
     if unknown:
-        return Check("settings", Level.WARN, f"Unknown variables (check the spelling): {', '.join(unknown)}")
-    return Check("settings", Level.OK, "All RUNLANE_* variables are recognized.")
+        return CheckResult(
+            "settings", CheckLevel.WARN, f"Unknown variables (check the spelling): {', '.join(unknown)}"
+        )
+    return CheckResult("settings", CheckLevel.OK, "All RUNLANE_* variables are recognized.")
 
 
-def _embedded() -> list[Check]:
+def _check_embedded_servers() -> list[CheckResult]:
     finders: dict[str, Callable[[], list[str]]] = {
         "postgres": lambda: [str(binaries.postgres_bin({}) / "postgres"), "--version"],
         "valkey": lambda: [str(binaries.valkey_server()), "--version"],
         "s3": lambda: [*binaries.object_store_argv(), "--version"],
         "temporal": lambda: [str(binaries.temporal_cli()), "--version"],
     }
-    return [_embedded_program(name, find) for name, find in finders.items()]
+    return [_check_executable(name, find) for name, find in finders.items()]
 
 
-def _embedded_program(name: str, find: Callable[[], list[str]]) -> Check:
+def _check_executable(name: str, find: Callable[[], list[str]]) -> CheckResult:
     title = f"embedded {name}"
     try:
         argv = find()
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=VERSION_TIMEOUT_S, check=True)
+        result = subprocess.run(argv, capture_output=True, text=True, timeout=VERSION_TIMEOUT_S, check=True)
     except StackError as error:
-        return Check(title, Level.OK, f"Needed only by `runlane up`. {error.detail}")
+        return CheckResult(title, CheckLevel.OK, f"Needed only by `runlane up`. {error.detail}")
     except (OSError, subprocess.SubprocessError) as error:
-        return Check(title, Level.FAIL, f"Failed to run: {error}")
-    return Check(title, Level.OK, f"{done.stdout.strip().splitlines()[0]} ({argv[0]})")
+        return CheckResult(title, CheckLevel.FAIL, f"Failed to run: {error}")
+    return CheckResult(title, CheckLevel.OK, f"{result.stdout.strip().splitlines()[0]} ({argv[0]})")
 
 
-def _tool(name: str, use: str) -> Check:
-    found = next(filter(None, map(shutil.which, (name, *OTHER_NAMES.get(name, ())))), None)
-    return Check(f"optional {name}", Level.OK, found or f"Not on PATH. Needed only for {use}.")
+def _check_optional_tool(name: str, use: str) -> CheckResult:
+    path = next(filter(None, map(shutil.which, (name, *PROGRAM_ALIASES.get(name, ())))), None)
+    return CheckResult(f"optional {name}", CheckLevel.OK, path or f"Not on PATH. Needed only for {use}.")

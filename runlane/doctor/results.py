@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-ANSWER_TIMEOUT_S: Final = 3.0
+CHECK_TIMEOUT_S: Final = 3.0
 
 
-class Level(StrEnum):
+class CheckLevel(StrEnum):
     OK = "ok"
     WARN = "warn"
     """Functional, but with reduced speed, fairness or safety."""
@@ -16,15 +16,15 @@ class Level(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class CheckResult:
     """One line of `runlane doctor`."""
 
     name: str
-    level: Level
+    level: CheckLevel
     detail: str
 
 
-def worst(checks: Sequence[Check]) -> Level:
-    order = (Level.FAIL, Level.WARN, Level.OK)
+def worst_level(checks: Sequence[CheckResult]) -> CheckLevel:
+    order = (CheckLevel.FAIL, CheckLevel.WARN, CheckLevel.OK)
     levels = {check.level for check in checks}
-    return next((level for level in order if level in levels), Level.OK)
+    return next((level for level in order if level in levels), CheckLevel.OK)

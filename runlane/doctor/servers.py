@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.doctor.results import ANSWER_TIMEOUT_S, Check, Level
+from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
 from runlane.maintenance.db_health import OpenTransaction, describe_role, oldest_transaction, sees_all
 from runlane.settings import Settings
 
@@ -29,95 +29,107 @@ MINIMUM_POSTGRES: Final = 18
 MINIMUM_REDIS: Final = (7, 0)
 UNSET: Final = "is not set. Set it, or start the embedded servers with `runlane up`."
 
-LONG_S: Final = 300.0
+LONG_TRANSACTION_S: Final = 300.0
 """Far longer than any Runlane statement, and long enough for many dead rows to accumulate."""
 
 _TRANSACTION_CHECK: Final = "oldest transaction"
 
 
 @asynccontextmanager
-async def connect(url: str) -> AsyncIterator[Connection]:
-    connection = await asyncpg.connect(url, timeout=ANSWER_TIMEOUT_S, command_timeout=ANSWER_TIMEOUT_S)
+async def _connect(url: str) -> AsyncIterator[Connection]:
+    connection = await asyncpg.connect(url, timeout=CHECK_TIMEOUT_S, command_timeout=CHECK_TIMEOUT_S)
     try:
         yield connection
     finally:
         await connection.close()
 
 
-async def check_postgres(settings: Settings) -> list[Check]:
+async def check_postgres(settings: Settings) -> list[CheckResult]:
     """Check the server version, the privileges of the three roles and the schema revision."""
     roles = await asyncio.gather(
-        _role("owner", settings.database_url, may_bypass=False),
-        _role("runlane_api", settings.database_api_url, may_bypass=False),
-        _role("runlane_system", settings.database_system_url, may_bypass=True),
+        _check_role("owner", settings.database_url, may_bypass=False),
+        _check_role("runlane_api", settings.database_api_url, may_bypass=False),
+        _check_role("runlane_system", settings.database_system_url, may_bypass=True),
     )
-    return [*roles, *await _schema(settings)]
+    return [*roles, *await _check_schema(settings)]
 
 
-async def check_redis(settings: Settings) -> list[Check]:
+async def check_redis(settings: Settings) -> list[CheckResult]:
     """Check that Redis is a single primary with persistence and without eviction."""
     if not settings.redis_url:
-        return [Check("redis", Level.FAIL, f"RUNLANE_REDIS_URL {UNSET}")]
-    client = redis.asyncio.Redis.from_url(settings.redis_url, socket_timeout=ANSWER_TIMEOUT_S)
+        return [CheckResult("redis", CheckLevel.FAIL, f"RUNLANE_REDIS_URL {UNSET}")]
+    client = redis.asyncio.Redis.from_url(settings.redis_url, socket_timeout=CHECK_TIMEOUT_S)
     try:
         info = await client.info()
     except (redis.exceptions.RedisError, OSError) as error:
-        return [Check("redis", Level.FAIL, f"Cannot connect: {error}")]
+        return [CheckResult("redis", CheckLevel.FAIL, f"Cannot connect: {error}")]
     finally:
         await client.aclose()
-    return _judge_redis({str(name): str(value) for name, value in info.items()})
+    return _evaluate_redis({str(name): str(value) for name, value in info.items()})
 
 
-async def check_s3(settings: Settings) -> list[Check]:
+async def check_s3(settings: Settings) -> list[CheckResult]:
     """Write, read and delete a test object."""
     if not settings.s3_endpoint:
-        return [Check("s3", Level.FAIL, f"RUNLANE_S3_ENDPOINT {UNSET}")]
+        return [CheckResult("s3", CheckLevel.FAIL, f"RUNLANE_S3_ENDPOINT {UNSET}")]
     try:
         await asyncio.to_thread(_round_trip, settings)
     except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError) as error:
-        return [Check("s3", Level.FAIL, f"Cannot use bucket {names.RESULTS_BUCKET}: {error}")]
-    return [Check("s3", Level.OK, f"Bucket {names.RESULTS_BUCKET} is writable at {settings.s3_endpoint}")]
+        return [CheckResult("s3", CheckLevel.FAIL, f"Cannot use bucket {names.RESULTS_BUCKET}: {error}")]
+    return [
+        CheckResult(
+            "s3", CheckLevel.OK, f"Bucket {names.RESULTS_BUCKET} is writable at {settings.s3_endpoint}"
+        )
+    ]
 
 
-async def _role(name: str, url: str, *, may_bypass: bool) -> Check:
+async def _check_role(name: str, url: str, *, may_bypass: bool) -> CheckResult:
     title = f"postgres as {name}"
     if not url:
-        return Check(title, Level.FAIL, f"The database URL {UNSET}")
+        return CheckResult(title, CheckLevel.FAIL, f"The database URL {UNSET}")
     try:
-        async with connect(url) as connection:
+        async with _connect(url) as connection:
             role = await describe_role(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
-        return Check(title, Level.FAIL, f"Cannot connect: {error}")
+        return CheckResult(title, CheckLevel.FAIL, f"Cannot connect: {error}")
     if role.server_major < MINIMUM_POSTGRES:
-        return Check(title, Level.FAIL, f"Upgrade PostgreSQL {role.server_major} to {MINIMUM_POSTGRES}+.")
+        return CheckResult(
+            title, CheckLevel.FAIL, f"Upgrade PostgreSQL {role.server_major} to {MINIMUM_POSTGRES}+."
+        )
     if role.may_bypass != may_bypass:
         requirement = "must" if may_bypass else "must not"
-        return Check(title, Level.FAIL, f"The role {requirement} bypass row-level security (BYPASSRLS).")
-    return Check(title, Level.OK, role.server_version)
+        return CheckResult(
+            title, CheckLevel.FAIL, f"The role {requirement} bypass row-level security (BYPASSRLS)."
+        )
+    return CheckResult(title, CheckLevel.OK, role.server_version)
 
 
-async def _schema(settings: Settings) -> list[Check]:
+async def _check_schema(settings: Settings) -> list[CheckResult]:
     if not settings.database_url:
         return []
     head = migrate.head()
     try:
-        async with connect(settings.database_url) as connection:
-            found = await migrate.revision_of(connection)
+        async with _connect(settings.database_url) as connection:
+            revision = await migrate.revision_of(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
-        return [Check("schema", Level.FAIL, f"Cannot read the revision: {error}")]
-    if found is None:
-        return [Check("schema", Level.FAIL, "The database is empty. Run `runlane migrate`.")]
-    if found != head:
+        return [CheckResult("schema", CheckLevel.FAIL, f"Cannot read the revision: {error}")]
+    if revision is None:
+        return [CheckResult("schema", CheckLevel.FAIL, "The database is empty. Run `runlane migrate`.")]
+    if revision != head:
         return [
-            Check("schema", Level.FAIL, f"Found revision {found}, expected {head}. Run `runlane migrate`.")
+            CheckResult(
+                "schema",
+                CheckLevel.FAIL,
+                f"Found revision {revision}, expected {head}. Run `runlane migrate`.",
+            )
         ]
-    return [Check("schema", Level.OK, f"at {head}")]
+    return [CheckResult("schema", CheckLevel.OK, f"at {head}")]
 
 
-def _judge_redis(info: Mapping[str, str]) -> list[Check]:
+def _evaluate_redis(info: Mapping[str, str]) -> list[CheckResult]:
     version = info.get("valkey_version") or info.get("redis_version", "0")
     compatible = tuple(int(part) for part in info.get("redis_version", "0.0").split(".")[:2])
-    faults = {
+    problems = {
         "redis cluster": (info.get("cluster_enabled") == "1", "Redis Cluster is not supported."),
         "redis role": (info.get("role") != "master", "This server is a replica. Connect to the primary."),
         "redis version": (
@@ -129,17 +141,19 @@ def _judge_redis(info: Mapping[str, str]) -> list[Check]:
             f"maxmemory-policy {info.get('maxmemory_policy')} may evict events. Set it to noeviction.",
         ),
     }
-    checks = [Check(name, Level.FAIL, detail) for name, (is_fault, detail) in faults.items() if is_fault]
+    checks = [
+        CheckResult(name, CheckLevel.FAIL, detail) for name, (failed, detail) in problems.items() if failed
+    ]
     if info.get("aof_enabled") != "1":
         detail = "Enable appendonly. Without it, a crash forces a slow refill of the stream from the outbox."
-        checks.append(Check("redis durability", Level.WARN, detail))
-    return checks or [Check("redis", Level.OK, f"version {version}, noeviction, append-only file")]
+        checks.append(CheckResult("redis durability", CheckLevel.WARN, detail))
+    return checks or [CheckResult("redis", CheckLevel.OK, f"version {version}, noeviction, append-only file")]
 
 
 def _round_trip(settings: Settings) -> None:
     parts = urlsplit(settings.s3_endpoint)
     key, body = f"doctor/{secrets.token_hex(8)}", b"runlane doctor"
-    with urllib3.PoolManager(timeout=ANSWER_TIMEOUT_S, retries=False) as pool:
+    with urllib3.PoolManager(timeout=CHECK_TIMEOUT_S, retries=False) as pool:
         client = Minio(
             parts.netloc,
             access_key=settings.s3_access_key.get_secret_value(),
@@ -157,50 +171,52 @@ def _round_trip(settings: Settings) -> None:
             client.remove_object(names.RESULTS_BUCKET, key)
 
 
-async def check_bus(settings: Settings) -> list[Check]:
+async def check_bus(settings: Settings) -> list[CheckResult]:
     """Check for unpublished events and lagging lanes. Skipped if PostgreSQL is unreachable."""
     if not settings.database_system_url:
         return []
     try:
-        async with connect(settings.database_system_url) as connection:
+        async with _connect(settings.database_system_url) as connection:
             bus = await read_bus(connection)
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
-    return [judge(bus)]
+    return [evaluate_bus(bus)]
 
 
-def judge(bus: BusStatus) -> Check:
-    faults = []
+def evaluate_bus(bus: BusStatus) -> CheckResult:
+    problems = []
     if bus.oldest_unpublished_s > LAGGING_AFTER_S:
-        waits = f"{bus.unpublished} events are unpublished, the oldest for"
-        faults.append(f"{waits} {bus.oldest_unpublished_s:.0f} s")
-    faults += [
+        backlog = f"{bus.unpublished} events are unpublished, the oldest for"
+        problems.append(f"{backlog} {bus.oldest_unpublished_s:.0f} s")
+    problems += [
         f"lane {lane.lane} is {lane.health}, {lane.lag_events} events behind"
         for lane in bus.lanes
         if lane.health != "ok"
     ]
-    if faults:
-        return Check("event bus", Level.WARN, f"{'; '.join(faults)}. See `runlane lane status`.")
-    return Check("event bus", Level.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
+    if problems:
+        return CheckResult("event bus", CheckLevel.WARN, f"{'; '.join(problems)}. See `runlane lane status`.")
+    return CheckResult("event bus", CheckLevel.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
 
 
-async def check_transactions(settings: Settings) -> list[Check]:
+async def check_transactions(settings: Settings) -> list[CheckResult]:
     """Check for long-running transactions. Skipped if PostgreSQL is unreachable."""
     if not settings.database_system_url:
         return []
     try:
-        async with connect(settings.database_system_url) as connection:
-            oldest, sees = await oldest_transaction(connection), await sees_all(connection)
+        async with _connect(settings.database_system_url) as connection:
+            oldest, all_visible = await oldest_transaction(connection), await sees_all(connection)
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
-    return [judge_transactions(oldest, is_blind=not sees)]
+    return [evaluate_transactions(oldest, has_hidden_sessions=not all_visible)]
 
 
-def judge_transactions(oldest: OpenTransaction | None, *, is_blind: bool) -> Check:
-    if oldest is not None and oldest.open_s >= LONG_S:
+def evaluate_transactions(oldest: OpenTransaction | None, *, has_hidden_sessions: bool) -> CheckResult:
+    if oldest is not None and oldest.open_s >= LONG_TRANSACTION_S:
         detail = f"Open for {oldest.open_s / 60:.0f} min: {oldest.who}. It blocks vacuum and slows dispatch."
-        return Check(_TRANSACTION_CHECK, Level.WARN, detail)
-    if is_blind:
+        return CheckResult(_TRANSACTION_CHECK, CheckLevel.WARN, detail)
+    if has_hidden_sessions:
         detail = "Other roles' transactions are hidden. GRANT pg_read_all_stats to the system role."
-        return Check(_TRANSACTION_CHECK, Level.WARN, detail)
-    return Check(_TRANSACTION_CHECK, Level.OK, "none" if oldest is None else f"{oldest.open_s:.0f} s")
+        return CheckResult(_TRANSACTION_CHECK, CheckLevel.WARN, detail)
+    return CheckResult(
+        _TRANSACTION_CHECK, CheckLevel.OK, "none" if oldest is None else f"{oldest.open_s:.0f} s"
+    )

@@ -19,12 +19,12 @@ EMBEDDED_HINT: Final = "Install the `embedded` extra, or set the server's URL in
 
 def postgres_bin(env: Mapping[str, str]) -> Path:
     """Find PostgreSQL's bin folder: RUNLANE_PG_BIN, then the wheels, then the newest system version."""
-    looked: list[str] = []
+    searched: list[str] = []
     for folder in _postgres_folders(env):
         if all((folder / program).is_file() for program in POSTGRES_PROGRAMS):
             return folder
-        looked.append(str(folder))
-    raise StackError(f"PostgreSQL not found (searched: {', '.join(looked) or 'none'}). {EMBEDDED_HINT}")
+        searched.append(str(folder))
+    raise StackError(f"PostgreSQL not found (searched: {', '.join(searched) or 'none'}). {EMBEDDED_HINT}")
 
 
 def valkey_server() -> Path:
@@ -38,18 +38,18 @@ def valkey_server() -> Path:
     if package is not None and (program := package / "_binaries" / target / "valkey-server").is_file():
         return program
     for name in ("valkey-server", "redis-server"):
-        if found := shutil.which(name):
-            return Path(found)
+        if executable := shutil.which(name):
+            return Path(executable)
     raise StackError(f"valkey-server for {target} not found. {EMBEDDED_HINT}")
 
 
 def temporal_cli() -> Path:
     """Find the `temporal` executable, which its wheel installs as a script."""
-    beside = Path(sysconfig.get_path("scripts")) / "temporal"
-    found = str(beside) if beside.is_file() else shutil.which("temporal")
-    if found is None:
+    script = Path(sysconfig.get_path("scripts")) / "temporal"
+    executable = str(script) if script.is_file() else shutil.which("temporal")
+    if executable is None:
         raise StackError(f"The `temporal` executable was not found. {EMBEDDED_HINT}")
-    return Path(found)
+    return Path(executable)
 
 
 def object_store_argv() -> tuple[str, ...]:

@@ -12,16 +12,16 @@ from minio.error import MinioException
 from runlane.core import errors, names
 from runlane.embedded import binaries
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import PROBE_TIMEOUT_S, Service, check_listening
+from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer, check_listening
 from runlane.embedded.state import LOOPBACK
 
 BUCKETS: Final = (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET)
 
 
-_HALF_WRITTEN: Final = ".tmp.*"
+_PARTIAL_UPLOAD_GLOB: Final = ".tmp.*"
 
 
-class ObjectStore(Service):
+class ObjectStore(EmbeddedServer):
     """An S3 server backed by a folder, using fsync and atomic renames."""
 
     name = "s3"
@@ -52,14 +52,16 @@ class ObjectStore(Service):
         env = self._process_env()
         env["NANIO_ACCESS_KEY"] = self.state.secret("s3_access_key")
         env["NANIO_SECRET_KEY"] = self.state.secret("s3_secret_key")
-        return ProcessSpec(self.name, (*argv, *options), env, ready=self._ready, clear=self._remove_halves)
+        return ProcessSpec(
+            self.name, (*argv, *options), env, ready=self._ready, before_start=self._remove_partial_uploads
+        )
 
-    def _remove_halves(self) -> None:
+    def _remove_partial_uploads(self) -> None:
         """Delete partial uploads left by a crash, which the server would otherwise list as objects."""
-        for half in (self.folder / "data").rglob(_HALF_WRITTEN):
-            half.unlink()
+        for path in (self.folder / "data").rglob(_PARTIAL_UPLOAD_GLOB):
+            path.unlink()
 
-    async def finish(self) -> None:
+    async def provision(self) -> None:
         await asyncio.to_thread(self._make_buckets)
 
     async def _ready(self) -> None:

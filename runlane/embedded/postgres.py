@@ -19,9 +19,9 @@ from runlane.core.processes import kill_process
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
-from runlane.embedded.privileges import Identity, unprivileged_identity
+from runlane.embedded.privileges import RunAs, unprivileged_identity
 from runlane.embedded.processes import POLL_S, ProcessSpec
-from runlane.embedded.services import PROBE_TIMEOUT_S, Service
+from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
 from runlane.embedded.state import LOOPBACK
 
 SUPERUSER: Final = "postgres"
@@ -43,12 +43,12 @@ SETTINGS: Final = (
 log = structlog.get_logger(__name__)
 
 
-class PostgresServer(Service):
+class PostgresServer(EmbeddedServer):
     """A private cluster with the database `runlane` and its three roles (see `postgres-init.sql`)."""
 
     name = "postgres"
     port_names = ("postgres",)
-    _identity = Identity()
+    _identity = RunAs()
 
     @cached_property
     def _bin(self) -> Path:
@@ -79,7 +79,7 @@ class PostgresServer(Service):
         self._identity = await asyncio.to_thread(unprivileged_identity, self._bin / "postgres", self.folder)
         if not self.data.exists():
             await self._create_cluster()
-        await asyncio.to_thread(self._identity.own, self.data)
+        await asyncio.to_thread(self._identity.chown, self.data)
         self._check_version()
 
     def spec(self) -> ProcessSpec:
@@ -92,14 +92,14 @@ class PostgresServer(Service):
             tuple(argv),
             self._process_env(),
             ready=self._ready,
-            clear=self._clear,
+            before_start=self._clean_up_after_crash,
             stop_signal=signal.SIGINT,  # PostgreSQL's fast shutdown.
             prefix=self._identity.prefix,
             user=self._identity.user,
             cwd=self.folder,
         )
 
-    async def finish(self) -> None:
+    async def provision(self) -> None:
         """Create the roles and database, and reset the passwords to the saved ones."""
         env = self._process_env() | {
             "PGPASSWORD": self.state.secret("postgres"),
@@ -112,7 +112,7 @@ class PostgresServer(Service):
         argv = [str(self._bin / "psql"), "-X", "-q", *address, "-f", str(INIT_SQL)]
         await asyncio.to_thread(_run, argv, env)
 
-    def _clear(self) -> None:
+    def _clean_up_after_crash(self) -> None:
         """Kill orphaned backends and remove a stale lock file, either of which prevents a start.
 
         A server started manually on this cluster is recognized by its working directory and left alone.
@@ -134,7 +134,7 @@ class PostgresServer(Service):
     def _pids_in_cluster(self) -> set[int]:
         folder = os.path.realpath(self.data)
         # Zombies and other users' processes have no readable working directory.
-        return {each.pid for each in psutil.process_iter(["cwd"]) if each.info["cwd"] == folder}
+        return {process.pid for process in psutil.process_iter(["cwd"]) if process.info["cwd"] == folder}
 
     async def _ready(self) -> None:
         try:
@@ -155,8 +155,8 @@ class PostgresServer(Service):
         password = draft.with_suffix(".password")
         password.touch(mode=0o600)
         password.write_text(self.state.secret("postgres"))
-        self._identity.own(draft)
-        self._identity.own(password)
+        self._identity.chown(draft)
+        self._identity.chown(password)
         try:
             argv = [str(self._bin / "initdb"), "-D", str(draft), "-U", SUPERUSER, "-E", "UTF8"]
             # The builtin provider sorts identically on every platform and build.
@@ -179,7 +179,7 @@ class PostgresServer(Service):
 
 def _run(argv: list[str], env: dict[str, str], user: int | None = None, cwd: Path | None = None) -> None:
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             argv,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -194,7 +194,7 @@ def _run(argv: list[str], env: dict[str, str], user: int | None = None, cwd: Pat
         )
     except (OSError, subprocess.SubprocessError) as error:
         raise StackError(f"{argv[0]}: {error}") from error
-    if done.returncode != 0:
+    if result.returncode != 0:
         command = f"{Path(argv[0]).name} … {Path(argv[-1]).name}"
-        text = done.stdout.decode(errors="replace").strip()
-        raise StackError(f"{command} exited with code {done.returncode}: {text[-OUTPUT_CHARS:]}")
+        text = result.stdout.decode(errors="replace").strip()
+        raise StackError(f"{command} exited with code {result.returncode}: {text[-OUTPUT_CHARS:]}")

@@ -16,7 +16,7 @@ CHECK_TIMEOUT_S: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class RunAs:
     """The user, or user namespace, in which to run a program."""
 
     user: int | None = None
@@ -24,7 +24,7 @@ class Identity:
     prefix: tuple[str, ...] = ()
     """Wrapper command that execs the program."""
 
-    def own(self, path: Path) -> None:
+    def chown(self, path: Path) -> None:
         """Recursively give a path to the user who runs the program, unless they already own it."""
         owner = os.geteuid() if self.user is None else self.user
         if path.stat().st_uid == owner:
@@ -33,7 +33,7 @@ class Identity:
             os.chown(entry, owner, owner, follow_symlinks=False)
 
 
-def unprivileged_identity(program: Path, folder: Path) -> Identity:
+def unprivileged_identity(program: Path, folder: Path) -> RunAs:
     """Choose a non-root identity that can run `program` in `folder`.
 
     An ordinary user stays unchanged. Root switches to `nobody` if that user can reach the program and the
@@ -43,34 +43,36 @@ def unprivileged_identity(program: Path, folder: Path) -> Identity:
         StackError: Running as root, and neither method works.
     """
     if os.geteuid() != 0:
-        return Identity()
+        return RunAs()
     account = pwd.getpwnam(UNPRIVILEGED_USER)
-    as_user = Identity(user=account.pw_uid)
+    as_user = RunAs(user=account.pw_uid)
     # A trial run would miss this: a child can start in a folder that it cannot reach by path.
-    closed = next(
-        (each for each in (folder, *folder.parents) if not each.stat().st_mode & stat.S_IXOTH), None
+    blocked = next(
+        (path for path in (folder, *folder.parents) if not path.stat().st_mode & stat.S_IXOTH), None
     )
-    refusal = f"no permission to enter {closed}" if closed else _try(as_user, program, folder)
-    if refusal is None:
+    user_error = (
+        f"no permission to enter {blocked}" if blocked else _trial_run_error(as_user, program, folder)
+    )
+    if user_error is None:
         return as_user
     unshare = shutil.which("unshare")
     if unshare is None:
-        raise StackError(f"{program} cannot run as {UNPRIVILEGED_USER} ({refusal}). Install `unshare`.")
+        raise StackError(f"{program} cannot run as {UNPRIVILEGED_USER} ({user_error}). Install `unshare`.")
     # Map to a real account, because PostgreSQL looks up its own user ID.
     mapping = (f"--map-user={account.pw_uid}", f"--map-group={account.pw_gid}")
-    in_namespace = Identity(prefix=(unshare, "--user", *mapping, "--"))
-    second_refusal = _try(in_namespace, program, folder)
-    if second_refusal is None:
+    in_namespace = RunAs(prefix=(unshare, "--user", *mapping, "--"))
+    namespace_error = _trial_run_error(in_namespace, program, folder)
+    if namespace_error is None:
         return in_namespace
     raise StackError(
-        f"PostgreSQL cannot run as root, as {UNPRIVILEGED_USER} ({refusal}) or in a user namespace "
-        f"({second_refusal}). Run as an ordinary user, or move Runlane to a world-readable folder."
+        f"PostgreSQL cannot run as root, as {UNPRIVILEGED_USER} ({user_error}) or in a user namespace "
+        f"({namespace_error}). Run as an ordinary user, or move Runlane to a world-readable folder."
     )
 
 
-def _try(identity: Identity, program: Path, folder: Path) -> str | None:
+def _trial_run_error(identity: RunAs, program: Path, folder: Path) -> str | None:
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [*identity.prefix, str(program), "--version"],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -84,4 +86,4 @@ def _try(identity: Identity, program: Path, folder: Path) -> str | None:
         )
     except (OSError, subprocess.SubprocessError) as error:
         return str(error)
-    return None if done.returncode == 0 else done.stderr.strip() or f"exit {done.returncode}"
+    return None if result.returncode == 0 else result.stderr.strip() or f"exit {result.returncode}"

@@ -14,7 +14,7 @@ import structlog
 
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import READY_TIMEOUT_S, ProcessSpec, RunningProcess, adopt, launch, wait_ready
-from runlane.embedded.state import State, find_by_argv
+from runlane.embedded.state import StackState, find_by_argv
 
 FIRST_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 5.0
@@ -45,10 +45,12 @@ class ProcessStatus:
     """Whether an earlier supervisor started the process."""
 
 
-class Keeper:
+class ProcessMonitor:
     """Monitor that keeps one process running between `start()` and `stop()`."""
 
-    def __init__(self, name: str, make_spec: Callable[[], ProcessSpec], state: State, log_path: Path) -> None:
+    def __init__(
+        self, name: str, make_spec: Callable[[], ProcessSpec], state: StackState, log_path: Path
+    ) -> None:
         self.name = name
         self._make_spec = make_spec
         self._state = state
@@ -60,7 +62,7 @@ class Keeper:
         self._adopted = False
         self._delay_s = FIRST_DELAY_S
         self._changed = asyncio.Event()
-        self._busy = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     @property
     def pid(self) -> int:
@@ -90,14 +92,14 @@ class Keeper:
         if process is None:
             await stop_leftover(self._state, self.name)
             return False
-        self._hold(process, adopted=True)
+        self._register(process, adopted=True)
         try:
             await wait_ready(spec, process, self._log_path, timeout_s)
         except StackError as error:
             log.warning("leftover_replaced", name=self.name, pid=process.pid, reason=error.detail)
             await self.stop()
             return False
-        self._begin()
+        self._start_monitoring()
         log.info("process_adopted", name=self.name, pid=process.pid)
         return True
 
@@ -107,19 +109,19 @@ class Keeper:
         Raises:
             StackError: The process exited or timed out. Nothing is left running.
         """
-        async with self._busy:
-            await self._launch_or_end()
+        async with self._lock:
+            await self._start()
 
     async def stop(self) -> None:
         """Stop the process without restarting it. Idempotent."""
-        async with self._busy:
-            await self._end()
+        async with self._lock:
+            await self._stop()
 
     async def restart(self) -> None:
         """Restart the process gracefully and wait until it is ready."""
-        async with self._busy:
-            await self._end()
-            await self._launch_or_end()
+        async with self._lock:
+            await self._stop()
+            await self._start()
 
     def kill(self) -> int:
         """Simulate a crash with SIGKILL and return the killed PID."""
@@ -127,7 +129,7 @@ class Keeper:
         os.kill(pid, signal.SIGKILL)
         return pid
 
-    async def recovered(self, old_pid: int) -> int:
+    async def wait_for_restart(self, old_pid: int) -> int:
         """Wait until a replacement for `old_pid` is ready and return its PID."""
         while True:
             status = self.status()
@@ -137,48 +139,48 @@ class Keeper:
 
     async def detach(self) -> None:
         """Stop monitoring and leave the process running."""
-        async with self._busy:
-            await self._cancel_keeping()
+        async with self._lock:
+            await self._stop_monitoring()
             if self._process is not None:
                 self._process.detach()
 
-    async def _launch_or_end(self) -> None:
+    async def _start(self) -> None:
         try:
             await self._launch(READY_TIMEOUT_S)
         except BaseException:  # Also clean up on cancellation.
-            await self._end()
+            await self._stop()
             raise
-        self._begin()
+        self._start_monitoring()
 
     async def _launch(self, timeout_s: float | None) -> None:
         spec = self._make_spec()
-        self._enter(ProcessState.STARTING)
+        self._set_phase(ProcessState.STARTING)
         process = launch(spec, self._log_path)
-        self._hold(process, adopted=False)
+        self._register(process, adopted=False)
         await wait_ready(spec, process, self._log_path, timeout_s)
-        self._enter(ProcessState.READY)
+        self._set_phase(ProcessState.READY)
 
-    def _hold(self, process: RunningProcess, *, adopted: bool) -> None:
+    def _register(self, process: RunningProcess, *, adopted: bool) -> None:
         self._process = process
         self._adopted = adopted
         self._state.record(self.name, process.record)
 
-    def _begin(self) -> None:
-        self._enter(ProcessState.READY)
-        self._task = asyncio.create_task(self._keep(), name=f"monitor-{self.name}")
+    def _start_monitoring(self) -> None:
+        self._set_phase(ProcessState.READY)
+        self._task = asyncio.create_task(self._monitor(), name=f"monitor-{self.name}")
 
-    async def _keep(self) -> None:
+    async def _monitor(self) -> None:
         while (process := self._process) is not None:
             since = time.monotonic()
             code = await process.wait()
             if time.monotonic() - since > STABLE_S:
                 self._delay_s = FIRST_DELAY_S
             self._restarts += 1
-            self._enter(ProcessState.RESTARTING)
+            self._set_phase(ProcessState.RESTARTING)
             log.warning("process_died", name=self.name, exit_code=code, restarts=self._restarts)
-            await self._revive()
+            await self._restart_with_backoff()
 
-    async def _revive(self) -> None:
+    async def _restart_with_backoff(self) -> None:
         while True:
             await asyncio.sleep(self._delay_s)
             self._delay_s = min(MAX_DELAY_S, self._delay_s * 2)
@@ -193,28 +195,28 @@ class Keeper:
                 log.info("process_restarted", name=self.name, restarts=self._restarts)
                 return
 
-    async def _end(self) -> None:
-        await self._cancel_keeping()
+    async def _stop(self) -> None:
+        await self._stop_monitoring()
         if self._process is not None:
             spec = self._make_spec()
             await self._process.stop(spec.stop_signal, spec.stop_grace_s)
             self._process = None
         self._state.forget(self.name)
-        self._enter(ProcessState.STOPPED)
+        self._set_phase(ProcessState.STOPPED)
 
-    async def _cancel_keeping(self) -> None:
+    async def _stop_monitoring(self) -> None:
         if self._task is not None:
             task, self._task = self._task, None
             task.cancel()
             await asyncio.wait([task])  # `await task` would confuse its cancellation with our own.
 
-    def _enter(self, phase: ProcessState) -> None:
+    def _set_phase(self, phase: ProcessState) -> None:
         self._phase = phase
         self._changed.set()  # Wakes only the current waiters.
         self._changed.clear()
 
 
-async def stop_leftover(state: State, name: str, grace_s: float = LEFTOVER_GRACE_S) -> bool:
+async def stop_leftover(state: StackState, name: str, grace_s: float = LEFTOVER_GRACE_S) -> bool:
     """Stop and forget a process recorded by an earlier supervisor. Return whether it was running."""
     record = state.processes.get(name)
     stopped = False

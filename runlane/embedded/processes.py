@@ -36,7 +36,7 @@ class ProcessSpec:
     """The full environment for a server, or additions to the stack's for a Runlane process."""
     ready: Callable[[], Awaitable[None]] | None = None
     """Readiness probe that raises `Unavailable` until ready. If None, a running process is ready."""
-    clear: Callable[[], None] | None = None
+    before_start: Callable[[], None] | None = None
     """Called before every start to clean up after a crash."""
     stop_signal: signal.Signals = signal.SIGTERM
     stop_grace_s: float = 15.0
@@ -69,15 +69,15 @@ class RunningProcess:
     async def wait(self) -> int:
         if hasattr(os, "pidfd_open"):  # Some Linux builds of Python lack it too, such as conda-forge's.
             with suppress(OSError):  # Already exited, or the kernel lacks pidfd. Fall back to polling.
-                await _readable(os.pidfd_open(self.pid))
+                await _wait_readable(os.pidfd_open(self.pid))
         while (code := self.exit_code()) is None:  # noqa: ASYNC110  # Adopted processes send no SIGCHLD.
             await asyncio.sleep(POLL_S)
         return code
 
-    async def stop(self, sign: signal.Signals, grace_s: float) -> int:
+    async def stop(self, signum: signal.Signals, grace_s: float) -> int:
         """Send the stop signal, kill the process group after `grace_s`, and return the exit code."""
         if self.exit_code() is None:
-            kill_process(self.pid, sign)
+            kill_process(self.pid, signum)
             try:
                 return await asyncio.wait_for(self.wait(), grace_s)
             except TimeoutError:
@@ -99,15 +99,15 @@ def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
     """
     if log_path.exists() and log_path.stat().st_size > LOG_ROTATE_BYTES:
         log_path.replace(log_path.with_suffix(".log.1"))
-    if spec.clear is not None:
-        spec.clear()
+    if spec.before_start is not None:
+        spec.before_start()
     argv = [*spec.prefix, *spec.argv]
-    with log_path.open("ab") as sink:
+    with log_path.open("ab") as log_file:
         try:
             child = subprocess.Popen(
                 argv,
                 stdin=subprocess.DEVNULL,
-                stdout=sink,
+                stdout=log_file,
                 stderr=subprocess.STDOUT,
                 env=dict(spec.env),
                 cwd=spec.cwd,
@@ -119,10 +119,10 @@ def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
             )
         except OSError as error:
             raise StackError(f"Cannot start {spec.name} ({argv[0]}): {error}") from error
-    record = ProcessRecord.of(child.pid, spec.stop_signal)
+    record = ProcessRecord.from_pid(child.pid, spec.stop_signal)
     if record is None:
         code = child.wait()
-        raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{tail(log_path)}")
+        raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{format_log_tail(log_path)}")
     return RunningProcess(record, child)
 
 
@@ -148,22 +148,26 @@ async def wait_ready(
     reason = "The readiness probe did not finish."
     try:
         async with asyncio.timeout(timeout_s):
-            while (fault := await _probe(spec, process, log_path)) is not None:
-                reason = fault
+            while (problem := await _probe(spec, process, log_path)) is not None:
+                reason = problem
                 await asyncio.sleep(POLL_S)
     except TimeoutError as error:
-        raise StackError(f"{spec.name} not ready after {timeout_s} s: {reason}\n{tail(log_path)}") from error
+        raise StackError(
+            f"{spec.name} not ready after {timeout_s} s: {reason}\n{format_log_tail(log_path)}"
+        ) from error
     if (code := process.exit_code()) is not None:
         # Another process on the same port answered the probe.
         raise ProcessDied(
-            f"{spec.name} exited with code {code} during its readiness probe.\n{tail(log_path)}"
+            f"{spec.name} exited with code {code} during its readiness probe.\n{format_log_tail(log_path)}"
         )
 
 
 async def _probe(spec: ProcessSpec, process: RunningProcess, log_path: Path) -> str | None:
     """Return the reason why the process is not ready, or None if it is."""
     if (code := process.exit_code()) is not None:
-        raise ProcessDied(f"{spec.name} exited with code {code} before it was ready.\n{tail(log_path)}")
+        raise ProcessDied(
+            f"{spec.name} exited with code {code} before it was ready.\n{format_log_tail(log_path)}"
+        )
     if spec.ready is None:
         return None
     try:
@@ -173,7 +177,7 @@ async def _probe(spec: ProcessSpec, process: RunningProcess, log_path: Path) -> 
     return None
 
 
-def tail(log_path: Path) -> str:
+def format_log_tail(log_path: Path) -> str:
     """Return a log's path and last lines for use in an error message."""
     try:
         content = log_path.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
@@ -182,7 +186,7 @@ def tail(log_path: Path) -> str:
     return f"--- {log_path}\n{content}"
 
 
-async def _readable(descriptor: int) -> None:
+async def _wait_readable(descriptor: int) -> None:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     try:

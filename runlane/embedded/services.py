@@ -9,18 +9,18 @@ from typing import ClassVar, Final
 
 from runlane.core import errors
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.state import LOOPBACK, State
+from runlane.embedded.state import LOOPBACK, StackState
 
 PROBE_TIMEOUT_S: Final = 3.0
 
 
-class Service(ABC):
+class EmbeddedServer(ABC):
     """An embedded server with its own subfolder of the state folder."""
 
     name: ClassVar[str]
     port_names: ClassVar[tuple[str, ...]]
 
-    def __init__(self, folder: Path, state: State, env: Mapping[str, str]) -> None:
+    def __init__(self, folder: Path, state: StackState, env: Mapping[str, str]) -> None:
         self.folder = folder
         self.state = state
         self.env = env
@@ -33,7 +33,7 @@ class Service(ABC):
     def spec(self) -> ProcessSpec:
         """Describe the server process, using the currently assigned ports."""
 
-    async def finish(self) -> None:  # noqa: B027  # An optional hook.
+    async def provision(self) -> None:  # noqa: B027  # An optional hook.
         """Set up the running server, for example its roles or buckets. Idempotent."""
 
     @abstractmethod

@@ -10,7 +10,7 @@ from runlane.core.processes import kill_process, python_argv
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import stop_leftover
 from runlane.embedded.processes import POLL_S
-from runlane.embedded.state import ProcessRecord, State, hold_lock, lock_holder, prepare_folder
+from runlane.embedded.state import ProcessRecord, StackState, hold_lock, lock_holder, prepare_folder
 from runlane.embedded.urls import environment_file
 
 DOWN_TIMEOUT_S: Final = 90.0
@@ -25,7 +25,7 @@ async def down(state_dir: Path) -> list[str]:
     if not (state_dir / "state.json").exists():
         return []
     folder = prepare_folder(state_dir)
-    running = [name for name, record in State.load(folder).processes.items() if record.is_alive()]
+    running = [name for name, record in StackState.load(folder).processes.items() if record.is_alive()]
     try:
         async with asyncio.timeout(DOWN_TIMEOUT_S):
             await _take_over(folder)
@@ -35,7 +35,7 @@ async def down(state_dir: Path) -> list[str]:
 
 
 async def _take_over(folder: Path) -> None:
-    told: ProcessRecord | None = None
+    signaled: ProcessRecord | None = None
     while True:
         try:
             with hold_lock(folder):
@@ -43,14 +43,14 @@ async def _take_over(folder: Path) -> None:
                 return
         except StackBusy:
             holder = lock_holder(folder)
-            if holder is not None and holder != told:
+            if holder is not None and holder != signaled:
                 kill_process(holder.pid, signal.SIGTERM)
-                told = holder
+                signaled = holder
             await asyncio.sleep(POLL_S)
 
 
 async def _stop_all(folder: Path) -> None:
-    state = State.load(folder)
+    state = StackState.load(folder)
     for name in reversed(state.processes):
         await stop_leftover(state, name)
     environment_file(folder).unlink(missing_ok=True)

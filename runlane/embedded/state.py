@@ -54,7 +54,7 @@ class ProcessRecord:
     stop_signal: int = signal.SIGTERM
 
     @classmethod
-    def of(cls, pid: int, stop_signal: int = signal.SIGTERM) -> Self | None:
+    def from_pid(cls, pid: int, stop_signal: int = signal.SIGTERM) -> Self | None:
         """Return the record of a running process, or None if it has exited or is a zombie."""
         try:
             process = psutil.Process(pid)
@@ -65,12 +65,12 @@ class ProcessRecord:
             return None
 
     def is_alive(self) -> bool:
-        current = ProcessRecord.of(self.pid)
+        current = ProcessRecord.from_pid(self.pid)
         return current is not None and abs(current.started_at - self.started_at) < START_TOLERANCE_S
 
 
 @dataclass(repr=False)
-class State:
+class StackState:
     """The contents of `state.json`. Every change is saved immediately and atomically."""
 
     _path: Path
@@ -113,7 +113,7 @@ class State:
             self.save()
         return self._ports[name]
 
-    def forget_port(self, name: str) -> None:
+    def release_port(self, name: str) -> None:
         """Release a port, so that the next `port()` call allocates a new one."""
         self._ports.pop(name, None)
         self.save()
@@ -168,13 +168,13 @@ def hold_lock(folder: Path) -> Iterator[None]:
             fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             holder = lock_holder(folder)
-            who = f" (pid {holder.pid})" if holder else ""
+            suffix = f" (pid {holder.pid})" if holder else ""
             raise StackBusy(
-                f"Another process{who} is already running the stack in {folder}. Stop it with `runlane down`."
+                f"Another process{suffix} is already running the stack in {folder}. Stop it with `runlane down`."
             ) from error
-        me = ProcessRecord.of(os.getpid())
+        record = ProcessRecord.from_pid(os.getpid())
         stream.truncate()
-        json.dump(asdict(me) if me else {}, stream)
+        json.dump(asdict(record) if record else {}, stream)
         stream.flush()
         try:
             yield
@@ -196,7 +196,7 @@ def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
     """Find a server by its command line, which is unique because it includes the state folder."""
     for process in psutil.process_iter(["cmdline"]):
         if process.info["cmdline"] == list(argv):
-            return ProcessRecord.of(process.pid, stop_signal)
+            return ProcessRecord.from_pid(process.pid, stop_signal)
     return None
 
 

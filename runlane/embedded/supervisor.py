@@ -19,18 +19,18 @@ from runlane.core.files import write_private
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.object_store import ObjectStore
 from runlane.embedded.postgres import PostgresServer
-from runlane.embedded.process_monitor import Keeper, ProcessState, ProcessStatus, stop_leftover
+from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import Service
+from runlane.embedded.services import EmbeddedServer
 from runlane.embedded.shutdown import start_watchdog
-from runlane.embedded.state import State, hold_lock, is_port_free, prepare_folder
+from runlane.embedded.state import StackState, hold_lock, is_port_free, prepare_folder
 from runlane.embedded.temporal import TemporalServer
 from runlane.embedded.urls import StackUrls, environment_file, is_external, running_environment
 from runlane.embedded.valkey import ValkeyServer
 
 __all__ = ["SERVERS", "Stack", "running_environment", "stop_requested"]
 
-SERVERS: Final[Mapping[str, type[Service]]] = {
+SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
     "postgres": PostgresServer,
     "valkey": ValkeyServer,
     "s3": ObjectStore,
@@ -45,13 +45,13 @@ log = structlog.get_logger(__name__)
 class Stack:
     """A running stack, created by `Stack.open` and bound to that event loop."""
 
-    def __init__(self, folder: Path, env: Mapping[str, str], state: State) -> None:
+    def __init__(self, folder: Path, env: Mapping[str, str], state: StackState) -> None:
         self.folder = folder
         self._env = dict(env)
         self._state = state
-        self._keepers: dict[str, Keeper] = {}
+        self._monitors: dict[str, ProcessMonitor] = {}
         self._is_detached = False
-        self._services: dict[str, Service] = {
+        self._services: dict[str, EmbeddedServer] = {
             name: server(folder / name, state, self._env)
             for name, server in SERVERS.items()
             if not is_external(name, env)
@@ -73,18 +73,18 @@ class Stack:
         """
         folder = prepare_folder(state_dir)
         with hold_lock(folder):
-            state = State.load(folder)
+            state = StackState.load(folder)
             state.save()
             stack = cls(folder, env, state)
-            guard = await start_watchdog(folder) if guarded else None
+            watchdog = await start_watchdog(folder) if guarded else None
             try:
                 await stack._start_servers()
                 write_private(environment_file(folder), json.dumps(stack.environment(), indent=1).encode())
                 yield stack
             finally:
                 await stack._close()
-                if guard is not None:
-                    await guard.communicate(b"\n")
+                if watchdog is not None:
+                    await watchdog.communicate(b"\n")
 
     @property
     def urls(self) -> StackUrls:
@@ -98,13 +98,13 @@ class Stack:
 
     def environment(self) -> dict[str, str]:
         """Return the RUNLANE_* variables for connecting to this stack, including the caller's."""
-        own = {
+        defaults = {
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),
             "RUNLANE_SECRET_KEYS": self._state.secret("secret_key"),
             "RUNLANE_GATEWAY_PORT": str(self._state.port("gateway")),
         }
-        values = own | {name: value for name, value in self._env.items() if name.startswith("RUNLANE_")}
+        values = defaults | {name: value for name, value in self._env.items() if name.startswith("RUNLANE_")}
         for service in self._services.values():
             values |= service.environment()
         return values
@@ -124,43 +124,43 @@ class Stack:
         Raises:
             StackError: The name is in use, or the process exited or timed out. Includes the end of its log.
         """
-        if spec.name in self._keepers:
+        if spec.name in self._monitors:
             raise StackError(f"Process {spec.name!r} is already part of this stack.")
-        whole = replace(spec, env=self._env | self.environment() | dict(spec.env))
-        keeper = self._keepers[spec.name] = self._keeper(spec.name, lambda: whole)
+        full_spec = replace(spec, env=self._env | self.environment() | dict(spec.env))
+        monitor = self._monitors[spec.name] = self._create_monitor(spec.name, lambda: full_spec)
         try:
-            await keeper.start()
+            await monitor.start()
         except BaseException:
-            del self._keepers[spec.name]
+            del self._monitors[spec.name]
             raise
-        return keeper.pid
+        return monitor.pid
 
     async def stop_process(self, name: str) -> None:
-        await self._keeper_of(name).stop()
+        await self._get_monitor(name).stop()
 
     async def resume_process(self, name: str) -> int:
         """Start a stopped process and return its PID once it is ready."""
-        keeper = self._keeper_of(name)
-        await keeper.start()
-        return keeper.pid
+        monitor = self._get_monitor(name)
+        await monitor.start()
+        return monitor.pid
 
     async def restart(self, name: str) -> int:
         """Restart a process gracefully and return its new PID once it is ready."""
-        keeper = self._keeper_of(name)
-        await keeper.restart()
-        return keeper.pid
+        monitor = self._get_monitor(name)
+        await monitor.restart()
+        return monitor.pid
 
     def kill(self, name: str) -> int:
         """Simulate a crash with SIGKILL and return the killed PID. The process is restarted."""
-        return self._keeper_of(name).kill()
+        return self._get_monitor(name).kill()
 
-    async def recovered(self, name: str, old_pid: int) -> int:
+    async def wait_for_restart(self, name: str, old_pid: int) -> int:
         """Wait until a replacement for `old_pid` is ready and return its PID."""
-        return await self._keeper_of(name).recovered(old_pid)
+        return await self._get_monitor(name).wait_for_restart(old_pid)
 
     def pid(self, name: str) -> int:
         """Return a process's PID. Raises `StackError` if it is not running."""
-        return self._keeper_of(name).pid
+        return self._get_monitor(name).pid
 
     def status(self) -> list[ProcessStatus]:
         """Return the status of every server and process, in start order."""
@@ -169,7 +169,7 @@ class Stack:
             for name in SERVERS
             if name not in self._services
         ]
-        return external + [keeper.status() for keeper in self._keepers.values()]
+        return external + [monitor.status() for monitor in self._monitors.values()]
 
     def detach(self) -> None:
         """Leave all processes running when the block exits."""
@@ -177,10 +177,10 @@ class Stack:
 
     async def _start_servers(self) -> None:
         # Adopt only servers. Leftover Runlane processes may be running outdated code.
-        products = [name for name in self._state.processes if name not in self._services]
-        await asyncio.gather(*(stop_leftover(self._state, name) for name in reversed(products)))
+        clients = [name for name in self._state.processes if name not in self._services]
+        await asyncio.gather(*(stop_leftover(self._state, name) for name in reversed(clients)))
         for name, service in self._services.items():
-            self._keepers[name] = self._keeper(name, service.spec)
+            self._monitors[name] = self._create_monitor(name, service.spec)
         try:
             async with asyncio.TaskGroup() as group:
                 for name in self._services:
@@ -189,19 +189,19 @@ class Stack:
             raise group_error.exceptions[0] from None
 
     async def _start_server(self, name: str) -> None:
-        service, keeper = self._services[name], self._keepers[name]
+        service, monitor = self._services[name], self._monitors[name]
         await service.prepare()
-        if not await keeper.adopt():
-            await self._start_fresh(service, keeper)
-        await service.finish()
-        log.info("server_ready", name=name, pid=keeper.pid)
+        if not await monitor.adopt():
+            await self._start_fresh(service, monitor)
+        await service.provision()
+        log.info("server_ready", name=name, pid=monitor.pid)
 
-    async def _start_fresh(self, service: Service, keeper: Keeper) -> None:
+    async def _start_fresh(self, service: EmbeddedServer, monitor: ProcessMonitor) -> None:
         for attempt in range(START_ATTEMPTS):
-            if self._settle_ports(service):
+            if self._reassign_busy_ports(service):
                 await service.prepare()
             try:
-                await keeper.start()
+                await monitor.start()
             except ProcessDied as error:
                 # A port was taken after the check, or a killed predecessor is still exiting.
                 if attempt == START_ATTEMPTS - 1:
@@ -211,47 +211,47 @@ class Stack:
             else:
                 return
 
-    def _settle_ports(self, service: Service) -> bool:
+    def _reassign_busy_ports(self, service: EmbeddedServer) -> bool:
         """Reassign ports that other processes are using, and return whether there were any."""
         taken = [name for name in service.port_names if not is_port_free(self._state.port(name))]
         for name in taken:
             log.warning("port_taken", name=name, port=self._state.port(name))
-            self._state.forget_port(name)
+            self._state.release_port(name)
         return bool(taken)
 
-    def _keeper(self, name: str, make_spec: Callable[[], ProcessSpec]) -> Keeper:
-        return Keeper(name, make_spec, self._state, self.log_path(name))
+    def _create_monitor(self, name: str, make_spec: Callable[[], ProcessSpec]) -> ProcessMonitor:
+        return ProcessMonitor(name, make_spec, self._state, self.log_path(name))
 
-    def _keeper_of(self, name: str) -> Keeper:
-        keeper = self._keepers.get(name)
-        if keeper is None:
+    def _get_monitor(self, name: str) -> ProcessMonitor:
+        monitor = self._monitors.get(name)
+        if monitor is None:
             raise StackError(
-                f"This stack has no {name} process. It has: {', '.join(self._keepers) or 'none'}."
+                f"This stack has no {name} process. It has: {', '.join(self._monitors) or 'none'}."
             )
-        return keeper
+        return monitor
 
     async def _close(self) -> None:
-        keepers = list(reversed(self._keepers.values()))
+        monitors = list(reversed(self._monitors.values()))
         if self._is_detached:
-            await asyncio.gather(*(keeper.detach() for keeper in keepers))
+            await asyncio.gather(*(monitor.detach() for monitor in monitors))
             return
-        products = [keeper for keeper in keepers if keeper.name not in self._services]
-        servers = [keeper for keeper in keepers if keeper.name in self._services]
+        clients = [monitor for monitor in monitors if monitor.name not in self._services]
+        servers = [monitor for monitor in monitors if monitor.name in self._services]
         environment_file(self.folder).unlink(missing_ok=True)
         # Stop the servers only after all of their clients have exited.
-        for wave in (products, servers):
-            await asyncio.gather(*(keeper.stop() for keeper in wave))
+        for group in (clients, servers):
+            await asyncio.gather(*(monitor.stop() for monitor in group))
 
 
 async def stop_requested() -> None:
     """Wait for SIGINT or SIGTERM."""
     loop = asyncio.get_running_loop()
-    asked = asyncio.Event()
+    received = asyncio.Event()
     signals = (signal.SIGINT, signal.SIGTERM)
-    for each in signals:
-        loop.add_signal_handler(each, asked.set)
+    for signum in signals:
+        loop.add_signal_handler(signum, received.set)
     try:
-        await asked.wait()
+        await received.wait()
     finally:
-        for each in signals:
-            loop.remove_signal_handler(each)
+        for signum in signals:
+            loop.remove_signal_handler(signum)

@@ -12,14 +12,14 @@ from runlane.core import errors, names
 from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import PROBE_TIMEOUT_S, Service, check_listening
+from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer, check_listening
 from runlane.embedded.state import LOOPBACK
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 
 SQLITE_PRAGMAS: Final = ("journal_mode=WAL", "synchronous=NORMAL")
 
 
-class TemporalServer(Service):
+class TemporalServer(EmbeddedServer):
     """Temporal and its Web UI, persisted in SQLite. It has no authentication and listens only on loopback."""
 
     name = "temporal"
@@ -46,11 +46,11 @@ class TemporalServer(Service):
         env = self._process_env()
         return ProcessSpec(self.name, tuple(argv), env, ready=self._ready)
 
-    async def finish(self) -> None:
+    async def provision(self) -> None:
         """Verify that our process owns the port, since no password would reveal a different server."""
         port = self.state.port("temporal")
         record = self.state.processes.get(self.name)
-        if record is not None and not await asyncio.to_thread(_listens, record.pid, port):
+        if record is not None and not await asyncio.to_thread(_is_listening, record.pid, port):
             raise StackError(f"Another process is listening on Temporal's port {port}.")
 
     async def _ready(self) -> None:
@@ -65,11 +65,11 @@ class TemporalServer(Service):
             raise errors.Unavailable(f"temporal: {error}") from error
 
 
-def _listens(pid: int, port: int) -> bool:
+def _is_listening(pid: int, port: int) -> bool:
     try:
         connections = psutil.Process(pid).net_connections(kind="tcp")
     except psutil.NoSuchProcess:
         return False
     except psutil.Error:  # A hardened kernel may hide connections, so assume that the port is ours.
         return True
-    return any(each.status == psutil.CONN_LISTEN and each.laddr.port == port for each in connections)
+    return any(conn.status == psutil.CONN_LISTEN and conn.laddr.port == port for conn in connections)

@@ -6,11 +6,11 @@ import redis.exceptions
 from runlane.core import errors
 from runlane.embedded import binaries
 from runlane.embedded.processes import ProcessSpec
-from runlane.embedded.services import PROBE_TIMEOUT_S, Service
+from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
 from runlane.embedded.state import LOOPBACK
 
 
-class ValkeyServer(Service):
+class ValkeyServer(EmbeddedServer):
     """A Redis-compatible server with eviction disabled and an append-only file synced every second."""
 
     name = "valkey"

@@ -12,43 +12,47 @@ from temporalio.api.failure.v1 import Failure
 
 from runlane.events import scrub, scrub_text
 
-MOST_BYTES: Final = 16 * 1024
+MAX_PAYLOAD_BYTES: Final = 16 * 1024
 """A legitimate batch result is a few hundred bytes."""
 
-MOST_TEXT: Final = 2000
+MAX_TEXT_CHARS: Final = 2000
 
 _ENCODING: Final = "encoding"
 _JSON: Final = b"json/plain"
 _NULL: Final = Payload(metadata={_ENCODING: b"binary/null"})
 
 
-def result(said: Payloads) -> Payloads:
+def sanitize_result(reported: Payloads) -> Payloads:
     """Return exactly one payload: the reported one if it is valid, otherwise null."""
-    return Payloads(payloads=_plain(said) or [_NULL])
+    return Payloads(payloads=_sanitize_payloads(reported) or [_NULL])
 
 
-def details(said: Payloads) -> Payloads:
+def sanitize_details(reported: Payloads) -> Payloads:
     """Return at most one payload of heartbeat details."""
-    return Payloads(payloads=_plain(said))
+    return Payloads(payloads=_sanitize_payloads(reported))
 
 
-def failure(said: Failure) -> Failure:
+def sanitize_failure(reported: Failure) -> Failure:
     """Convert any failure to an application failure without causes or details."""
-    kind = said.application_failure_info
-    plain = Failure(message=_text(said.message), stack_trace=_text(said.stack_trace))
-    plain.application_failure_info.type = kind.type[:MOST_TEXT]
-    plain.application_failure_info.non_retryable = kind.non_retryable
-    return plain
+    info = reported.application_failure_info
+    sanitized = Failure(
+        message=_sanitize_text(reported.message), stack_trace=_sanitize_text(reported.stack_trace)
+    )
+    sanitized.application_failure_info.type = info.type[:MAX_TEXT_CHARS]
+    sanitized.application_failure_info.non_retryable = info.non_retryable
+    return sanitized
 
 
-def _plain(said: Payloads) -> list[Payload]:
-    if len(said.payloads) != 1 or len(said.payloads[0].data) > MOST_BYTES:
+def _sanitize_payloads(reported: Payloads) -> list[Payload]:
+    if len(reported.payloads) != 1 or len(reported.payloads[0].data) > MAX_PAYLOAD_BYTES:
         return []
-    encoding = said.payloads[0].metadata[_ENCODING][:MOST_TEXT]
-    return [Payload(metadata={_ENCODING: encoding}, data=_scrubbed(encoding, said.payloads[0].data))]
+    encoding = reported.payloads[0].metadata[_ENCODING][:MAX_TEXT_CHARS]
+    return [
+        Payload(metadata={_ENCODING: encoding}, data=_redact_payload(encoding, reported.payloads[0].data))
+    ]
 
 
-def _scrubbed(encoding: bytes, data: bytes) -> bytes:
+def _redact_payload(encoding: bytes, data: bytes) -> bytes:
     """Redact credentials in a JSON payload. Other payloads are never decoded and stay unchanged."""
     if encoding != _JSON:
         return data
@@ -58,5 +62,5 @@ def _scrubbed(encoding: bytes, data: bytes) -> bytes:
         return data
 
 
-def _text(said: str) -> str:
-    return scrub_text(said)[:MOST_TEXT]
+def _sanitize_text(reported: str) -> str:
+    return scrub_text(reported)[:MAX_TEXT_CHARS]

@@ -32,45 +32,47 @@ from temporalio.api.workflowservice.v1 import (
 )
 
 from runlane.gateway import activity_results
-from runlane.gateway.caller import Caller
-from runlane.gateway.errors import Fault, denied
+from runlane.gateway.caller import GatewayCaller
+from runlane.gateway.errors import GatewayError, permission_denied
 
 _SERVICE: Final = "/temporal.api.workflowservice.v1.WorkflowService/"
 _WORK_POLL: Final = f"{_SERVICE}PollActivityTaskQueue"
 _COMMANDS: Final = "ExecuteCommands"
 _ACTIVITY: Final = "activity"
 _NEXUS: Final = "nexus"
-_MOST_HEARTBEATS: Final = 16
+_MAX_WORKERS_PER_HEARTBEAT: Final = 16
 """A host reports one Temporal worker per toolset."""
 
 MessageT = TypeVar("MessageT", bound=Message)
-Rewrite = Callable[[bytes, Caller], bytes]
+Rewrite = Callable[[bytes, GatewayCaller], bytes]
 
 
-class Kind(StrEnum):
-    FACT = "fact"  # The response is the same for every worker.
+class CallKind(StrEnum):
+    CACHED = "fact"  # The response is the same for every worker.
     POLL = "poll"  # Waits for a task. Held back while the worker is disconnected.
     TASK = "task"  # Refers to a task that the worker has received.
     REPORT = "report"  # Reports the worker's own status.
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class MethodRule:
     """The handling of one allowed method."""
 
-    kind: Kind
+    kind: CallKind
     inbound: Rewrite
-    """Rewrites the request for Temporal. Raises `Fault` if the caller may not make it."""
+    """Rewrites the request for Temporal. Raises `GatewayError` if the caller may not make it."""
     outbound: Rewrite
     """Rewrites the response for the worker."""
 
 
-def read(kind: type[MessageT], raw: bytes) -> MessageT:
+def _parse(message_type: type[MessageT], raw: bytes) -> MessageT:
     """Parse a message and discard unknown fields. Raises INVALID_ARGUMENT if it is malformed."""
     try:
-        message = kind.FromString(raw)
+        message = message_type.FromString(raw)
     except DecodeError as error:
-        raise Fault(StatusCode.INVALID_ARGUMENT, f"The message is not a valid {kind.__name__}.") from error
+        raise GatewayError(
+            StatusCode.INVALID_ARGUMENT, f"The message is not a valid {message_type.__name__}."
+        ) from error
     message.DiscardUnknownFields()
     return message
 
@@ -79,199 +81,199 @@ def polled_queue(method: str, request: bytes) -> str:
     """Return the queue name of an activity poll, or an empty string for any other method."""
     if method != _WORK_POLL:
         return ""
-    return read(PollActivityTaskQueueRequest, request).task_queue.name
+    return _parse(PollActivityTaskQueueRequest, request).task_queue.name
 
 
-def _as_it_is(raw: bytes, _caller: Caller) -> bytes:
+def _unchanged(raw: bytes, _caller: GatewayCaller) -> bytes:
     return raw
 
 
-def _system_info(raw: bytes, _caller: Caller) -> bytes:
-    read(GetSystemInfoRequest, raw)
+def _system_info(raw: bytes, _caller: GatewayCaller) -> bytes:
+    _parse(GetSystemInfoRequest, raw)
     return b""
 
 
-def _namespace(raw: bytes, caller: Caller) -> bytes:
-    asked = read(DescribeNamespaceRequest, raw)
-    return DescribeNamespaceRequest(namespace=caller.own_namespace(asked.namespace)).SerializeToString()
+def _namespace(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(DescribeNamespaceRequest, raw)
+    return DescribeNamespaceRequest(namespace=caller.require_namespace(request.namespace)).SerializeToString()
 
 
-def _namespace_answer(raw: bytes, _caller: Caller) -> bytes:
+def _namespace_response(raw: bytes, _caller: GatewayCaller) -> bytes:
     """Keep capabilities and limits, and hide the owner, custom data and replication settings."""
-    whole = read(DescribeNamespaceResponse, raw).namespace_info
-    answer = DescribeNamespaceResponse()
-    answer.namespace_info.name = whole.name
-    answer.namespace_info.state = whole.state
-    answer.namespace_info.capabilities.CopyFrom(whole.capabilities)
-    answer.namespace_info.limits.CopyFrom(whole.limits)
-    return answer.SerializeToString()
+    info = _parse(DescribeNamespaceResponse, raw).namespace_info
+    response = DescribeNamespaceResponse()
+    response.namespace_info.name = info.name
+    response.namespace_info.state = info.state
+    response.namespace_info.capabilities.CopyFrom(info.capabilities)
+    response.namespace_info.limits.CopyFrom(info.limits)
+    return response.SerializeToString()
 
 
-def _activity_poll(raw: bytes, caller: Caller) -> bytes:
-    asked = read(PollActivityTaskQueueRequest, raw)
+def _activity_poll(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(PollActivityTaskQueueRequest, raw)
     return PollActivityTaskQueueRequest(
-        namespace=caller.own_namespace(asked.namespace),
-        task_queue=caller.own_queue(asked.task_queue),
+        namespace=caller.require_namespace(request.namespace),
+        task_queue=caller.require_queue(request.task_queue),
         identity=caller.identity,
-        worker_instance_key=caller.seal.name("instance", asked.worker_instance_key),
-        worker_control_task_queue=caller.control_queue_name(asked.worker_control_task_queue),
+        worker_instance_key=caller.signer.scope_name("instance", request.worker_instance_key),
+        worker_control_task_queue=caller.control_queue_name(request.worker_control_task_queue),
     ).SerializeToString()
 
 
-def _activity_task(raw: bytes, caller: Caller) -> bytes:
-    task = read(PollActivityTaskQueueResponse, raw)
-    task.task_token = caller.seal.wrap(_ACTIVITY, task.task_token)
+def _activity_task(raw: bytes, caller: GatewayCaller) -> bytes:
+    task = _parse(PollActivityTaskQueueResponse, raw)
+    task.task_token = caller.signer.sign(_ACTIVITY, task.task_token)
     task.ClearField("poller_group_infos")
     task.ClearField("poller_groups_info")
     return task.SerializeToString()
 
 
-def _heartbeat(raw: bytes, caller: Caller) -> bytes:
-    beat = read(RecordActivityTaskHeartbeatRequest, raw)
+def _heartbeat(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RecordActivityTaskHeartbeatRequest, raw)
     return RecordActivityTaskHeartbeatRequest(
-        namespace=caller.own_namespace(beat.namespace),
-        task_token=caller.seal.unwrap(_ACTIVITY, beat.task_token),
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_ACTIVITY, request.task_token),
         identity=caller.identity,
-        details=activity_results.details(beat.details),
+        details=activity_results.sanitize_details(request.details),
     ).SerializeToString()
 
 
-def _completed(raw: bytes, caller: Caller) -> bytes:
-    answer = read(RespondActivityTaskCompletedRequest, raw)
+def _completed(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RespondActivityTaskCompletedRequest, raw)
     return RespondActivityTaskCompletedRequest(
-        namespace=caller.own_namespace(answer.namespace),
-        task_token=caller.seal.unwrap(_ACTIVITY, answer.task_token),
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_ACTIVITY, request.task_token),
         identity=caller.identity,
-        result=activity_results.result(answer.result),
+        result=activity_results.sanitize_result(request.result),
     ).SerializeToString()
 
 
-def _failed(raw: bytes, caller: Caller) -> bytes:
-    answer = read(RespondActivityTaskFailedRequest, raw)
+def _failed(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RespondActivityTaskFailedRequest, raw)
     return RespondActivityTaskFailedRequest(
-        namespace=caller.own_namespace(answer.namespace),
-        task_token=caller.seal.unwrap(_ACTIVITY, answer.task_token),
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_ACTIVITY, request.task_token),
         identity=caller.identity,
-        failure=activity_results.failure(answer.failure),
+        failure=activity_results.sanitize_failure(request.failure),
     ).SerializeToString()
 
 
-def _canceled(raw: bytes, caller: Caller) -> bytes:
-    answer = read(RespondActivityTaskCanceledRequest, raw)
+def _canceled(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RespondActivityTaskCanceledRequest, raw)
     return RespondActivityTaskCanceledRequest(
-        namespace=caller.own_namespace(answer.namespace),
-        task_token=caller.seal.unwrap(_ACTIVITY, answer.task_token),
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_ACTIVITY, request.task_token),
         identity=caller.identity,
     ).SerializeToString()
 
 
-def _command_poll(raw: bytes, caller: Caller) -> bytes:
-    asked = read(PollNexusTaskQueueRequest, raw)
+def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(PollNexusTaskQueueRequest, raw)
     return PollNexusTaskQueueRequest(
-        namespace=caller.own_namespace(asked.namespace),
-        task_queue=caller.control_queue(asked.task_queue),
+        namespace=caller.require_namespace(request.namespace),
+        task_queue=caller.control_queue(request.task_queue),
         identity=caller.identity,
-        worker_instance_key=caller.seal.name("instance", asked.worker_instance_key),
+        worker_instance_key=caller.signer.scope_name("instance", request.worker_instance_key),
     ).SerializeToString()
 
 
-def _command(raw: bytes, caller: Caller) -> bytes:
+def _command(raw: bytes, caller: GatewayCaller) -> bytes:
     """Sign the task tokens in pushed cancellations, so that they match those the worker received."""
-    task = read(PollNexusTaskQueueResponse, raw)
-    task.task_token = caller.seal.wrap(_NEXUS, task.task_token)
+    task = _parse(PollNexusTaskQueueResponse, raw)
+    task.task_token = caller.signer.sign(_NEXUS, task.task_token)
     task.ClearField("poller_group_infos")
     task.ClearField("poller_groups_info")
     if task.request.HasField("start_operation"):
         start = task.request.start_operation
-        given = read(ExecuteCommandsRequest, start.payload.data if start.operation == _COMMANDS else b"")
-        start.payload.data = _sealed_commands(given, caller).SerializeToString()
+        commands = _parse(ExecuteCommandsRequest, start.payload.data if start.operation == _COMMANDS else b"")
+        start.payload.data = _sign_commands(commands, caller).SerializeToString()
     return task.SerializeToString()
 
 
-def _sealed_commands(given: ExecuteCommandsRequest, caller: Caller) -> ExecuteCommandsRequest:
-    sealed = ExecuteCommandsRequest()
-    for command in given.commands:
+def _sign_commands(commands: ExecuteCommandsRequest, caller: GatewayCaller) -> ExecuteCommandsRequest:
+    rewritten = ExecuteCommandsRequest()
+    for command in commands.commands:
         if command.HasField("cancel_activity"):
-            token = caller.seal.wrap(_ACTIVITY, command.cancel_activity.task_token)
-            sealed.commands.add().cancel_activity.task_token = token
-    return sealed
+            token = caller.signer.sign(_ACTIVITY, command.cancel_activity.task_token)
+            rewritten.commands.add().cancel_activity.task_token = token
+    return rewritten
 
 
-def _command_done(raw: bytes, caller: Caller) -> bytes:
-    answer = read(RespondNexusTaskCompletedRequest, raw)
+def _command_done(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RespondNexusTaskCompletedRequest, raw)
     return RespondNexusTaskCompletedRequest(
-        namespace=caller.own_namespace(answer.namespace),
-        task_token=caller.seal.unwrap(_NEXUS, answer.task_token),
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_NEXUS, request.task_token),
         identity=caller.identity,
-        response=answer.response,
+        response=request.response,
     ).SerializeToString()
 
 
-def _command_failed(raw: bytes, caller: Caller) -> bytes:
-    answer = read(RespondNexusTaskFailedRequest, raw)
-    sealed = RespondNexusTaskFailedRequest(
-        namespace=caller.own_namespace(answer.namespace),
-        task_token=caller.seal.unwrap(_NEXUS, answer.task_token),
+def _command_failed(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RespondNexusTaskFailedRequest, raw)
+    rewritten = RespondNexusTaskFailedRequest(
+        namespace=caller.require_namespace(request.namespace),
+        task_token=caller.signer.verify(_NEXUS, request.task_token),
         identity=caller.identity,
     )
-    if answer.HasField("error"):
-        sealed.error.CopyFrom(answer.error)
-    if answer.HasField("failure"):
-        sealed.failure.CopyFrom(answer.failure)
-    return sealed.SerializeToString()
+    if request.HasField("error"):
+        rewritten.error.CopyFrom(request.error)
+    if request.HasField("failure"):
+        rewritten.failure.CopyFrom(request.failure)
+    return rewritten.SerializeToString()
 
 
-def _worker_heartbeat(raw: bytes, caller: Caller) -> bytes:
-    beat = read(RecordWorkerHeartbeatRequest, raw)
-    if len(beat.worker_heartbeat) > _MOST_HEARTBEATS:
-        raise denied(f"A heartbeat may describe at most {_MOST_HEARTBEATS} workers.")
+def _worker_heartbeat(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(RecordWorkerHeartbeatRequest, raw)
+    if len(request.worker_heartbeat) > _MAX_WORKERS_PER_HEARTBEAT:
+        raise permission_denied(f"A heartbeat may describe at most {_MAX_WORKERS_PER_HEARTBEAT} workers.")
     return RecordWorkerHeartbeatRequest(
-        namespace=caller.own_namespace(beat.namespace),
+        namespace=caller.require_namespace(request.namespace),
         identity=caller.identity,
-        worker_heartbeat=[_own(each, caller) for each in beat.worker_heartbeat],
+        worker_heartbeat=[_restrict_heartbeat(heartbeat, caller) for heartbeat in request.worker_heartbeat],
     ).SerializeToString()
 
 
-def _shutdown(raw: bytes, caller: Caller) -> bytes:
-    end = read(ShutdownWorkerRequest, raw)
-    if end.sticky_task_queue:
-        raise denied("Scan workers may not use sticky task queues.")
-    sealed = ShutdownWorkerRequest(
-        namespace=caller.own_namespace(end.namespace),
+def _shutdown(raw: bytes, caller: GatewayCaller) -> bytes:
+    request = _parse(ShutdownWorkerRequest, raw)
+    if request.sticky_task_queue:
+        raise permission_denied("Scan workers may not use sticky task queues.")
+    rewritten = ShutdownWorkerRequest(
+        namespace=caller.require_namespace(request.namespace),
         identity=caller.identity,
         reason="graceful shutdown",
-        worker_instance_key=caller.seal.name("instance", end.worker_instance_key),
-        task_queue=caller.queue_name(end.task_queue),
-        task_queue_types=end.task_queue_types,
+        worker_instance_key=caller.signer.scope_name("instance", request.worker_instance_key),
+        task_queue=caller.queue_name(request.task_queue),
+        task_queue_types=request.task_queue_types,
     )
-    if end.HasField("worker_heartbeat"):
-        sealed.worker_heartbeat.CopyFrom(_own(end.worker_heartbeat, caller))
-    return sealed.SerializeToString()
+    if request.HasField("worker_heartbeat"):
+        rewritten.worker_heartbeat.CopyFrom(_restrict_heartbeat(request.worker_heartbeat, caller))
+    return rewritten.SerializeToString()
 
 
-def _own(said: WorkerHeartbeat, caller: Caller) -> WorkerHeartbeat:
+def _restrict_heartbeat(heartbeat: WorkerHeartbeat, caller: GatewayCaller) -> WorkerHeartbeat:
     """Restrict a worker heartbeat to the caller's identity and queues."""
-    said.worker_identity = caller.identity
-    said.worker_instance_key = caller.seal.name("instance", said.worker_instance_key)
-    said.task_queue = caller.queue_name(said.task_queue)
-    return said
+    heartbeat.worker_identity = caller.identity
+    heartbeat.worker_instance_key = caller.signer.scope_name("instance", heartbeat.worker_instance_key)
+    heartbeat.task_queue = caller.queue_name(heartbeat.task_queue)
+    return heartbeat
 
 
-RULES: Final[Mapping[str, Rule]] = {
+ALLOWED_METHODS: Final[Mapping[str, MethodRule]] = {
     _SERVICE + method: rule
     for method, rule in {
-        "GetSystemInfo": Rule(Kind.FACT, _system_info, _as_it_is),
-        "DescribeNamespace": Rule(Kind.FACT, _namespace, _namespace_answer),
-        "PollActivityTaskQueue": Rule(Kind.POLL, _activity_poll, _activity_task),
-        "RecordActivityTaskHeartbeat": Rule(Kind.TASK, _heartbeat, _as_it_is),
-        "RespondActivityTaskCompleted": Rule(Kind.TASK, _completed, _as_it_is),
-        "RespondActivityTaskFailed": Rule(Kind.TASK, _failed, _as_it_is),
-        "RespondActivityTaskCanceled": Rule(Kind.TASK, _canceled, _as_it_is),
-        "PollNexusTaskQueue": Rule(Kind.POLL, _command_poll, _command),
-        "RespondNexusTaskCompleted": Rule(Kind.TASK, _command_done, _as_it_is),
-        "RespondNexusTaskFailed": Rule(Kind.TASK, _command_failed, _as_it_is),
-        "RecordWorkerHeartbeat": Rule(Kind.REPORT, _worker_heartbeat, _as_it_is),
-        "ShutdownWorker": Rule(Kind.REPORT, _shutdown, _as_it_is),
+        "GetSystemInfo": MethodRule(CallKind.CACHED, _system_info, _unchanged),
+        "DescribeNamespace": MethodRule(CallKind.CACHED, _namespace, _namespace_response),
+        "PollActivityTaskQueue": MethodRule(CallKind.POLL, _activity_poll, _activity_task),
+        "RecordActivityTaskHeartbeat": MethodRule(CallKind.TASK, _heartbeat, _unchanged),
+        "RespondActivityTaskCompleted": MethodRule(CallKind.TASK, _completed, _unchanged),
+        "RespondActivityTaskFailed": MethodRule(CallKind.TASK, _failed, _unchanged),
+        "RespondActivityTaskCanceled": MethodRule(CallKind.TASK, _canceled, _unchanged),
+        "PollNexusTaskQueue": MethodRule(CallKind.POLL, _command_poll, _command),
+        "RespondNexusTaskCompleted": MethodRule(CallKind.TASK, _command_done, _unchanged),
+        "RespondNexusTaskFailed": MethodRule(CallKind.TASK, _command_failed, _unchanged),
+        "RecordWorkerHeartbeat": MethodRule(CallKind.REPORT, _worker_heartbeat, _unchanged),
+        "ShutdownWorker": MethodRule(CallKind.REPORT, _shutdown, _unchanged),
     }.items()
 }
 """Keyed by full method path, because another service may have a method of the same name."""

@@ -13,7 +13,7 @@
 from grpc import StatusCode
 
 
-class Fault(Exception):
+class GatewayError(Exception):
     """A rejected call, with the status and message to return."""
 
     def __init__(self, code: StatusCode, detail: str) -> None:
@@ -22,22 +22,22 @@ class Fault(Exception):
         self.detail = detail
 
 
-def unauthenticated(detail: str) -> Fault:
-    return Fault(StatusCode.UNAUTHENTICATED, detail)
+def unauthenticated(detail: str) -> GatewayError:
+    return GatewayError(StatusCode.UNAUTHENTICATED, detail)
 
 
-def denied(detail: str) -> Fault:
-    return Fault(StatusCode.PERMISSION_DENIED, detail)
+def permission_denied(detail: str) -> GatewayError:
+    return GatewayError(StatusCode.PERMISSION_DENIED, detail)
 
 
-def no_such_task() -> Fault:
+def no_such_task() -> GatewayError:
     """Build an error that does not reveal whether the task belongs to another worker."""
-    return Fault(StatusCode.NOT_FOUND, "This worker has no such task.")
+    return GatewayError(StatusCode.NOT_FOUND, "This worker has no such task.")
 
 
-def too_many(detail: str) -> Fault:
-    return Fault(StatusCode.RESOURCE_EXHAUSTED, detail)
+def resource_exhausted(detail: str) -> GatewayError:
+    return GatewayError(StatusCode.RESOURCE_EXHAUSTED, detail)
 
 
-def unavailable(detail: str) -> Fault:
-    return Fault(StatusCode.UNAVAILABLE, detail)
+def unavailable(detail: str) -> GatewayError:
+    return GatewayError(StatusCode.UNAVAILABLE, detail)

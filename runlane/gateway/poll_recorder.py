@@ -17,12 +17,12 @@ from runlane.registry.fleet.polls import WorkerPoll, record_gateway_health, reco
 
 log = structlog.get_logger(__name__)
 
-NOTE_S: Final = 5.0
+RECORD_INTERVAL_S: Final = 5.0
 
-_WRITE_S: Final = 5.0
+_WRITE_TIMEOUT_S: Final = 5.0
 
 
-class PollNotes:
+class PollRecorder:
     """Tracker of the polls that are open or have ended since the last write."""
 
     def __init__(self, pool: Pool) -> None:
@@ -30,11 +30,11 @@ class PollNotes:
         self._replica = uuid4().hex
         self._open: Counter[WorkerPoll] = Counter()
         self._ended: set[WorkerPoll] = set()
-        self._steady_since_s: float | None = None
+        self._healthy_since_s: float | None = None
         """Start of the current run of successful writes."""
 
     @contextmanager
-    def holding(self, polled: WorkerPoll | None) -> Iterator[None]:
+    def track(self, polled: WorkerPoll | None) -> Iterator[None]:
         """Track an activity poll for the duration of the block. Pass None for other polls."""
         if polled is None:
             yield
@@ -48,20 +48,20 @@ class PollNotes:
                 del self._open[polled]
             self._ended.add(polled)
 
-    async def note_forever(self) -> None:
+    async def record_forever(self) -> None:
         while True:
             try:
-                await self._note()
+                await self._record()
             except Exception as error:  # noqa: BLE001  # If this loop died, no worker would appear to poll.
-                self._steady_since_s = None
+                self._healthy_since_s = None
                 log.warning("poll_recording_failed", error=repr(error))
-            await asyncio.sleep(NOTE_S)
+            await asyncio.sleep(RECORD_INTERVAL_S)
 
-    async def _note(self) -> None:
+    async def _record(self) -> None:
         now_s = asyncio.get_running_loop().time()
         polled, self._ended = self._ended | set(self._open), set()
-        async with asyncio.timeout(_WRITE_S), self._pool.acquire() as conn:
+        async with asyncio.timeout(_WRITE_TIMEOUT_S), self._pool.acquire() as conn:
             await record_polls(conn, polled)
-            if self._steady_since_s is None:
-                self._steady_since_s = now_s
-            await record_gateway_health(conn, self._replica, now_s - self._steady_since_s)
+            if self._healthy_since_s is None:
+                self._healthy_since_s = now_s
+            await record_gateway_health(conn, self._replica, now_s - self._healthy_since_s)

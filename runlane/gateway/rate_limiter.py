@@ -8,18 +8,18 @@ CALLS_PER_S: Final = 300.0
 BURST: Final = 600.0
 
 
-class Bucket:
+class CallRateLimiter:
     """A token bucket with capacity `BURST` that refills at `CALLS_PER_S`."""
 
     def __init__(self, now_s: float) -> None:
-        self._room = BURST
+        self._tokens = BURST
         self._filled_at_s = now_s
 
-    def take(self, now_s: float) -> bool:
+    def try_acquire(self, now_s: float) -> bool:
         """Consume a token. Return False if none is available."""
-        self._room = min(BURST, self._room + (now_s - self._filled_at_s) * CALLS_PER_S)
+        self._tokens = min(BURST, self._tokens + (now_s - self._filled_at_s) * CALLS_PER_S)
         self._filled_at_s = now_s
-        if self._room < 1.0:
+        if self._tokens < 1.0:
             return False
-        self._room -= 1.0
+        self._tokens -= 1.0
         return True

@@ -12,35 +12,35 @@ from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool, open_pool
 from runlane.gateway.errors import unavailable
-from runlane.gateway.poll_recorder import PollNotes
+from runlane.gateway.poll_recorder import PollRecorder
 from runlane.gateway.proxy import Gateway
-from runlane.gateway.task_tokens import sealing_key
-from runlane.gateway.worker_cache import Roster
+from runlane.gateway.task_tokens import derive_signing_key
+from runlane.gateway.worker_cache import WorkerCache
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import check_pepper
 
 log = structlog.get_logger(__name__)
 
-MOST_MESSAGE_BYTES: Final = 4 * 1024 * 1024
+MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
 """Matches Temporal's own limit."""
 
-MOST_CALLS: Final = 4096
+MAX_CONCURRENT_CALLS: Final = 4096
 """Across all workers. A waiting poll uses about 50 kB."""
 
-MOST_STREAMS: Final = 512
+MAX_STREAMS: Final = 512
 """Concurrent calls per connection. Additional calls queue in the worker."""
 
 STOP_GRACE_S: Final = 5.0
 POOL_SIZE: Final = 4
 """PostgreSQL connections, including one for LISTEN."""
 
-_FIRST_PAUSE: Final = timedelta(milliseconds=100)
-_MOST_PAUSE: Final = timedelta(seconds=2)
+_INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=100)
+_MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 
-_SERVER: Final = (
-    ("grpc.max_receive_message_length", MOST_MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MOST_MESSAGE_BYTES),
-    ("grpc.max_concurrent_streams", MOST_STREAMS),
+_SERVER_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_concurrent_streams", MAX_STREAMS),
     # The SDK pings every 30 s, even when no call is open.
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -51,9 +51,9 @@ _SERVER: Final = (
     # Otherwise a second process could bind the port and silently receive half of the workers.
     ("grpc.so_reuseport", 0),
 )
-_UPSTREAM: Final = (
-    ("grpc.max_receive_message_length", MOST_MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MOST_MESSAGE_BYTES),
+_UPSTREAM_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     # The default reconnect backoff grows to minutes.
@@ -70,14 +70,16 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
         Unavailable: The address is already in use.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
-    pool = await _database_when_there(settings.database_system_url, stop)
+    pool = await _wait_for_database(settings.database_system_url, stop)
     if pool is None:
         return
     try:
-        async with aio.insecure_channel(settings.temporal_address, options=_UPSTREAM) as upstream:
-            workers, recorder = Roster(pool, pepper), PollNotes(pool)
-            gateway = Gateway(upstream, workers, recorder, sealing_key(pepper), settings.temporal_namespace)
-            loops = [asyncio.create_task(workers.watch()), asyncio.create_task(recorder.note_forever())]
+        async with aio.insecure_channel(settings.temporal_address, options=_UPSTREAM_OPTIONS) as upstream:
+            workers, recorder = WorkerCache(pool, pepper), PollRecorder(pool)
+            gateway = Gateway(
+                upstream, workers, recorder, derive_signing_key(pepper), settings.temporal_namespace
+            )
+            loops = [asyncio.create_task(workers.watch()), asyncio.create_task(recorder.record_forever())]
             try:
                 await _serve(gateway, workers, settings, stop)
             finally:
@@ -88,8 +90,8 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
         await pool.close()
 
 
-async def _serve(gateway: Gateway, roster: Roster, settings: Settings, stop: asyncio.Event) -> None:
-    server = aio.server(options=_SERVER, maximum_concurrent_rpcs=MOST_CALLS)
+async def _serve(gateway: Gateway, workers: WorkerCache, settings: Settings, stop: asyncio.Event) -> None:
+    server = aio.server(options=_SERVER_OPTIONS, maximum_concurrent_rpcs=MAX_CONCURRENT_CALLS)
     server.add_generic_rpc_handlers((gateway,))
     address = f"{settings.gateway_host}:{settings.gateway_port}"
     try:
@@ -101,14 +103,14 @@ async def _serve(gateway: Gateway, roster: Roster, settings: Settings, stop: asy
     try:
         await stop.wait()
     finally:
-        roster.end_polls(unavailable("The gateway is shutting down."))
+        workers.abort_polls(unavailable("The gateway is shutting down."))
         await server.stop(STOP_GRACE_S)
         log.info("gateway_stopped")
 
 
-async def _database_when_there(url: str, stop: asyncio.Event) -> Pool | None:
+async def _wait_for_database(url: str, stop: asyncio.Event) -> Pool | None:
     """Open a pool once PostgreSQL is reachable. Return None if `stop` is set first."""
-    backoff = Backoff(_FIRST_PAUSE, _MOST_PAUSE)
+    backoff = Backoff(_INITIAL_RETRY_DELAY, _MAX_RETRY_DELAY)
     while not stop.is_set():
         try:
             return await open_pool(url, size=POOL_SIZE, name="runlane-gateway")

@@ -13,35 +13,35 @@ from uuid import UUID
 
 from runlane.gateway.errors import no_such_task
 
-_BYTES: Final = 32
+_SIGNATURE_BYTES: Final = 32
 _NAME_LENGTH: Final = 32
 
 
-def sealing_key(pepper: bytes) -> bytes:
+def derive_signing_key(pepper: bytes) -> bytes:
     return hmac.digest(pepper, b"runlane gateway", hashlib.sha256)
 
 
 @dataclass(frozen=True, slots=True)
-class Seal:
+class TaskTokenSigner:
     """Signer for one worker incarnation. Empty tokens and names stay empty when signed."""
 
     key: bytes = field(repr=False)
     worker_id: UUID
     incarnation: UUID
 
-    def wrap(self, kind: str, token: bytes) -> bytes:
+    def sign(self, kind: str, token: bytes) -> bytes:
         return self._digest(kind, token) + token if token else b""
 
-    def unwrap(self, kind: str, sealed: bytes) -> bytes:
+    def verify(self, kind: str, signed: bytes) -> bytes:
         """Return the original token. Raises NOT_FOUND if it was not signed for this incarnation."""
-        given, token = sealed[:_BYTES], sealed[_BYTES:]
-        if not token or not hmac.compare_digest(given, self._digest(kind, token)):
+        signature, token = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
+        if not token or not hmac.compare_digest(signature, self._digest(kind, token)):
             raise no_such_task()
         return token
 
-    def name(self, kind: str, given: str) -> str:
+    def scope_name(self, kind: str, name: str) -> str:
         """Map a name chosen by the worker to one that cannot collide with another worker's."""
-        return self._digest(kind, given.encode()).hex()[:_NAME_LENGTH] if given else ""
+        return self._digest(kind, name.encode()).hex()[:_NAME_LENGTH] if name else ""
 
     def _digest(self, kind: str, value: bytes) -> bytes:
         owner = f"{kind}\0{self.worker_id}\0{self.incarnation}\0".encode()

@@ -14,27 +14,27 @@ from runlane.tools.exclusions import read_denied
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class EarlyOutcome:
     """The outcome of a job that ends without starting a program."""
 
     outcome: Outcome
     error: str
 
 
-async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | Refusal:
+async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
     """Pin a job to one address that the egress policy allows, or return its early outcome.
 
     A host without an address completes with an empty result.
     """
     try:
         tool_job = read_job(job.job_id, job.target)
-        options = options_of(options, job)
+        options = apply_job_options(options, job)
         egress = Egress(
             ProbeOptions(
                 1,
                 allow=options.allow,
                 deny=options.deny,
-                resolver=_resolver(options.values),
+                resolver=_parse_resolver(options.values),
                 is_bound=options.is_bound,
             )
         )
@@ -45,17 +45,17 @@ async def pin(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJo
             return replace(tool_job, address=egress.check_address(tool_job.address))
         addresses = await egress.resolve(tool_job.host)
     except EgressDenied as error:
-        return Refusal(Outcome.SKIPPED, str(error))
+        return EarlyOutcome(Outcome.SKIPPED, str(error))
     except (BadTarget, BadInput) as error:
-        return Refusal(Outcome.FATAL, str(error))
+        return EarlyOutcome(Outcome.FATAL, str(error))
     except DnsLookupError as error:
-        return Refusal(Outcome.TOOL_FAILED, str(error))
+        return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
     if not addresses:
-        return Refusal(Outcome.COMPLETED, f"{tool_job.host} has no address.")
+        return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.")
     return replace(tool_job, address=addresses[0])
 
 
-def options_of(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
+def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
     """Add a job's own exclusions and rate limit to the batch options.
 
     Raises:
@@ -63,18 +63,18 @@ def options_of(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
     """
     try:
         deny = (*options.deny, *read_denied(job.target.get("deny")))
-        return replace(options, deny=deny, rate_per_s=share_of(job))
+        return replace(options, deny=deny, rate_per_s=get_job_rate(job))
     except ValueError as error:
         raise BadInput(f"target.deny: {error}") from error
 
 
-def share_of(job: ClaimedJob) -> int | None:
+def get_job_rate(job: ClaimedJob) -> int | None:
     """Return the job's rate limit per second, or None if it has none."""
-    share = job.target.get("rate_per_s")
-    return share if isinstance(share, int) and share > 0 else None
+    rate = job.target.get("rate_per_s")
+    return rate if isinstance(rate, int) and rate > 0 else None
 
 
-def _resolver(values: Mapping[str, object]) -> tuple[str, int] | None:
+def _parse_resolver(values: Mapping[str, object]) -> tuple[str, int] | None:
     value = values.get("resolver")
     if not isinstance(value, str):
         return None

@@ -9,32 +9,32 @@ from typing import Final
 import structlog
 
 from runlane.core.errors import Unavailable
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.children import Child, ChildSpec, ExitInfo, Launcher, call_periodically
+from runlane.scanner.children import ChildProcess, ChildSpec, ExitInfo, Launcher, call_periodically
 from runlane.scanner.config import ScanLimits
-from runlane.scanner.confinement import Limits
+from runlane.scanner.confinement import ResourceLimits
 from runlane.scanner.lines import (
     NO_OUTPUT_ERROR,
     OUTPUT_LIMIT_ERROR,
     DoneLine,
-    Garbled,
+    InvalidLine,
     ProbeArgv,
     RecordLine,
     append_stderr,
-    cancel_line,
-    job_lines,
-    read_line,
+    encode_cancel,
+    encode_jobs,
+    parse_line,
 )
-from runlane.scanner.tracker import Book, Ledger
+from runlane.scanner.tracker import BatchTracker, ProbeTracker
 from runlane.tools import Tool
 
 log = structlog.get_logger(__name__)
 
-SILENCE_SHARE: Final = 0.5
+IDLE_TIMEOUT_FRACTION: Final = 0.5
 """Fraction of the heartbeat timeout after which a silent child is killed, before Temporal gives up on it."""
 
-_LIFE_WINDOW_S: Final = 5.0
+_LIVENESS_WINDOW_S: Final = 5.0
 """Longer than the interval between a child's ticks."""
 
 MAX_LAUNCHER_LOSSES: Final = 2
@@ -51,9 +51,9 @@ class BatchSpec:
     mark: str
     """Identifies the processes of this batch."""
     limits: ScanLimits = field(default_factory=ScanLimits)
-    hear: Callable[[str, bytes], None] = lambda job_id, line: None
+    on_output: Callable[[str, bytes], None] = lambda job_id, line: None
     """Called with the job ID for each line of output."""
-    told: Mapping[str, object] | None = None
+    redacted_options: Mapping[str, object] | None = None
     """The options with secret references unresolved, safe to record. Defaults to `options`."""
 
     @property
@@ -65,10 +65,10 @@ class BatchSpec:
         return self.tool.timeout_s
 
 
-class Batch(ABC):
+class ToolBatch(ABC):
     """A single-use run of claimed jobs. `on_finished` is called when results may be available."""
 
-    def __init__(self, spec: BatchSpec, tracker: Book, on_finished: Callable[[], None]) -> None:
+    def __init__(self, spec: BatchSpec, tracker: BatchTracker, on_finished: Callable[[], None]) -> None:
         self._spec = spec
         self._tracker = tracker
         self._on_finished = on_finished
@@ -79,12 +79,12 @@ class Batch(ABC):
         """Return the jobs without an outcome. After `run`, these are the abandoned jobs."""
         return self._tracker.open_jobs()
 
-    def take_finished(self) -> list[Member]:
+    def take_finished(self) -> list[AttemptResult]:
         return self._tracker.take_finished()
 
     def cancel(self, job_id: str, attempt: int) -> bool:
         """Stop a job and discard its records. Return False if this attempt is not open."""
-        if not self._tracker.holds(job_id, attempt):
+        if not self._tracker.has_open_attempt(job_id, attempt):
             return False
         self._cancel_job(job_id)
         return True
@@ -110,53 +110,55 @@ class Batch(ABC):
     def _kill(self) -> None: ...
 
 
-class StreamBatch(Batch):
+class ProbeBatch(ToolBatch):
     """A batch run by one probe process. A crash fails the running jobs; a new process gets the rest."""
 
-    _tracker: Ledger
+    _tracker: ProbeTracker
 
     def __init__(self, launcher: Launcher, spec: BatchSpec, on_finished: Callable[[], None]) -> None:
-        tracker = Ledger(spec.jobs, spec.limits.job_output_bytes, spec.timeout_s, spec.tool.parallelism)
+        tracker = ProbeTracker(spec.jobs, spec.limits.job_output_bytes, spec.timeout_s, spec.tool.parallelism)
         super().__init__(spec, tracker, on_finished)
         self._launcher = launcher
-        self._argv = ProbeArgv(spec.tool.name, spec.options if spec.told is None else spec.told)
+        self._argv = ProbeArgv(
+            spec.tool.name, spec.options if spec.redacted_options is None else spec.redacted_options
+        )
         self._jobs = {job.job_id: job for job in spec.jobs}
-        self._child: Child | None = None
-        self._alive_at = self._loop.time()
+        self._child: ChildProcess | None = None
+        self._last_output_at = self._loop.time()
         self._is_silent = False
         self._launcher_losses = 0
-        self._dropped: dict[str, float] = {}
+        self._pending_cancels: dict[str, float] = {}
         """Cancellation times of the jobs whose cancellation the child has not confirmed yet."""
 
     @property
     def is_alive(self) -> bool:
-        return self._loop.time() - self._alive_at < _LIFE_WINDOW_S
+        return self._loop.time() - self._last_output_at < _LIVENESS_WINDOW_S
 
-    def take_finished(self) -> list[Member]:
-        return [self._with_argv(member) for member in self._tracker.take_finished()]
+    def take_finished(self) -> list[AttemptResult]:
+        return [self._with_argv(result) for result in self._tracker.take_finished()]
 
-    def _with_argv(self, member: Member) -> Member:
-        if member.outcome is Outcome.REJECTED:
-            return member  # No process was started.
-        return replace(member, argv=self._argv.of(self._jobs[member.job_id]))
+    def _with_argv(self, result: AttemptResult) -> AttemptResult:
+        if result.outcome is Outcome.REJECTED:
+            return result  # No process was started.
+        return replace(result, argv=self._argv.build(self._jobs[result.job_id]))
 
     async def run(self) -> None:
-        while not (self._tracker.is_over or self._is_stopped or self._launcher_losses >= MAX_LAUNCHER_LOSSES):
+        while not (self._tracker.is_done or self._is_stopped or self._launcher_losses >= MAX_LAUNCHER_LOSSES):
             try:
                 child = await self._launcher.launch_with_retries(self._child_spec())
             except Unavailable as error:
-                self._tracker.end_all(Outcome.REJECTED, f"The host cannot start the tool: {error.detail}")
+                self._tracker.fail_all(Outcome.REJECTED, f"The host cannot start the tool: {error.detail}")
                 self._on_finished()
                 return
             async with child:
-                info = await self._follow(child)
+                info = await self._read_output(child)
             if info is not None:
-                self._account_for_death(child, info)
+                self._handle_crash(child, info)
 
     def _cancel_job(self, job_id: str) -> None:
-        now = self._dropped[job_id] = self._loop.time()
+        now = self._pending_cancels[job_id] = self._loop.time()
         self._tracker.on_cancel(job_id, now)
-        self._tell_child(job_id)
+        self._send_cancel(job_id)
 
     def _child_spec(self) -> ChildSpec:
         tool = self._spec.tool
@@ -166,84 +168,84 @@ class StreamBatch(Batch):
             timeout_s=rounds * (self._spec.timeout_s + 10.0) + 60.0,  # A backstop for the job timeouts.
             probe=tool.name,
             output_cap_bytes=self._spec.limits.batch_output_bytes,
-            limits=Limits(address_space_bytes=self._spec.limits.memory_bytes),
+            limits=ResourceLimits(address_space_bytes=self._spec.limits.memory_bytes),
         )
 
-    async def _follow(self, child: Child) -> ExitInfo | None:
+    async def _read_output(self, child: ChildProcess) -> ExitInfo | None:
         """Read a child's output until it exits. Return None as soon as the child is no longer needed."""
         self._child = child
-        self._alive_at = self._loop.time()
-        self._tracker.start_child(self._alive_at)
+        self._last_output_at = self._loop.time()
+        self._tracker.start_child(self._last_output_at)
         if self._is_stopped:
             return None
         # Do not await the write: a child that ignores stdin must not block us from reading its output.
-        child.stdin.write(job_lines(self._tracker.open_jobs(), self._spec.options))
+        child.stdin.write(encode_jobs(self._tracker.open_jobs(), self._spec.options))
         try:
-            with call_periodically(self._check):
+            with call_periodically(self._check_timeouts):
                 async for line in child.lines():
-                    self._take(line)
-                    if self._tracker.is_over:
+                    self._handle_line(line)
+                    if self._tracker.is_done:
                         return None  # The caller's context manager kills the child.
                 return await child.wait()
         finally:
             self._child = None
 
-    def _take(self, line: bytes) -> None:
+    def _handle_line(self, line: bytes) -> None:
         now = self._loop.time()
-        self._alive_at = now
-        match read_line(line):
+        self._last_output_at = now
+        match parse_line(line):
             case RecordLine() as record:
-                self._spec.hear(record.job_id, record.record)
+                self._spec.on_output(record.job_id, record.record)
                 if not self._tracker.on_record(record, now):
-                    self._tell_child(record.job_id)
+                    self._send_cancel(record.job_id)
                     self._on_finished()
             case DoneLine() as done:
-                self._spec.hear(done.job_id, done.said)
-                if (cancelled_at := self._dropped.pop(done.job_id, None)) is not None:
+                self._spec.on_output(done.job_id, done.summary)
+                if (cancelled_at := self._pending_cancels.pop(done.job_id, None)) is not None:
                     log.info("job_dropped", job_id=done.job_id, after_ms=round(1000 * (now - cancelled_at)))
                 self._tracker.on_done(done, now)
                 self._on_finished()
-            case Garbled():
+            case InvalidLine():
                 self._tracker.on_invalid_line()
 
-    def _check(self, was_paused: bool) -> None:
+    def _check_timeouts(self, was_paused: bool) -> None:
         if was_paused:
-            self._alive_at = self._loop.time()
+            self._last_output_at = self._loop.time()
             return
-        if self._loop.time() - self._alive_at > self._spec.tool.heartbeat_s * SILENCE_SHARE:
+        if self._loop.time() - self._last_output_at > self._spec.tool.heartbeat_s * IDLE_TIMEOUT_FRACTION:
             self._is_silent = True
             self._kill()
-        late = self._tracker.expire(self._loop.time())
-        for job_id in late:
-            self._tell_child(job_id)
-        if late:
+        overdue = self._tracker.expire(self._loop.time())
+        for job_id in overdue:
+            self._send_cancel(job_id)
+        if overdue:
             self._on_finished()
 
-    def _tell_child(self, job_id: str) -> None:
+    def _send_cancel(self, job_id: str) -> None:
         """Ask the child to cancel a job, or kill the child if no other job is left."""
-        if self._tracker.is_over:
+        if self._tracker.is_done:
             self._kill()
         elif self._child is not None:
-            self._child.stdin.write(cancel_line(job_id))
+            self._child.stdin.write(encode_cancel(job_id))
 
     def _kill(self) -> None:
         if self._child is not None:
             self._child.kill()
 
-    def _account_for_death(self, child: Child, info: ExitInfo) -> None:
-        if self._is_stopped or self._tracker.is_over:
+    def _handle_crash(self, child: ChildProcess, info: ExitInfo) -> None:
+        if self._is_stopped or self._tracker.is_done:
             return
         if info.lost:
             self._launcher_losses += 1
             return
-        outcome, cause = self._cause_of_death(child, info)
+        outcome, cause = self._classify_crash(child, info)
         log.warning("child_died", tool=self._spec.tool.name, mark=self._spec.mark, cause=cause)
-        diagnostics = child.stderr_tail.decode(errors="replace").strip()
-        self._tracker.blame(outcome, append_stderr(cause, diagnostics))
+        stderr = child.stderr_tail.decode(errors="replace").strip()
+        self._tracker.fail_running(outcome, append_stderr(cause, stderr))
         self._is_silent = False
         self._on_finished()
 
-    def _cause_of_death(self, child: Child, info: ExitInfo) -> tuple[Outcome, str]:
+    def _classify_crash(self, child: ChildProcess, info: ExitInfo) -> tuple[Outcome, str]:
         if child.truncated:
             return Outcome.TOOL_FAILED, OUTPUT_LIMIT_ERROR
         if self._is_silent:

@@ -16,12 +16,12 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_group, python_argv
-from runlane.scanner.confinement import MARK, Limits, blank_mark
-from runlane.scanner.lines import Splitter
+from runlane.scanner.confinement import MARK, ResourceLimits, blank_mark
+from runlane.scanner.lines import LineSplitter
 
 STDERR_TAIL_BYTES: Final = 16 * 1024
 
-_CHUNK: Final = 65_536
+_READ_BYTES: Final = 65_536
 _EOF_GRACE_S: Final = 2.0  # An unkillable descendant may hold the pipes open after the child exits.
 
 _CLOSE_GRACE_S: Final = 5.0
@@ -33,16 +33,16 @@ CHECK_INTERVAL_S: Final = 0.5
 log = structlog.get_logger(__name__)
 
 
-class Tail(asyncio.Protocol):
+class _StderrBuffer(asyncio.Protocol):
     """A protocol that retains the last bytes it receives."""
 
     def __init__(self) -> None:
         self.tail = bytearray()
-        self.heard_bytes = 0
+        self.received_bytes = 0
         self.closed = asyncio.Event()
 
     def data_received(self, data: bytes) -> None:
-        self.heard_bytes += len(data)
+        self.received_bytes += len(data)
         self.tail += data
         del self.tail[:-STDERR_TAIL_BYTES]
 
@@ -50,14 +50,14 @@ class Tail(asyncio.Protocol):
         self.closed.set()
 
 
-class Pipes:
+class _ChildPipes:
     """The worker's ends of a child's stdin, stdout and stderr."""
 
     def __init__(
         self,
         stdin: asyncio.StreamWriter,
         stdout: tuple[asyncio.StreamReader, asyncio.ReadTransport],
-        stderr: tuple[Tail, asyncio.ReadTransport],
+        stderr: tuple[_StderrBuffer, asyncio.ReadTransport],
     ) -> None:
         self.stdin = stdin
         self.stderr, self._stderr_transport = stderr
@@ -65,37 +65,37 @@ class Pipes:
         self._is_reading = False
 
     @classmethod
-    async def open(cls) -> tuple["Pipes", tuple[int, int, int]]:
+    async def open(cls) -> tuple["_ChildPipes", tuple[int, int, int]]:
         """Create the pipes. Also returns the child's descriptors, which the caller must close."""
         loop = asyncio.get_running_loop()
-        (stdin_theirs, stdin), (stdout, stdout_theirs), (stderr, stderr_theirs) = (
-            os.pipe() for _ in range(3)
-        )
+        (child_stdin, stdin), (stdout, child_stdout), (stderr, child_stderr) = (os.pipe() for _ in range(3))
         reader = asyncio.StreamReader()
         stdout_transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(stdout, "rb", buffering=0)
         )
-        stderr_transport, tail = await loop.connect_read_pipe(Tail, os.fdopen(stderr, "rb", buffering=0))
+        stderr_transport, tail = await loop.connect_read_pipe(
+            _StderrBuffer, os.fdopen(stderr, "rb", buffering=0)
+        )
         # StreamReaderProtocol is used only for its write flow control.
         stdin_transport, protocol = await loop.connect_write_pipe(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), os.fdopen(stdin, "wb", buffering=0)
         )
         writer = asyncio.StreamWriter(stdin_transport, protocol, None, loop)
         pipes = cls(writer, (reader, stdout_transport), (tail, stderr_transport))
-        return pipes, (stdin_theirs, stdout_theirs, stderr_theirs)
+        return pipes, (child_stdin, child_stdout, child_stderr)
 
     async def read(self) -> bytes:
         """Read the next chunk of stdout, or `b""` at EOF."""
         self._is_reading = True
         try:
-            return await self._stdout.read(_CHUNK)
+            return await self._stdout.read(_READ_BYTES)
         finally:
             self._is_reading = False
 
-    def end_soon(self) -> None:
+    def schedule_eof(self) -> None:
         """Force EOF after a grace period for reading the remaining output of an exited child."""
         self._abort_stdin()
-        asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._give_up)
+        asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._force_eof)
 
     def close(self) -> None:
         self._abort_stdin()
@@ -106,7 +106,7 @@ class Pipes:
         if not self.stdin.is_closing():
             self.stdin.transport.abort()
 
-    def _give_up(self) -> None:
+    def _force_eof(self) -> None:
         self._stderr_transport.close()
         if self._stdout_transport.is_closing():
             return
@@ -114,7 +114,7 @@ class Pipes:
             self._stdout_transport.close()
         else:
             # Keep unread output until a reader requests it.
-            asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._give_up)
+            asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._force_eof)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class ChildSpec:
     cwd: str = "/"
     output_cap_bytes: int = 64 * 1024 * 1024
     """The child is killed if it writes more."""
-    limits: Limits = field(default_factory=Limits)
+    limits: ResourceLimits = field(default_factory=ResourceLimits)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,17 +167,17 @@ def call_periodically(
         timer.cancel()
 
 
-class Child:
+class ChildProcess:
     """A running child process. Leaving its context kills it if necessary and closes its pipes."""
 
-    def __init__(self, connection: "_Connection", number: int, spec: ChildSpec, pipes: Pipes) -> None:
+    def __init__(self, connection: "_Connection", child_id: int, spec: ChildSpec, pipes: _ChildPipes) -> None:
         self._connection = connection
-        self._number = number
+        self._number = child_id
         self._pipes = pipes
         self._ended: asyncio.Future[ExitInfo] = asyncio.get_running_loop().create_future()
         self.pid = 0
         """The process and process group ID, or 0 until the launcher reports it."""
-        self._output = Splitter(spec.output_cap_bytes)
+        self._output = LineSplitter(spec.output_cap_bytes)
         self.truncated = False
         """Whether the child was killed for exceeding the output or line length limit."""
         self.stdin = pipes.stdin
@@ -188,9 +188,9 @@ class Child:
         return bytes(self._pipes.stderr.tail)
 
     @property
-    def heard_bytes(self) -> int:
+    def received_bytes(self) -> int:
         """The number of bytes received on stdout and stderr."""
-        return self._output.heard_bytes + self._pipes.stderr.heard_bytes
+        return self._output.received_bytes + self._pipes.stderr.received_bytes
 
     @property
     def has_ended(self) -> bool:
@@ -200,13 +200,13 @@ class Child:
         """Yield stdout lines without newlines until the child exits or exceeds its output limit."""
         while chunk := await self._pipes.read():
             lines = self._output.feed(chunk)
-            if self._output.is_over:
+            if self._output.limit_exceeded:
                 self.truncated = True
                 self.kill()
                 return
             for line in lines:
                 yield line
-        for line in self._output.rest():
+        for line in self._output.flush():
             yield line
 
     async def wait(self) -> ExitInfo:
@@ -230,9 +230,9 @@ class Child:
         finally:
             self._pipes.close()
 
-    def end(self, info: ExitInfo) -> None:
+    def set_exited(self, info: ExitInfo) -> None:
         self._ended.set_result(info)
-        self._pipes.end_soon()
+        self._pipes.schedule_eof()
 
 
 class Launcher:
@@ -242,16 +242,16 @@ class Launcher:
         self._connection: _Connection | None = None
         self._starting = asyncio.Lock()
 
-    async def launch(self, spec: ChildSpec) -> Child:
+    async def launch(self, spec: ChildSpec) -> ChildProcess:
         """Start a child process.
 
         Raises:
             Unavailable: The child could not be started or the launcher crashed. A retry may succeed.
         """
-        connection = await self._connected()
+        connection = await self._ensure_connected()
         return await connection.launch(spec)
 
-    async def launch_with_retries(self, spec: ChildSpec) -> Child:
+    async def launch_with_retries(self, spec: ChildSpec) -> ChildProcess:
         for _ in range(_START_ATTEMPTS - 1):
             try:
                 return await self.launch(spec)
@@ -265,7 +265,7 @@ class Launcher:
         return None if self._connection is None else self._connection.process.pid
 
     async def __aenter__(self) -> Self:
-        await self._connected()
+        await self._ensure_connected()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -273,7 +273,7 @@ class Launcher:
         if self._connection is not None:
             await self._connection.close()
 
-    async def _connected(self) -> "_Connection":
+    async def _ensure_connected(self) -> "_Connection":
         async with self._starting:
             if self._connection is None or self._connection.is_lost:
                 if self._connection is not None:
@@ -287,34 +287,34 @@ class _Connection:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        ours, theirs = socket.socketpair()
-        ours.setblocking(False)
-        with theirs:
+        worker_end, remote_end = socket.socketpair()
+        worker_end.setblocking(False)
+        with remote_end:
             self.process = subprocess.Popen(
-                python_argv("runlane.scanner.launcher", str(theirs.fileno())),
-                pass_fds=[theirs.fileno()],
+                python_argv("runlane.scanner.launcher", str(remote_end.fileno())),
+                pass_fds=[remote_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 env=_launcher_environment(),
                 start_new_session=True,
             )
-        self._socket = ours
-        self._numbers = 0
-        self._children: dict[int, Child] = {}
+        self._socket = worker_end
+        self._last_id = 0
+        self._children: dict[int, ChildProcess] = {}
         self._starting: dict[int, asyncio.Future[int]] = {}
         self._unsent: deque[tuple[bytes, tuple[int, ...]]] = deque()
         self.is_lost = False
         self._reading = asyncio.create_task(self._read_replies(), name="launcher replies")
 
-    async def launch(self, spec: ChildSpec) -> Child:
-        pipes, theirs = await Pipes.open()
-        self._numbers += 1
-        number = self._numbers
-        child = Child(self, number, spec, pipes)
+    async def launch(self, spec: ChildSpec) -> ChildProcess:
+        pipes, remote_end = await _ChildPipes.open()
+        self._last_id += 1
+        child_id = self._last_id
+        child = ChildProcess(self, child_id, spec, pipes)
         started: asyncio.Future[int] = self._loop.create_future()
-        self._children[number] = child
-        self._starting[number] = started
-        self.send(_request(number, spec), theirs)
+        self._children[child_id] = child
+        self._starting[child_id] = started
+        self.send(_build_request(child_id, spec), remote_end)
         try:
             child.pid = await started
         except BaseException:
@@ -323,7 +323,7 @@ class _Connection:
             pipes.close()
             raise
         finally:
-            self._starting.pop(number, None)
+            self._starting.pop(child_id, None)
         return child
 
     def send(self, message: Mapping[str, object], descriptors: tuple[int, ...] = ()) -> None:
@@ -335,7 +335,7 @@ class _Connection:
         self._reading.cancel()
         await asyncio.wait([self._reading])
         if not self.is_lost:
-            self._lose()  # The reader was cancelled before it started.
+            self._disconnect()  # The reader was cancelled before it started.
         try:
             await asyncio.to_thread(self.process.wait, _CLOSE_GRACE_S)
         except subprocess.TimeoutExpired:
@@ -363,29 +363,29 @@ class _Connection:
     async def _read_replies(self) -> None:
         rest = b""
         try:
-            while data := await self._loop.sock_recv(self._socket, _CHUNK):
+            while data := await self._loop.sock_recv(self._socket, _READ_BYTES):
                 *lines, rest = (rest + data).split(b"\n")
                 for line in lines:
-                    self._hear(json.loads(line))
+                    self._handle_reply(json.loads(line))
             log.warning("launcher_lost", pid=self.process.pid, children=len(self._children))
         except OSError as error:
             log.warning("launcher_lost", pid=self.process.pid, children=len(self._children), error=str(error))
         finally:
-            self._lose()
+            self._disconnect()
 
-    def _hear(self, reply: dict[str, object]) -> None:
+    def _handle_reply(self, reply: dict[str, object]) -> None:
         match reply:
-            case {"id": int(number), "pid": int(pid)}:
-                if started := self._starting.pop(number, None):
+            case {"id": int(child_id), "pid": int(pid)}:
+                if started := self._starting.pop(child_id, None):
                     started.set_result(pid)
-            case {"id": int(number), "error": str(error)}:
-                self._children.pop(number).end(ExitInfo(None, lost=True))
-                if started := self._starting.pop(number, None):
+            case {"id": int(child_id), "error": str(error)}:
+                self._children.pop(child_id).set_exited(ExitInfo(None, lost=True))
+                if started := self._starting.pop(child_id, None):
                     started.set_exception(Unavailable(f"The child process could not be started: {error}"))
-            case {"id": int(number), "exit": int(code), "wall_exceeded": bool(wall_exceeded)}:
-                self._children.pop(number).end(ExitInfo(code, wall_exceeded))
+            case {"id": int(child_id), "exit": int(code), "wall_exceeded": bool(wall_exceeded)}:
+                self._children.pop(child_id).set_exited(ExitInfo(code, wall_exceeded))
 
-    def _lose(self) -> None:
+    def _disconnect(self) -> None:
         """Close the socket, fail pending launches and kill all children."""
         self.is_lost = True
         self._loop.remove_writer(self._socket)
@@ -397,13 +397,13 @@ class _Connection:
         for child in self._children.values():
             if child.pid:
                 kill_group(child.pid)  # Children die with the launcher, but their descendants do not.
-            child.end(ExitInfo(None, lost=True))
+            child.set_exited(ExitInfo(None, lost=True))
         self._children.clear()
 
 
-def _request(number: int, spec: ChildSpec) -> dict[str, object]:
+def _build_request(child_id: int, spec: ChildSpec) -> dict[str, object]:
     return {
-        "id": number,
+        "id": child_id,
         "attempt": spec.attempt,
         "timeout_s": spec.timeout_s,
         "probe": spec.probe,

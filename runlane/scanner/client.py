@@ -29,25 +29,25 @@ from runlane.core.errors import (
     Unavailable,
 )
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 _PREFIX: Final = "/v1/worker"
-_CONNECTIONS: Final = 16
+_MAX_CONNECTIONS: Final = 16
 """Includes the control stream. Kept small because the pool scans all connections on every request."""
 
 _TIMEOUT: Final = httpx2.Timeout(15.0, connect=5.0)
 _UPLOAD_TIMEOUT: Final = httpx2.Timeout(120.0, connect=5.0)
-_STREAM_SILENCE_S: Final = 8.0
+_STREAM_IDLE_TIMEOUT_S: Final = 8.0
 """The API sends a message every 2 s, so a longer silence means that the stream is broken."""
 
 _MAX_STREAM_LINE: Final = 65_536
-_MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024
+_MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
 """Far above the largest legitimate response, a claim of 100 jobs."""
 
-_BACKOFF_FIRST: Final = timedelta(milliseconds=100)
-_BACKOFF_MOST: Final = timedelta(seconds=5)
+_INITIAL_DELAY: Final = timedelta(milliseconds=100)
+_MAX_DELAY: Final = timedelta(seconds=5)
 
-_REFUSALS: Final[Mapping[int, type[Refused]]] = {
+_ERRORS_BY_STATUS: Final[Mapping[int, type[Refused]]] = {
     401: Unauthenticated,
     403: Forbidden,
     404: NotFound,
@@ -55,7 +55,7 @@ _REFUSALS: Final[Mapping[int, type[Refused]]] = {
     413: TooLarge,
     422: Invalid,
 }
-_TRY_AGAIN: Final = frozenset({408, 425, 429})
+_RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
 
 
 class WorkerApi:
@@ -64,7 +64,7 @@ class WorkerApi:
     def __init__(self, base_url: str) -> None:
         # Close idle connections before the server does, which could fail a request in flight.
         limits = httpx2.Limits(
-            max_connections=_CONNECTIONS, max_keepalive_connections=_CONNECTIONS, keepalive_expiry=4.0
+            max_connections=_MAX_CONNECTIONS, max_keepalive_connections=_MAX_CONNECTIONS, keepalive_expiry=4.0
         )
         self._http = httpx2.AsyncClient(
             base_url=base_url,
@@ -82,7 +82,7 @@ class WorkerApi:
         await self._http.aclose()
         await self._bucket.aclose()
 
-    async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.Joined:
+    async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.JoinResponse:
         """Join with an enrollment key or worker token, and authenticate later calls as that worker."""
         body = {
             "name": request.name,
@@ -94,32 +94,32 @@ class WorkerApi:
             "incarnation": request.incarnation,
         }
         self.use_token(credential)
-        joined = protocol.parse_response(protocol.Joined, await self._post("/join", body))
+        joined = protocol.parse_response(protocol.JoinResponse, await self._post("/join", body))
         self.use_token(joined.token or credential)
         self._http.headers[names.WORKER_INCARNATION_HEADER] = request.incarnation
         return joined
 
-    async def heartbeat(self, beat: protocol.Beat) -> protocol.BeatAnswer:
-        running = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in beat.running]
-        body = {"slots_free": beat.slots_free, "draining": beat.is_draining, "running": running}
-        return protocol.parse_response(protocol.BeatAnswer, await self._post("/heartbeat", body))
+    async def heartbeat(self, request: protocol.HeartbeatRequest) -> protocol.HeartbeatResponse:
+        running = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in request.running]
+        body = {"slots_free": request.slots_free, "draining": request.is_draining, "running": running}
+        return protocol.parse_response(protocol.HeartbeatResponse, await self._post("/heartbeat", body))
 
-    async def new_credential(self) -> str:
+    async def rotate_token(self) -> str:
         """Request a new token. The old one stays valid until the new one is first used."""
-        return protocol.parse_response(protocol.Credential, await self._post("/credential", {})).token
+        return protocol.parse_response(protocol.TokenResponse, await self._post("/credential", {})).token
 
     def use_token(self, token: str) -> None:
         self._http.headers["Authorization"] = f"Bearer {token}"
 
-    async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.Claimed:
+    async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
         """Claim up to `slots` jobs of a dispatch. Repeating a key returns the same jobs."""
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
-        return protocol.read_claimed(await self._post("/claims", body))
+        return protocol.parse_claim(await self._post("/claims", body))
 
-    async def results(self, header: Mapping[str, object], body: bytes | None) -> protocol.StageAnswer:
+    async def stage_results(self, header: Mapping[str, object], body: bytes | None) -> protocol.StageResponse:
         encoded = base64.b64encode(body).decode() if body is not None else None
         return protocol.parse_response(
-            protocol.StageAnswer, await self._post("/results", {**header, "body": encoded})
+            protocol.StageResponse, await self._post("/results", {**header, "body": encoded})
         )
 
     async def upload(self, dispatch_id: str, body: bytes) -> protocol.StagedObject:
@@ -128,12 +128,12 @@ class WorkerApi:
         request = {"dispatch_id": dispatch_id, "size": len(body), "sha256": sha256}
         slot = protocol.parse_response(protocol.UploadSlot, await self._post("/uploads", request))
         try:
-            answer = await self._bucket.put(slot.url, content=body)
+            response = await self._bucket.put(slot.url, content=body)
         except httpx2.TransportError as error:
             raise Unavailable(f"The object store is unreachable: {error!r}") from error
-        if not answer.is_success:
+        if not response.is_success:
             # Always retryable: the next attempt requests a new URL, which also fixes an expired signature.
-            raise Unavailable(f"The object store returned HTTP {answer.status_code}.")
+            raise Unavailable(f"The object store returned HTTP {response.status_code}.")
         return protocol.StagedObject(slot.key, len(body), sha256)
 
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
@@ -152,18 +152,18 @@ class WorkerApi:
         Raises:
             Unavailable: The stream failed or timed out.
         """
-        timeout = httpx2.Timeout(_STREAM_SILENCE_S, connect=5.0)
+        timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
         try:
-            async with self._http.stream("GET", f"{_PREFIX}/stream", timeout=timeout) as answer:
-                if not answer.is_success:
-                    raise _error(answer.status_code, await _body(answer))
+            async with self._http.stream("GET", f"{_PREFIX}/stream", timeout=timeout) as response:
+                if not response.is_success:
+                    raise _parse_error(response.status_code, await _read_body(response))
                 rest = b""
-                async for chunk in answer.aiter_raw():
+                async for chunk in response.aiter_raw():
                     *lines, rest = (rest + chunk).split(b"\n")
                     if len(rest) > _MAX_STREAM_LINE:
                         raise Unavailable(f"A control message exceeds {_MAX_STREAM_LINE} bytes.")
                     for line in lines:
-                        yield _object(line)
+                        yield _parse_object(line)
         except httpx2.TransportError as error:
             raise Unavailable(f"The control stream failed: {error!r}") from error
 
@@ -172,23 +172,23 @@ class WorkerApi:
         headers = {"Content-Type": "application/json"}
         call = self._http.stream("POST", f"{_PREFIX}{path}", content=content, headers=headers)
         try:
-            async with call as answer:
-                text = await _body(answer)
+            async with call as response:
+                text = await _read_body(response)
         except httpx2.TransportError as error:
             raise Unavailable(f"The API is unreachable: {error!r}") from error
-        if not answer.is_success:
-            raise _error(answer.status_code, text)
-        return _object(text) if text else {}
+        if not response.is_success:
+            raise _parse_error(response.status_code, text)
+        return _parse_object(text) if text else {}
 
 
-async def until_answered(call: Callable[[], Awaitable[AnswerT]], patience_s: float) -> AnswerT:
+async def retry_while_unavailable(call: Callable[[], Awaitable[ResultT]], timeout_s: float) -> ResultT:
     """Retry a call with exponential backoff while it raises `Unavailable`.
 
     Raises:
         Unavailable: The timeout has expired.
         Refused: The API rejected the request.
     """
-    deadline = asyncio.get_running_loop().time() + patience_s
+    deadline = asyncio.get_running_loop().time() + timeout_s
     backoff = new_backoff()
     while True:
         try:
@@ -200,21 +200,21 @@ async def until_answered(call: Callable[[], Awaitable[AnswerT]], patience_s: flo
             await asyncio.sleep(pause_s)
 
 
-def new_backoff(most: timedelta = _BACKOFF_MOST) -> Backoff:
+def new_backoff(max_delay: timedelta = _MAX_DELAY) -> Backoff:
     """Create a backoff with wide jitter, because all workers lose the API at the same moment."""
-    return Backoff(_BACKOFF_FIRST, most, jitter=(0.5, 1.0))
+    return Backoff(_INITIAL_DELAY, max_delay, jitter=(0.5, 1.0))
 
 
-async def _body(answer: httpx2.Response) -> bytes:
+async def _read_body(response: httpx2.Response) -> bytes:
     body = bytearray()
-    async for chunk in answer.aiter_raw():
+    async for chunk in response.aiter_raw():
         body += chunk
-        if len(body) > _MAX_ANSWER_BYTES:
-            raise Unavailable(f"The API response has more than {_MAX_ANSWER_BYTES} bytes.")
+        if len(body) > _MAX_RESPONSE_BYTES:
+            raise Unavailable(f"The API response has more than {_MAX_RESPONSE_BYTES} bytes.")
     return bytes(body)
 
 
-def _object(text: bytes) -> Mapping[str, object]:
+def _parse_object(text: bytes) -> Mapping[str, object]:
     try:
         value: object = orjson.loads(text)
     except orjson.JSONDecodeError as error:
@@ -224,7 +224,7 @@ def _object(text: bytes) -> Mapping[str, object]:
     return value
 
 
-def _error(status: int, body: bytes) -> Refused | Unavailable:
+def _parse_error(status: int, body: bytes) -> Refused | Unavailable:
     try:
         problem: object = orjson.loads(body)
     except orjson.JSONDecodeError:
@@ -232,6 +232,6 @@ def _error(status: int, body: bytes) -> Refused | Unavailable:
     fields = problem if isinstance(problem, dict) else {}
     detail = str(fields.get("detail") or f"The API returned HTTP {status}.")
     code = str(fields["code"]) if "code" in fields else None
-    if status >= 500 or status in _TRY_AGAIN:
+    if status >= 500 or status in _RETRYABLE_STATUSES:
         return Unavailable(detail, code=code)
-    return _REFUSALS.get(status, Refused)(detail, code=code)
+    return _ERRORS_BY_STATUS.get(status, Refused)(detail, code=code)

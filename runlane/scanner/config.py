@@ -25,9 +25,9 @@ class ScanLimits:
     """Disk space for undelivered results. Results that do not fit are not spooled."""
     flush_after_s: float = 1.0
     """Maximum time that a finished job waits for the rest of its batch before it is staged."""
-    claim_patience_s: float = 60.0
+    claim_timeout_s: float = 60.0
     """How long a claim is retried during an API outage before the batch is released."""
-    stage_patience_s: float = 300.0
+    stage_timeout_s: float = 300.0
     """How long a batch retries delivery before leaving its results to the spool."""
     drain_s: float = 0.0
     """Grace period for running batches at shutdown. With 0 they are released immediately."""
@@ -37,9 +37,9 @@ class ScanLimits:
 class ContainerSettings:
     """The host operator's restrictions on connectors."""
 
-    allowed: frozenset[str]
+    allowed_digests: frozenset[str]
     """Digests of the only images that may run. The API cannot override this list."""
-    most: int = 4
+    max_concurrent: int = 4
     network: str = "bridge"
     """Network of connectors that contact their targets."""
     may_pull: bool = False
@@ -56,7 +56,7 @@ class ScanSettings:
     """Concurrent batches per toolset. Toolsets do not share slots."""
     tools: Mapping[str, str] = field(default_factory=dict)
     """Detected versions of external tools."""
-    enrolment_key: str = field(default="", repr=False)
+    enrollment_key: str = field(default="", repr=False)
     """API key with the scope `worker:join`; needed until the worker has a credential of its own."""
     temporal_address: str = ""
     """The gateway's host:port. If empty, the address from the join response is used."""
@@ -65,7 +65,7 @@ class ScanSettings:
     """None disables connectors."""
 
 
-def read_digests(text: str) -> frozenset[str]:
+def parse_digests(text: str) -> frozenset[str]:
     """Parse image digests separated by commas or whitespace. `@path` reads them from a file.
 
     Raises:

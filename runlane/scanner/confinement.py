@@ -30,7 +30,7 @@ _LIBC.getenv.restype = ctypes.c_void_p
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class ResourceLimits:
     """Resource limits of a child; None leaves the launcher's own. Core files are never written."""
 
     address_space_bytes: int | None = 2 * 1024**3
@@ -57,19 +57,19 @@ def reset_process() -> None:
     random.seed()
 
 
-def take_descriptors(stdin: int, stdout: int, stderr: int) -> None:
+def redirect_stdio(stdin: int, stdout: int, stderr: int) -> None:
     """Install three descriptors (all above 2) as the standard streams and close all others."""
     for number, fd in enumerate((stdin, stdout, stderr)):
         os.dup2(fd, number, inheritable=True)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
 
 
-def apply(limits: Limits) -> None:
+def apply_limits(limits: ResourceLimits) -> None:
     """Lower this process's resource limits irreversibly."""
-    _limit(resource.RLIMIT_CORE, 0)
-    _limit(resource.RLIMIT_AS, limits.address_space_bytes)
-    _limit(resource.RLIMIT_FSIZE, limits.file_size_bytes)
-    _limit(resource.RLIMIT_NOFILE, limits.open_files)
+    _set_limit(resource.RLIMIT_CORE, 0)
+    _set_limit(resource.RLIMIT_AS, limits.address_space_bytes)
+    _set_limit(resource.RLIMIT_FSIZE, limits.file_size_bytes)
+    _set_limit(resource.RLIMIT_NOFILE, limits.open_files)
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
@@ -78,9 +78,9 @@ def replace_environment(environment: Mapping[str, str], mark: str) -> None:
     The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
     otherwise keep showing the launcher's environment.
     """
-    place = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == blank_mark() else None
-    if place:
-        ctypes.memmove(place, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
+    address = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == blank_mark() else None
+    if address:
+        ctypes.memmove(address, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
     os.environ.clear()
     os.environ.update(environment)
     os.environ[MARK] = mark
@@ -96,11 +96,11 @@ def marked_processes() -> Iterator[tuple[int, str]]:
     return processes.marked_processes(MARK)
 
 
-def mark_of(pid: int) -> str | None:
-    return processes.mark_of(pid, MARK)
+def read_mark(pid: int) -> str | None:
+    return processes.read_mark(pid, MARK)
 
 
-def _limit(kind: int, value: int | None) -> None:
+def _set_limit(kind: int, value: int | None) -> None:
     if value is None:
         return
     _, hard = resource.getrlimit(kind)

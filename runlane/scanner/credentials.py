@@ -24,12 +24,12 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Credential:
+class SavedCredential:
     worker_id: str
     token: str = field(repr=False)
 
 
-def load_credential(folder: Path) -> Credential | None:
+def load_credential(folder: Path) -> SavedCredential | None:
     """Return the saved credential, or None if it is missing or malformed."""
     try:
         raw: object = orjson.loads((folder / _FILE).read_bytes())
@@ -37,23 +37,23 @@ def load_credential(folder: Path) -> Credential | None:
         return None
     match raw:
         case {"worker_id": str(worker_id), "token": str(token)}:
-            return Credential(worker_id, token)
+            return SavedCredential(worker_id, token)
         case _:
             return None
 
 
-def save_credential(folder: Path, credential: Credential) -> None:
+def save_credential(folder: Path, credential: SavedCredential) -> None:
     """Write the credential atomically, readable only by its owner."""
     text = orjson.dumps({"worker_id": credential.worker_id, "token": credential.token})
     write_private(folder / _FILE, text)
 
 
-def forget_credential(folder: Path) -> None:
+def delete_credential(folder: Path) -> None:
     (folder / _FILE).unlink(missing_ok=True)
 
 
 @dataclass(slots=True)
-class Token:
+class CurrentToken:
     """The current token and the callbacks to notify when it changes."""
 
     value: str = field(repr=False)
@@ -66,14 +66,14 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True)
-class Rotation:
+class TokenRotator:
     api: WorkerApi
     folder: Path
     worker_id: str
-    token: Token
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    token: CurrentToken
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def renew(self) -> None:
+    async def rotate(self) -> None:
         """Request, save and switch to a new token. After a transient error the next heartbeat retries.
 
         Calls are serialized because only the most recently issued token is valid.
@@ -81,10 +81,10 @@ class Rotation:
         Raises:
             Refused: The worker was replaced or revoked.
         """
-        async with self._turn:
+        async with self._lock:
             try:
-                token = await self.api.new_credential()
-                save_credential(self.folder, Credential(self.worker_id, token))
+                token = await self.api.rotate_token()
+                save_credential(self.folder, SavedCredential(self.worker_id, token))
             except Conflict as error:
                 if error.code != names.ROTATION_NOT_DUE_CODE:
                     raise

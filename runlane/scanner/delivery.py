@@ -8,25 +8,25 @@ from typing import Final
 import structlog
 
 from runlane.core.errors import Conflict, Refused, TooLarge, Unauthenticated, Unavailable
-from runlane.protocol import StageAnswer
-from runlane.scanner.client import WorkerApi, until_answered
-from runlane.scanner.spool import Package, Spool
+from runlane.protocol import StageResponse
+from runlane.scanner.client import WorkerApi, retry_while_unavailable
+from runlane.scanner.spool import ResultPackage, Spool
 
 log = structlog.get_logger(__name__)
 
-REDELIVER_EVERY_S: Final = 5.0
+REDELIVERY_INTERVAL_S: Final = 5.0
 
 
-class Deliverer:
+class ResultSender:
     """Sender of result packages, which spools them to disk while the API is unavailable."""
 
     def __init__(self, api: WorkerApi, spool: Spool, inline_bytes: int) -> None:
         self._api = api
         self._spool = spool
         self._inline_bytes = inline_bytes
-        self._in_hand: set[Path] = set()
+        self._in_flight: set[Path] = set()
 
-    async def deliver(self, package: Package, patience_s: float) -> StageAnswer:
+    async def deliver(self, package: ResultPackage, timeout_s: float) -> StageResponse:
         """Deliver a package. Idempotent.
 
         Raises:
@@ -38,17 +38,17 @@ class Deliverer:
         except Unavailable:
             path = await self._spool.put(package)
         if path is None:
-            return await until_answered(lambda: self._send(package), patience_s)
-        self._in_hand.add(path)
+            return await retry_while_unavailable(lambda: self._send(package), timeout_s)
+        self._in_flight.add(path)
         try:
-            answer = await until_answered(lambda: self._send(package), patience_s)
+            response = await retry_while_unavailable(lambda: self._send(package), timeout_s)
         except Refused:
             self._spool.remove(path)
             raise
         finally:
-            self._in_hand.discard(path)
+            self._in_flight.discard(path)
         self._spool.remove(path)
-        return answer
+        return response
 
     async def redeliver(self) -> int:
         """Try each spooled package once, oldest first, and return the number delivered.
@@ -56,39 +56,39 @@ class Deliverer:
         Raises:
             Refused: The worker was replaced or revoked.
         """
-        taken = 0
-        for path in await self._spool.waiting():
-            if path in self._in_hand:
+        delivered = 0
+        for path in await self._spool.list_files():
+            if path in self._in_flight:
                 continue
             package = await self._spool.load(path)
             if package is None:
                 continue
             try:
-                answer = await self._send(package)
+                response = await self._send(package)
             except Unavailable:
-                return taken
+                return delivered
             except (Unauthenticated, Conflict):
                 raise  # The worker was rejected, not the package, so keep the file.
             except Refused as error:
                 log.warning("spooled_results_refused", code=error.code, detail=error.detail)
             else:
-                taken += 1
-                log.info("spooled_results_delivered", jobs=len(answer.accepted), stale=len(answer.stale))
+                delivered += 1
+                log.info("spooled_results_delivered", jobs=len(response.accepted), stale=len(response.stale))
             self._spool.remove(path)
-        return taken
+        return delivered
 
     async def redeliver_forever(self) -> None:
         while True:
             await self.redeliver()
-            await asyncio.sleep(REDELIVER_EVERY_S)
+            await asyncio.sleep(REDELIVERY_INTERVAL_S)
 
-    async def _send(self, package: Package) -> StageAnswer:
+    async def _send(self, package: ResultPackage) -> StageResponse:
         header, body = package.fields, package.body
         if body is None:
-            return await self._api.results(header, None)
+            return await self._api.stage_results(header, None)
         if len(body) <= self._inline_bytes:
             with suppress(TooLarge):  # The whole request may be too large even if the body is not.
-                return await self._api.results(header, body)
+                return await self._api.stage_results(header, body)
         staged = await self._api.upload(str(header["dispatch_id"]), body)
-        located = {"key": staged.key, "size": staged.size, "sha256": staged.sha256}
-        return await self._api.results({**header, "object": located}, None)
+        reference = {"key": staged.key, "size": staged.size, "sha256": staged.sha256}
+        return await self._api.stage_results({**header, "object": reference}, None)

@@ -15,21 +15,21 @@ import structlog
 
 from runlane.core import names
 from runlane.core.errors import Conflict, Refused, Unauthenticated, Unavailable
-from runlane.protocol import Joined, JoinRequest
+from runlane.protocol import JoinRequest, JoinResponse
 from runlane.scanner.client import WorkerApi, new_backoff
 from runlane.scanner.config import ScanSettings
-from runlane.scanner.credentials import Credential, forget_credential, load_credential, save_credential
+from runlane.scanner.credentials import SavedCredential, delete_credential, load_credential, save_credential
 
 log = structlog.get_logger(__name__)
 
-_MOST_PAUSE: Final = timedelta(seconds=2)
+_MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 
 
 class JoinFailed(Exception):
     """The worker cannot join or was rejected, and retrying will not help."""
 
 
-async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Joined:
+async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> JoinResponse:
     """Join with the saved credential, or enroll with the enrollment key and save the new credential.
 
     Retries indefinitely while the API is unavailable or considers an earlier incarnation alive. The returned
@@ -38,28 +38,28 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
     Raises:
         JoinFailed: The API rejected the worker.
     """
-    backoff = new_backoff(_MOST_PAUSE)
+    backoff = new_backoff(_MAX_RETRY_DELAY)
     while True:
         credential = load_credential(settings.state_dir)
-        secret = credential.token if credential is not None else settings.enrolment_key
+        secret = credential.token if credential is not None else settings.enrollment_key
         if not secret:
             raise JoinFailed("The worker has no saved credential. Set RUNLANE_WORKER_ENROLMENT_KEY.")
         try:
-            joined = await api.join(_request(settings, incarnation), secret)
+            joined = await api.join(_build_request(settings, incarnation), secret)
         except Unavailable as error:
             log.warning("join_api_unavailable", api=settings.api_url, detail=error.detail)
         except Refused as error:
-            _judge(error, settings, is_enrolled=credential is not None)
+            _handle_rejection(error, settings, is_enrolled=credential is not None)
         else:
             if joined.api_protocol > names.WORKER_PROTOCOL:
                 log.warning("worker_outdated", detail="Upgrade this worker before the next API upgrade.")
             if joined.token is not None:
-                save_credential(settings.state_dir, Credential(joined.worker_id, joined.token))
+                save_credential(settings.state_dir, SavedCredential(joined.worker_id, joined.token))
             return replace(joined, token=joined.token or secret)
         await asyncio.sleep(backoff.next().total_seconds())
 
 
-def _judge(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
+def _handle_rejection(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
     """Return if the join should be retried, otherwise raise `JoinFailed`."""
     if isinstance(error, Conflict) and error.code == names.IDENTITY_CONFLICT_CODE:
         log.warning("join_identity_conflict", detail=error.detail)
@@ -67,15 +67,15 @@ def _judge(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None
         isinstance(error, Unauthenticated)
         and error.code == names.WORKER_TOKEN_CODE
         and is_enrolled
-        and settings.enrolment_key
+        and settings.enrollment_key
     ):
         log.warning("credential_unknown", detail="The API rejected the saved token. Enrolling again.")
-        forget_credential(settings.state_dir)
+        delete_credential(settings.state_dir)
     else:
         raise JoinFailed(f"{error.detail} ({error.code})") from error
 
 
-def _request(settings: ScanSettings, incarnation: str) -> JoinRequest:
+def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:
     return JoinRequest(
         name=settings.name,
         toolsets=tuple(settings.toolsets),
@@ -88,7 +88,7 @@ def _request(settings: ScanSettings, incarnation: str) -> JoinRequest:
 
 
 @contextmanager
-def folder_lock(folder: Path) -> Iterator[None]:
+def lock_state_folder(folder: Path) -> Iterator[None]:
     """Lock the state folder, because two workers sharing a credential would replace each other.
 
     Raises:

@@ -36,7 +36,7 @@ TERM_GRACE_S: Final = 2.0
 
 _EXIT_CRASHED: Final = 70
 _EXIT_NOT_STARTED: Final = 127
-_CHUNK: Final = 65_536
+_READ_BYTES: Final = 65_536
 _MAX_FDS: Final = 64
 
 
@@ -51,11 +51,11 @@ class LaunchRequest:
     argv: Sequence[str] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     cwd: str = "/"
-    limits: confinement.Limits = field(default_factory=confinement.Limits)
+    limits: confinement.ResourceLimits = field(default_factory=confinement.ResourceLimits)
 
 
 @dataclass(slots=True)
-class _Running:
+class _RunningChild:
     id: int
     pid: int
     attempt: str
@@ -73,7 +73,7 @@ class LauncherLoop:
         self._received = b""
         self._descriptors: deque[int] = deque()
         self._unsent = bytearray()
-        self._running: dict[int, _Running] = {}
+        self._running: dict[int, _RunningChild] = {}
         self._is_open = True
 
     def run(self) -> None:
@@ -82,13 +82,13 @@ class LauncherLoop:
         while self._is_open:
             for key, events in self._selector.select(self._next_timeout()):
                 if key.fileobj is self._wakeup:
-                    self._wakeup.recv(_CHUNK)
+                    self._wakeup.recv(_READ_BYTES)
                 if key.fileobj is self._control and events & selectors.EVENT_READ:
                     self._receive()
                 if key.fileobj is self._control and events & selectors.EVENT_WRITE:
                     self._send()
             self._reap()
-            self._enforce_wall_limits()
+            self._enforce_timeouts()
         self._kill_all()
 
     def _prepare(self) -> None:
@@ -110,7 +110,7 @@ class LauncherLoop:
 
     def _receive(self) -> None:
         try:
-            data, descriptors, _, _ = socket.recv_fds(self._control, _CHUNK, _MAX_FDS)
+            data, descriptors, _, _ = socket.recv_fds(self._control, _READ_BYTES, _MAX_FDS)
         except BlockingIOError:
             return
         except ConnectionError:
@@ -121,19 +121,19 @@ class LauncherLoop:
             return
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
-            self._obey(json.loads(line))
+            self._handle_message(json.loads(line))
 
-    def _obey(self, message: dict[str, object]) -> None:
+    def _handle_message(self, message: dict[str, object]) -> None:
         if "kill" in message:
             for child in self._running.values():
                 if child.id == message["kill"]:
-                    _kill_group(child.pid, signal.SIGKILL)
+                    _signal_child(child.pid, signal.SIGKILL)
             return
         descriptors = [self._descriptors.popleft() for _ in range(3)]
         try:
             self._launch(_parse_request(message), descriptors)
         except (OSError, TypeError, ValueError, KeyError) as error:
-            self._say({"id": message.get("id"), "error": f"{type(error).__name__}: {error}"})
+            self._reply({"id": message.get("id"), "error": f"{type(error).__name__}: {error}"})
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
@@ -141,16 +141,16 @@ class LauncherLoop:
     def _launch(self, request: LaunchRequest, descriptors: Sequence[int]) -> None:
         pid = os.fork()
         if pid == 0:
-            self._become(request, descriptors)
-        self._running[pid] = _Running(
+            self._run_in_child(request, descriptors)
+        self._running[pid] = _RunningChild(
             id=request.id,
             pid=pid,
             attempt=request.attempt,
             deadline=time.monotonic() + request.timeout_s,
         )
-        self._say({"id": request.id, "pid": pid})
+        self._reply({"id": request.id, "pid": pid})
 
-    def _become(self, request: LaunchRequest, descriptors: Sequence[int]) -> NoReturn:
+    def _run_in_child(self, request: LaunchRequest, descriptors: Sequence[int]) -> NoReturn:
         code = _EXIT_CRASHED
         try:
             confinement.reset_process()
@@ -158,8 +158,8 @@ class LauncherLoop:
             for end in (self._control, self._wakeup, self._wakeup_end):
                 end.detach()  # Inherited socket objects must not close reused descriptor numbers.
             self._selector.close()
-            confinement.take_descriptors(*descriptors)
-            confinement.apply(request.limits)
+            confinement.redirect_stdio(*descriptors)
+            confinement.apply_limits(request.limits)
             os.chdir(request.cwd)
             confinement.replace_environment(_minimal_environment() | dict(request.env), request.attempt)
             code = serve(request.probe) if request.probe else _exec(request.argv)
@@ -180,40 +180,40 @@ class LauncherLoop:
                 return
             child = self._running.pop(pid, None)
             if child is not None:
-                self._end(child, os.waitstatus_to_exitcode(status))
+                self._handle_exit(child, os.waitstatus_to_exitcode(status))
 
-    def _end(self, child: _Running, exit_code: int) -> None:
+    def _handle_exit(self, child: _RunningChild, exit_code: int) -> None:
         # A process group outlives its leader, so kill any remaining members.
-        _kill_group(child.pid, signal.SIGKILL)
-        self._kill_strays()
-        self._say({"id": child.id, "exit": exit_code, "wall_exceeded": child.is_wall_exceeded})
+        _signal_child(child.pid, signal.SIGKILL)
+        self._kill_orphans()
+        self._reply({"id": child.id, "exit": exit_code, "wall_exceeded": child.is_wall_exceeded})
 
-    def _kill_strays(self) -> None:
+    def _kill_orphans(self) -> None:
         """Kill adopted processes that escaped their group, unless a running child has the same mark."""
         attempts = {child.attempt for child in self._running.values()}
-        for pid in _children_of(self._pid):
-            if pid not in self._running and confinement.mark_of(pid) not in attempts:
+        for pid in _list_children(self._pid):
+            if pid not in self._running and confinement.read_mark(pid) not in attempts:
                 kill_process(pid)
 
-    def _enforce_wall_limits(self) -> None:
+    def _enforce_timeouts(self) -> None:
         now = time.monotonic()
         for child in self._running.values():
             if child.deadline > now:
                 continue
-            _kill_group(child.pid, signal.SIGKILL if child.is_wall_exceeded else signal.SIGTERM)
+            _signal_child(child.pid, signal.SIGKILL if child.is_wall_exceeded else signal.SIGTERM)
             child.is_wall_exceeded = True
             child.deadline = now + TERM_GRACE_S
 
     def _kill_all(self) -> None:
         for pid in self._running:
-            _kill_group(pid, signal.SIGKILL)
+            _signal_child(pid, signal.SIGKILL)
         self._running.clear()
         with suppress(ChildProcessError):
             while True:
-                self._kill_strays()
+                self._kill_orphans()
                 os.waitpid(-1, 0)  # The reaped child's orphans are now adopted and are killed next.
 
-    def _say(self, message: Mapping[str, object]) -> None:
+    def _reply(self, message: Mapping[str, object]) -> None:
         self._unsent += json.dumps(message).encode() + b"\n"
         self._send()
 
@@ -231,7 +231,7 @@ class LauncherLoop:
 
 
 def _parse_request(message: dict[str, object]) -> LaunchRequest:
-    limits = confinement.Limits(**message.pop("limits"))  # type: ignore[arg-type] # a wrong field is a TypeError
+    limits = confinement.ResourceLimits(**message.pop("limits"))  # type: ignore[arg-type] # a wrong field is a TypeError
     request = LaunchRequest(**message, limits=limits)  # type: ignore[arg-type] # likewise
     if (request.probe is None) == (not request.argv):
         raise ValueError("Specify exactly one of probe and argv.")
@@ -257,12 +257,12 @@ def _exec(argv: Sequence[str]) -> int:
     return _EXIT_NOT_STARTED
 
 
-def _kill_group(pid: int, number: signal.Signals) -> None:
-    if not kill_group(pid, number):
-        kill_process(pid, number)  # The child may not have created its group yet.
+def _signal_child(pid: int, signum: signal.Signals) -> None:
+    if not kill_group(pid, signum):
+        kill_process(pid, signum)  # The child may not have created its group yet.
 
 
-def _children_of(pid: int) -> list[int]:
+def _list_children(pid: int) -> list[int]:
     try:
         return [int(text) for text in Path(f"/proc/self/task/{pid}/children").read_text().split()]
     except OSError:

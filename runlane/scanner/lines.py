@@ -9,7 +9,7 @@ import orjson
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 
-MAX_ERROR: Final = 2_000
+MAX_ERROR_CHARS: Final = 2_000
 
 MAX_COVERAGE_BYTES: Final = 16_384
 """Larger coverage objects are dropped, and the result is marked incomplete."""
@@ -32,7 +32,7 @@ MAX_LINE_BYTES: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Tick:
+class TickLine:
     """A keepalive message."""
 
 
@@ -56,34 +56,34 @@ class DoneLine:
     coverage: Mapping[str, object] = field(default_factory=dict)
 
     @property
-    def said(self) -> bytes:
+    def summary(self) -> bytes:
         """A human-readable line for the job's live output."""
         outcome = self.outcome or "dropped"
         return f"{outcome}: {self.error}".encode() if self.error else f"{outcome}".encode()
 
 
 @dataclass(frozen=True, slots=True)
-class Garbled:
+class InvalidLine:
     """An unparsable line, which cannot be attributed to a job."""
 
 
-Line: TypeAlias = Tick | RecordLine | DoneLine | Garbled
+ProbeLine: TypeAlias = TickLine | RecordLine | DoneLine | InvalidLine
 
 
 def append_stderr(error: str, stderr: str) -> str:
     """Append as much of the end of stderr as fits in an error message."""
-    return f"{error.removesuffix('.')}: {stderr[-(MAX_ERROR - len(error) - 2) :]}" if stderr else error
+    return f"{error.removesuffix('.')}: {stderr[-(MAX_ERROR_CHARS - len(error) - 2) :]}" if stderr else error
 
 
-def read_line(line: bytes) -> Line:
+def parse_line(line: bytes) -> ProbeLine:
     """Parse one line of a probe's output. Never raises."""
     try:
-        return _read(orjson.loads(line))
+        return _parse_message(orjson.loads(line))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.
-        return Garbled()
+        return InvalidLine()
 
 
-def is_sound(coverage: object) -> bool:
+def is_valid_coverage(coverage: object) -> bool:
     """Return whether the coverage is an object within the size and nesting limits."""
     try:
         return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
@@ -91,48 +91,48 @@ def is_sound(coverage: object) -> bool:
         return False
 
 
-def _read(message: object) -> Line:
+def _parse_message(message: object) -> ProbeLine:
     match message:
         case {"job": str(job_id), "record": dict(record)}:
             return RecordLine(job_id, orjson.dumps(record))
         case {"job": str(job_id), "done": dict(done)}:
-            return _read_done(job_id, done)
+            return _parse_done(job_id, done)
         case {"tick": int()}:
-            return Tick()
+            return TickLine()
         case _:
-            return Garbled()
+            return InvalidLine()
 
 
-def _read_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
+def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
     outcome = done.get("outcome")
     if not isinstance(outcome, str) or outcome not in _OUTCOMES:
         return DoneLine(job_id, Outcome.TOOL_FAILED, "The tool reported an unknown outcome.")
     coverage = done.get("coverage")
-    is_kept = is_sound(coverage)
+    has_coverage = is_valid_coverage(coverage)
     error = done.get("error")
     return DoneLine(
         job_id=job_id,
         outcome=_OUTCOMES[outcome],
-        error=error[:MAX_ERROR] if isinstance(error, str) else None,
-        complete=done.get("complete") is True and is_kept,
+        error=error[:MAX_ERROR_CHARS] if isinstance(error, str) else None,
+        complete=done.get("complete") is True and has_coverage,
         reachable=done.get("reachable") is True,
-        coverage=coverage if isinstance(coverage, dict) and is_kept else {},
+        coverage=coverage if isinstance(coverage, dict) and has_coverage else {},
     )
 
 
-def job_lines(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
+def encode_jobs(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
     """Encode jobs as probe input, adding each job's attempt number to the shared options."""
     common = orjson.dumps(options)[1:-1]
-    return b"".join(_job_line(job, common) for job in jobs)
+    return b"".join(_encode_job(job, common) for job in jobs)
 
 
-def _job_line(job: ClaimedJob, common: bytes) -> bytes:
+def _encode_job(job: ClaimedJob, common: bytes) -> bytes:
     comma = b"," if common else b""
     options = orjson.Fragment(b'{"attempt":%d%b%b}' % (job.attempt, comma, common))
     return orjson.dumps({"job": job.job_id, "target": job.target, "options": options}) + b"\n"
 
 
-def cancel_line(job_id: str) -> bytes:
+def encode_cancel(job_id: str) -> bytes:
     return orjson.dumps({"cancel": job_id}) + b"\n"
 
 
@@ -144,36 +144,36 @@ class ProbeArgv:
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:
         self._module = f"runlane.probes.{probe}"
-        self._options = {name: _told(value) for name, value in options.items()}
+        self._options = {name: _abbreviate(value) for name, value in options.items()}
 
-    def of(self, job: ClaimedJob) -> tuple[str, ...]:
-        return self._module, job_lines([job], self._options).decode().rstrip("\n")
+    def build(self, job: ClaimedJob) -> tuple[str, ...]:
+        return self._module, encode_jobs([job], self._options).decode().rstrip("\n")
 
 
-def _told(value: object) -> object:
+def _abbreviate(value: object) -> object:
     size = len(orjson.dumps(value))
     return value if size <= MAX_VALUE_BYTES else f"[{size} bytes]"
 
 
-class Splitter:
+class LineSplitter:
     """Incremental line splitter with limits on total size and line length."""
 
-    def __init__(self, most_bytes: int) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._rest = b""
-        self.heard_bytes = 0
+        self.received_bytes = 0
 
     @property
-    def is_over(self) -> bool:
-        return self.heard_bytes > self._most_bytes or len(self._rest) > MAX_LINE_BYTES
+    def limit_exceeded(self) -> bool:
+        return self.received_bytes > self._max_bytes or len(self._rest) > MAX_LINE_BYTES
 
     def feed(self, chunk: bytes) -> list[bytes]:
         """Return the lines completed by this chunk, without newlines, or none once a limit is exceeded."""
-        self.heard_bytes += len(chunk)
+        self.received_bytes += len(chunk)
         *lines, self._rest = (self._rest + chunk).split(b"\n")
-        return [] if self.is_over else lines
+        return [] if self.limit_exceeded else lines
 
-    def rest(self) -> list[bytes]:
+    def flush(self) -> list[bytes]:
         """Return the final line if it has no trailing newline."""
         rest, self._rest = self._rest, b""
         return [rest] if rest else []

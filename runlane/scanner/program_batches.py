@@ -9,11 +9,19 @@ from typing import Final
 
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.address_pinning import Refusal, options_of, pin, share_of
-from runlane.scanner.batch import MAX_LAUNCHER_LOSSES, Batch, BatchSpec
+from runlane.scanner.address_pinning import EarlyOutcome, apply_job_options, get_job_rate, pin_address
+from runlane.scanner.batch import MAX_LAUNCHER_LOSSES, BatchSpec, ToolBatch
 from runlane.scanner.lines import append_stderr
-from runlane.scanner.programs import How, ProgramHost, Run, RunEnd, Runner, Running, private_folder
-from runlane.scanner.tracker import Book
+from runlane.scanner.programs import (
+    ExecutionResult,
+    ExitReason,
+    ProcessExecution,
+    ProgramHost,
+    ToolExecution,
+    ToolRunner,
+    private_folder,
+)
+from runlane.scanner.tracker import BatchTracker
 from runlane.tools.adapters.adapter import (
     Adapter,
     BadTarget,
@@ -33,156 +41,165 @@ from runlane.tools.exclusions import read_denied
 from runlane.tools.records import MalformedRecord
 
 _FAILURE_OUTCOMES: Final = {
-    How.TIMED_OUT: Outcome.TIMED_OUT,
-    How.FAILED: Outcome.TOOL_FAILED,
-    How.ABSENT: Outcome.REJECTED,
+    ExitReason.TIMED_OUT: Outcome.TIMED_OUT,
+    ExitReason.FAILED: Outcome.TOOL_FAILED,
+    ExitReason.NOT_STARTED: Outcome.REJECTED,
 }
 """LOST and KILLED have no outcome: the job is restarted, or its result is no longer needed."""
 
-_PINS_AT_ONCE: Final = 20
+_MAX_CONCURRENT_LOOKUPS: Final = 20
 
 
-class BookedBatch(Batch):
+class ProgramBatch(ToolBatch):
     """Base class of batches driven by a tool adapter. Invalid options fail all jobs before any starts."""
 
     def __init__(self, spec: BatchSpec, adapter: Adapter, on_finished: Callable[[], None]) -> None:
-        super().__init__(spec, Book(spec.jobs, spec.limits.job_output_bytes), on_finished)
+        super().__init__(spec, BatchTracker(spec.jobs, spec.limits.job_output_bytes), on_finished)
         self._adapter = adapter
 
     async def run(self) -> None:
         try:
             options = read_options(self._adapter.schema, self._spec.options)
         except BadOption as error:
-            self._tracker.end_all(Outcome.FATAL, str(error))
+            self._tracker.fail_all(Outcome.FATAL, str(error))
             self._on_finished()
             return
-        await self._work_off(options)
+        await self._run_jobs(options)
 
     @abstractmethod
-    async def _work_off(self, options: ToolOptions) -> None: ...
+    async def _run_jobs(self, options: ToolOptions) -> None: ...
 
-    def _finish_early(self, job_id: str, early: Refusal) -> None:
+    def _finish_early(self, job_id: str, early: EarlyOutcome) -> None:
         if early.outcome is Outcome.COMPLETED:
-            self._tracker.conclude(job_id, Conclusion(complete=True, note=early.error))
+            self._tracker.finish(job_id, Conclusion(complete=True, note=early.error))
         else:
-            self._tracker.end(job_id, early.outcome, early.error)
+            self._tracker.fail(job_id, early.outcome, early.error)
 
-    def _finish_aborted(self, job_id: str, end: RunEnd) -> None:
-        if outcome := _FAILURE_OUTCOMES.get(end.how):
-            self._tracker.end(job_id, outcome, append_stderr(end.error, end.stderr))
+    def _finish_aborted(self, job_id: str, result: ExecutionResult) -> None:
+        if outcome := _FAILURE_OUTCOMES.get(result.reason):
+            self._tracker.fail(job_id, outcome, append_stderr(result.error, result.stderr))
 
-    def _finish_exited(self, job_id: str, conclusion: Conclusion, end: RunEnd) -> None:
+    def _finish_exited(self, job_id: str, conclusion: Conclusion, result: ExecutionResult) -> None:
         if conclusion.failure is not None:
-            conclusion = replace(conclusion, failure=append_stderr(conclusion.failure, end.stderr))
-        self._tracker.conclude(job_id, conclusion)
+            conclusion = replace(conclusion, failure=append_stderr(conclusion.failure, result.stderr))
+        self._tracker.finish(job_id, conclusion)
 
 
 @dataclass(frozen=True, slots=True)
-class _Turn:
+class _JobAttempt:
     claimed: ClaimedJob
     pinned: ToolJob
     options: ToolOptions
     deadline: float
 
 
-class EachBatch(BookedBatch):
+class PerJobBatch(ProgramBatch):
     """A batch with one process or container per job, up to the tool's parallelism at a time."""
 
     def __init__(
-        self, runner: Runner, spec: BatchSpec, adapter: Adapter, way: PerJob, on_finished: Callable[[], None]
+        self,
+        runner: ToolRunner,
+        spec: BatchSpec,
+        adapter: Adapter,
+        mode: PerJob,
+        on_finished: Callable[[], None],
     ) -> None:
         super().__init__(spec, adapter, on_finished)
         self._runner = runner
-        self._way = way
+        self._mode = mode
         self._waiting = deque(spec.jobs)
-        self._runs: dict[str, Running] = {}
+        self._executions: dict[str, ToolExecution] = {}
 
     @property
     def is_alive(self) -> bool:
-        return all(run.is_alive for run in self._runs.values())
+        return all(execution.is_alive for execution in self._executions.values())
 
     def _cancel_job(self, job_id: str) -> None:
-        self._tracker.drop(job_id)
-        if job_id in self._runs:
-            self._runs[job_id].kill()
+        self._tracker.discard(job_id)
+        if job_id in self._executions:
+            self._executions[job_id].kill()
 
     def _kill(self) -> None:
-        for run in self._runs.values():
-            run.kill()
+        for execution in self._executions.values():
+            execution.kill()
 
-    async def _work_off(self, options: ToolOptions) -> None:
+    async def _run_jobs(self, options: ToolOptions) -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(min(self._spec.tool.parallelism, len(self._spec.jobs))):
-                group.create_task(self._work(options))
+                group.create_task(self._run_waiting_jobs(options))
 
-    async def _work(self, options: ToolOptions) -> None:
+    async def _run_waiting_jobs(self, options: ToolOptions) -> None:
         while self._waiting and not self._is_stopped:
             job = self._waiting.popleft()
             losses = 0
-            while self._is_wanted(job) and losses < MAX_LAUNCHER_LOSSES:
-                losses += await self._attempt(job, options)
+            while self._should_run(job) and losses < MAX_LAUNCHER_LOSSES:
+                losses += await self._run_job(job, options)
             self._on_finished()
 
-    def _is_wanted(self, job: ClaimedJob) -> bool:
+    def _should_run(self, job: ClaimedJob) -> bool:
         return self._tracker.is_open(job.job_id) and not self._is_stopped
 
-    async def _attempt(self, job: ClaimedJob, options: ToolOptions) -> bool:
+    async def _run_job(self, job: ClaimedJob, options: ToolOptions) -> bool:
         """Run one job. Return True if the launcher crashed and the job must be restarted."""
-        pinned = await pin(job, self._adapter, options)
-        if isinstance(pinned, Refusal):
+        pinned = await pin_address(job, self._adapter, options)
+        if isinstance(pinned, EarlyOutcome):
             self._finish_early(job.job_id, pinned)
             return False
-        turn = _Turn(job, pinned, options_of(options, job), self._loop.time() + self._spec.timeout_s)
-        found: list[RawRecord] = []
-        for stage in self._way.stages:
-            if not self._is_wanted(job):
+        attempt = _JobAttempt(
+            job, pinned, apply_job_options(options, job), self._loop.time() + self._spec.timeout_s
+        )
+        parsed: list[RawRecord] = []
+        for stage in self._mode.stages:
+            if not self._should_run(job):
                 return False
             try:
-                end, conclusion = await self._run_stage(stage, turn, found)
+                result, conclusion = await self._run_stage(stage, attempt, parsed)
             except BadTarget as error:
-                self._tracker.end(job.job_id, Outcome.FATAL, str(error))
+                self._tracker.fail(job.job_id, Outcome.FATAL, str(error))
                 return False
-            if end.how is not How.EXITED:
-                self._finish_aborted(job.job_id, end)
-                return end.how is How.LOST
-            is_last = stage is self._way.stages[-1]
+            if result.reason is not ExitReason.EXITED:
+                self._finish_aborted(job.job_id, result)
+                return result.reason is ExitReason.LOST
+            is_last = stage is self._mode.stages[-1]
             if (is_last or conclusion.failure is not None) and self._tracker.is_open(job.job_id):
-                self._finish_exited(job.job_id, conclusion, end)
+                self._finish_exited(job.job_id, conclusion, result)
                 return False
-            found = self._tracker.records(job.job_id) if self._tracker.is_open(job.job_id) else []
+            parsed = self._tracker.get_records(job.job_id) if self._tracker.is_open(job.job_id) else []
         return False
 
     async def _run_stage(
-        self, stage: Stage, turn: _Turn, found: Sequence[RawRecord]
-    ) -> tuple[RunEnd, ToolOutcome]:
-        job = turn.claimed
-        async with self._runner.workplace() as folder:
-            command, reader = stage(turn.pinned, turn.options, ToolContext(str(folder), tuple(found)))
-            self._tracker.begin(job.job_id, command.argv)
-            run = self._runner.child(job, max(1.0, turn.deadline - self._loop.time()))
-            self._runs[job.job_id] = run
+        self, stage: Stage, attempt: _JobAttempt, parsed: Sequence[RawRecord]
+    ) -> tuple[ExecutionResult, ToolOutcome]:
+        job = attempt.claimed
+        async with self._runner.work_folder() as folder:
+            command, reader = stage(attempt.pinned, attempt.options, ToolContext(str(folder), tuple(parsed)))
+            self._tracker.start(job.job_id, command.argv)
+            execution = self._runner.create_execution(job, max(1.0, attempt.deadline - self._loop.time()))
+            self._executions[job.job_id] = execution
             if self._is_stopped or not self._tracker.is_open(job.job_id):
-                run.kill()  # The job was cancelled while its folder was being created.
+                execution.kill()  # The job was cancelled while its folder was being created.
             try:
-                end = await run.follow(command, folder, lambda line: self._take(job.job_id, reader, line))
+                result = await execution.run(
+                    command, folder, lambda line: self._handle_line(job.job_id, reader, line)
+                )
             finally:
-                del self._runs[job.job_id]
-        if end.how is not How.EXITED:
-            return end, ToolOutcome()
-        return end, reader.conclude(ProcessResult(end.code, end.stderr, end.output))
+                del self._executions[job.job_id]
+        if result.reason is not ExitReason.EXITED:
+            return result, ToolOutcome()
+        return result, reader.conclude(ProcessResult(result.code, result.stderr, result.output))
 
-    def _take(self, job_id: str, reader: OutputReader, line: bytes) -> None:
+    def _handle_line(self, job_id: str, reader: OutputReader, line: bytes) -> None:
         if not self._tracker.is_open(job_id):
             return
-        self._spec.hear(job_id, line)
+        self._spec.on_output(job_id, line)
         try:
             for raw in reader.feed(line):
-                self._tracker.record(job_id, raw)
+                self._tracker.add_record(job_id, raw)
         except MalformedRecord as error:
-            self._tracker.doubt(job_id, error.reason)
+            self._tracker.mark_unreadable(job_id, error.reason)
 
 
-class ManyBatch(BookedBatch):
+class SharedProcessBatch(ProgramBatch):
     """A batch with one process for all jobs, whose records are matched to jobs by key.
 
     A failed process does not reveal which job caused the failure. Its jobs are therefore bisected and retried
@@ -194,131 +211,139 @@ class ManyBatch(BookedBatch):
         host: ProgramHost,
         spec: BatchSpec,
         adapter: Adapter,
-        way: PerBatch,
+        mode: PerBatch,
         on_finished: Callable[[], None],
     ) -> None:
         super().__init__(spec, adapter, on_finished)
         self._host = host
-        self._way = way
+        self._mode = mode
         self._claimed = {job.job_id: job for job in spec.jobs}
-        self._members: Mapping[str, ToolJob] = {}
-        self._run: Run | None = None
+        self._pinned_jobs: Mapping[str, ToolJob] = {}
+        self._execution: ProcessExecution | None = None
         self._losses = 0
 
     @property
     def is_alive(self) -> bool:
-        return self._run is None or self._run.is_alive
+        return self._execution is None or self._execution.is_alive
 
     def _cancel_job(self, job_id: str) -> None:
-        self._tracker.drop(job_id)
-        if self._tracker.is_over:
+        self._tracker.discard(job_id)
+        if self._tracker.is_done:
             self._kill()
 
     def _kill(self) -> None:
-        if self._run is not None:
-            self._run.kill()
+        if self._execution is not None:
+            self._execution.kill()
 
-    async def _work_off(self, options: ToolOptions) -> None:
-        self._members = await self._pin_all(options)
+    async def _run_jobs(self, options: ToolOptions) -> None:
+        self._pinned_jobs = await self._pin_all(options)
         rounds = -(-len(self._spec.jobs) // self._spec.tool.parallelism)
         deadline = self._loop.time() + rounds * self._spec.timeout_s
-        groups = deque(self._of_one_scope())
+        groups = deque(self._group_jobs())
         while groups and not self._is_stopped and self._losses < MAX_LAUNCHER_LOSSES:
-            members = [job for job in groups.popleft() if self._tracker.is_open(job.job_id)]
-            if members:
-                own = options_of(options, self._claimed[members[0].job_id])
-                groups.extend(await self._do(members, own, deadline))
+            jobs = [job for job in groups.popleft() if self._tracker.is_open(job.job_id)]
+            if jobs:
+                group_options = apply_job_options(options, self._claimed[jobs[0].job_id])
+                groups.extend(await self._run_group(jobs, group_options, deadline))
                 self._on_finished()
 
-    def _of_one_scope(self) -> list[list[ToolJob]]:
+    def _group_jobs(self) -> list[list[ToolJob]]:
         """Group the jobs that can share a command, which has one exclusion list and one rate.
 
         Rate-limited jobs run alone, because a program could spend a combined rate on a single target.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
-        for job_id, job in self._members.items():
+        for job_id, job in self._pinned_jobs.items():
             claimed = self._claimed[job_id]
-            alone = () if share_of(claimed) is None else (job_id,)
-            groups.setdefault((*read_denied(claimed.target.get("deny")), *alone), []).append(job)
+            exclusive_key = () if get_job_rate(claimed) is None else (job_id,)
+            groups.setdefault((*read_denied(claimed.target.get("deny")), *exclusive_key), []).append(job)
         return list(groups.values())
 
     async def _pin_all(self, options: ToolOptions) -> dict[str, ToolJob]:
-        slots = asyncio.Semaphore(_PINS_AT_ONCE)
+        slots = asyncio.Semaphore(_MAX_CONCURRENT_LOOKUPS)
 
         async def pin_one(job: ClaimedJob) -> ToolJob | None:
             async with slots:
-                pinned = await pin(job, self._adapter, options)
+                pinned = await pin_address(job, self._adapter, options)
             try:
-                if not isinstance(pinned, Refusal):
-                    self._way.job_key(pinned)
+                if not isinstance(pinned, EarlyOutcome):
+                    self._mode.job_key(pinned)
                     return pinned
                 self._finish_early(job.job_id, pinned)
             except BadTarget as error:
-                self._tracker.end(job.job_id, Outcome.FATAL, str(error))
+                self._tracker.fail(job.job_id, Outcome.FATAL, str(error))
             return None
 
         pinned = await asyncio.gather(*(pin_one(job) for job in self._spec.jobs))
         self._on_finished()
         return {job.job_id: job for job in pinned if job is not None}
 
-    async def _do(
-        self, members: Sequence[ToolJob], options: ToolOptions, deadline: float
+    async def _run_group(
+        self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
     ) -> list[list[ToolJob]]:
         """Run one process and return the groups to retry."""
-        end = await self._run_child(members, options, deadline)
-        if end.how is How.LOST:
+        result = await self._run_child(jobs, options, deadline)
+        if result.reason is ExitReason.LOST:
             self._losses += 1
-            return [list(members)]
-        has_failed = end.how is How.FAILED or (end.how is How.EXITED and end.code != 0)
-        if has_failed and self._can_divide(members, deadline):
-            half = len(members) // 2
-            return [list(members[:half]), list(members[half:])]
-        for job in members:
-            if end.how is not How.EXITED:
-                self._finish_aborted(job.job_id, end)
-            elif end.code != 0:
-                error = append_stderr(f"The tool exited with code {end.code}.", end.stderr)
-                self._tracker.end(job.job_id, Outcome.TOOL_FAILED, error)
+            return [list(jobs)]
+        has_failed = result.reason is ExitReason.FAILED or (
+            result.reason is ExitReason.EXITED and result.code != 0
+        )
+        if has_failed and self._can_bisect(jobs, deadline):
+            half = len(jobs) // 2
+            return [list(jobs[:half]), list(jobs[half:])]
+        for job in jobs:
+            if result.reason is not ExitReason.EXITED:
+                self._finish_aborted(job.job_id, result)
+            elif result.code != 0:
+                error = append_stderr(f"The tool exited with code {result.code}.", result.stderr)
+                self._tracker.fail(job.job_id, Outcome.TOOL_FAILED, error)
             elif self._tracker.is_open(job.job_id):
-                conclusion = self._way.conclude(job, options, self._tracker.records(job.job_id))
-                self._finish_exited(job.job_id, conclusion, end)
+                conclusion = self._mode.conclude(job, options, self._tracker.get_records(job.job_id))
+                self._finish_exited(job.job_id, conclusion, result)
         return []
 
-    def _can_divide(self, members: Sequence[ToolJob], deadline: float) -> bool:
-        wanted = [job for job in members if self._tracker.is_open(job.job_id)]
-        return len(wanted) > 1 and self._loop.time() < deadline and not self._is_stopped
+    def _can_bisect(self, jobs: Sequence[ToolJob], deadline: float) -> bool:
+        open_jobs = [job for job in jobs if self._tracker.is_open(job.job_id)]
+        return len(open_jobs) > 1 and self._loop.time() < deadline and not self._is_stopped
 
-    async def _run_child(self, members: Sequence[ToolJob], options: ToolOptions, deadline: float) -> RunEnd:
+    async def _run_child(
+        self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
+    ) -> ExecutionResult:
         by_key: dict[str, list[str]] = defaultdict(list)
-        for job in members:
-            by_key[self._way.job_key(job)].append(job.job_id)
+        for job in jobs:
+            by_key[self._mode.job_key(job)].append(job.job_id)
         timeout_s = max(1.0, deadline - self._loop.time())
         output_bytes = self._spec.limits.batch_output_bytes
         async with private_folder(self._host.folder) as folder:
-            command = self._way.command(members, options, ToolContext(str(folder)))
-            for job in members:
-                self._tracker.begin(job.job_id, command.argv)
-            self._run = Run(self._host, self._adapter, self._spec.mark, timeout_s, output_bytes)
-            if self._is_stopped or self._tracker.is_over:
-                self._run.kill()  # The jobs were cancelled while the folder was being created.
+            command = self._mode.command(jobs, options, ToolContext(str(folder)))
+            for job in jobs:
+                self._tracker.start(job.job_id, command.argv)
+            self._execution = ProcessExecution(
+                self._host, self._adapter, self._spec.mark, timeout_s, output_bytes
+            )
+            if self._is_stopped or self._tracker.is_done:
+                self._execution.kill()  # The jobs were cancelled while the folder was being created.
             try:
-                return await self._run.follow(command, folder, lambda line: self._take(by_key, line))
+                return await self._execution.run(
+                    command, folder, lambda line: self._handle_line(by_key, line)
+                )
             finally:
-                self._run = None
+                self._execution = None
 
-    def _take(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
+    def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
         """Add a record to the jobs that match its key, if any."""
         if not line.strip():
             return
         try:
-            found = self._way.read(line)
+            parsed = self._mode.read(line)
         except MalformedRecord as error:
             # The line could belong to any job, so all of them are incomplete.
             for job_ids in by_key.values():
                 for job_id in job_ids:
-                    self._tracker.doubt(job_id, error.reason)
+                    self._tracker.mark_unreadable(job_id, error.reason)
             return
-        if found is not None:
-            for job_id in by_key.get(found.key, ()):
-                self._spec.hear(job_id, line)
-                self._tracker.record(job_id, found.record)
+        if parsed is not None:
+            for job_id in by_key.get(parsed.key, ()):
+                self._spec.on_output(job_id, line)
+                self._tracker.add_record(job_id, parsed.record)

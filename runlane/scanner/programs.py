@@ -14,8 +14,15 @@ from typing import Final, Protocol
 from runlane.core.errors import Unavailable
 from runlane.core.files import write_private
 from runlane.protocol import ClaimedJob
-from runlane.scanner.children import CHECK_INTERVAL_S, Child, ChildSpec, ExitInfo, Launcher, call_periodically
-from runlane.scanner.confinement import Limits
+from runlane.scanner.children import (
+    CHECK_INTERVAL_S,
+    ChildProcess,
+    ChildSpec,
+    ExitInfo,
+    Launcher,
+    call_periodically,
+)
+from runlane.scanner.confinement import ResourceLimits
 from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR
 from runlane.tools.adapters.adapter import Adapter, Command
 
@@ -25,18 +32,18 @@ NOT_FOUND_CODE: Final = 127
 MAX_OUTPUT_FILE_BYTES: Final = 32 * 1024 * 1024
 
 
-class How(Enum):
+class ExitReason(Enum):
     EXITED = auto()
     TIMED_OUT = auto()  # Exceeded its timeout or stopped producing output.
     FAILED = auto()  # Died from a signal or exceeded a resource limit.
-    ABSENT = auto()  # Could not be started on this host.
+    NOT_STARTED = auto()  # Could not be started on this host.
     LOST = auto()  # The launcher died, through no fault of the program.
     KILLED = auto()  # Cancelled by the worker.
 
 
 @dataclass(frozen=True, slots=True)
-class RunEnd:
-    how: How
+class ExecutionResult:
+    reason: ExitReason
     error: str = ""
     code: int = 0
     stderr: str = ""
@@ -44,7 +51,7 @@ class RunEnd:
     """Contents of the command's output file, if the program exited on its own and wrote it."""
 
 
-class Running(Protocol):
+class ToolExecution(Protocol):
     """One run of a command in a process or container."""
 
     @property
@@ -54,17 +61,17 @@ class Running(Protocol):
     def kill(self) -> None:
         """Kill the program and discard its result. Idempotent, and allowed before the start."""
 
-    async def follow(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
+    async def run(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> ExecutionResult:
         """Run the command, calling `on_line` for each line of stdout."""
 
 
-class Runner(Protocol):
+class ToolRunner(Protocol):
     """Factory of the executions of one batch."""
 
-    def workplace(self) -> AbstractAsyncContextManager[Path]:
+    def work_folder(self) -> AbstractAsyncContextManager[Path]:
         """Provide a private folder for one execution, with its path as the program sees it."""
 
-    def child(self, job: ClaimedJob, timeout_s: float) -> Running:
+    def create_execution(self, job: ClaimedJob, timeout_s: float) -> ToolExecution:
         """Create an execution for a job without starting it."""
 
 
@@ -103,22 +110,24 @@ def _make_folder(root: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class ProgramRunner:
-    """A `Runner` that runs each job as a local process."""
+    """A `ToolRunner` that runs each job as a local process."""
 
     host: ProgramHost
     adapter: Adapter
     mark: str
     output_bytes: int
 
-    def workplace(self) -> AbstractAsyncContextManager[Path]:
+    def work_folder(self) -> AbstractAsyncContextManager[Path]:
         return private_folder(self.host.folder)
 
-    def child(self, job: ClaimedJob, timeout_s: float) -> "Run":
-        return Run(self.host, self.adapter, f"{self.mark}/{job.job_id}", timeout_s, self.output_bytes)
+    def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ProcessExecution":
+        return ProcessExecution(
+            self.host, self.adapter, f"{self.mark}/{job.job_id}", timeout_s, self.output_bytes
+        )
 
 
-class Run:
-    """The `Running` implementation for local processes."""
+class ProcessExecution:
+    """The `ToolExecution` implementation for local processes."""
 
     def __init__(
         self, host: ProgramHost, adapter: Adapter, mark: str, timeout_s: float, output_bytes: int
@@ -129,37 +138,37 @@ class Run:
         self._output_bytes = output_bytes
         self._mark = mark
         self._loop = asyncio.get_running_loop()
-        self._child: Child | None = None
-        self._heard_bytes = 0
-        self._alive_at = self._loop.time()
+        self._child: ChildProcess | None = None
+        self._received_bytes = 0
+        self._last_output_at = self._loop.time()
         self._is_silent = False
         self._is_killed = False
         self._done_markers: tuple[bytes, ...] = ()
 
     @property
     def is_alive(self) -> bool:
-        return self._loop.time() - self._alive_at < self._adapter.silence_s + 2 * CHECK_INTERVAL_S
+        return self._loop.time() - self._last_output_at < self._adapter.silence_s + 2 * CHECK_INTERVAL_S
 
     def kill(self) -> None:
         self._is_killed = True
         if self._child is not None:
             self._child.kill()
 
-    async def follow(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
+    async def run(self, command: Command, folder: Path, on_line: Callable[[bytes], None]) -> ExecutionResult:
         spec = self._child_spec(command, folder)
         await asyncio.to_thread(_write_files, folder, command.files)
         if self._is_killed:
-            return RunEnd(How.KILLED)
+            return ExecutionResult(ExitReason.KILLED)
         try:
             child = await self._host.launcher.launch_with_retries(spec)
         except Unavailable as error:
-            return RunEnd(How.ABSENT, f"The host cannot start the tool: {error.detail}")
+            return ExecutionResult(ExitReason.NOT_STARTED, f"The host cannot start the tool: {error.detail}")
         async with child:
             info = await self._read(child, command, on_line)
-        end = self._judge(child, info)
-        if end.how is not How.EXITED or command.output is None:
-            return end
-        return replace(end, output=await asyncio.to_thread(_read_file, folder / command.output))
+        result = self._classify_exit(child, info)
+        if result.reason is not ExitReason.EXITED or command.output is None:
+            return result
+        return replace(result, output=await asyncio.to_thread(_read_file, folder / command.output))
 
     def _child_spec(self, command: Command, folder: Path) -> ChildSpec:
         name, *arguments = command.argv
@@ -171,13 +180,15 @@ class Run:
             env={"HOME": str(home), "TMPDIR": str(folder), **command.env},
             cwd=str(folder),
             output_cap_bytes=self._output_bytes,
-            limits=Limits(address_space_bytes=self._adapter.address_space_bytes),
+            limits=ResourceLimits(address_space_bytes=self._adapter.address_space_bytes),
         )
 
-    async def _read(self, child: Child, command: Command, on_line: Callable[[bytes], None]) -> ExitInfo:
+    async def _read(
+        self, child: ChildProcess, command: Command, on_line: Callable[[bytes], None]
+    ) -> ExitInfo:
         self._child = child
         self._done_markers = command.done_markers
-        self._alive_at = self._loop.time()
+        self._last_output_at = self._loop.time()
         if self._is_killed:
             child.kill()
         # Do not await the write: a child that ignores stdin must not block us from reading its output.
@@ -195,35 +206,39 @@ class Run:
             return
         if self._is_done(self._child):
             self._child.kill()
-        elif was_paused or self._child.heard_bytes != self._heard_bytes:
-            self._heard_bytes = self._child.heard_bytes
-            self._alive_at = now
-        elif now - self._alive_at > self._adapter.silence_s:
+        elif was_paused or self._child.received_bytes != self._received_bytes:
+            self._received_bytes = self._child.received_bytes
+            self._last_output_at = now
+        elif now - self._last_output_at > self._adapter.silence_s:
             self._is_silent = True
             self._child.kill()
 
-    def _is_done(self, child: Child) -> bool:
+    def _is_done(self, child: ChildProcess) -> bool:
         return any(marker in child.stderr_tail for marker in self._done_markers)
 
-    def _judge(self, child: Child, info: ExitInfo) -> RunEnd:
+    def _classify_exit(self, child: ChildProcess, info: ExitInfo) -> ExecutionResult:
         stderr = child.stderr_tail.decode(errors="replace").strip()
         if self._is_killed:
-            return RunEnd(How.KILLED)
+            return ExecutionResult(ExitReason.KILLED)
         if info.lost or info.code is None:
-            return RunEnd(How.LOST)
+            return ExecutionResult(ExitReason.LOST)
         if child.truncated:
-            return RunEnd(How.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
+            return ExecutionResult(ExitReason.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
         if self._is_done(child):
-            return RunEnd(How.EXITED, code=0, stderr=stderr)
+            return ExecutionResult(ExitReason.EXITED, code=0, stderr=stderr)
         if self._is_silent:
-            return RunEnd(How.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
+            return ExecutionResult(ExitReason.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
         if info.wall_exceeded:
-            return RunEnd(How.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr)
+            return ExecutionResult(
+                ExitReason.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr
+            )
         if info.code == NOT_FOUND_CODE:
-            return RunEnd(How.ABSENT, "The host cannot start the tool.", stderr=stderr)
+            return ExecutionResult(ExitReason.NOT_STARTED, "The host cannot start the tool.", stderr=stderr)
         if info.code < 0:
-            return RunEnd(How.FAILED, f"The tool was killed by signal {-info.code}.", stderr=stderr)
-        return RunEnd(How.EXITED, code=info.code, stderr=stderr)
+            return ExecutionResult(
+                ExitReason.FAILED, f"The tool was killed by signal {-info.code}.", stderr=stderr
+            )
+        return ExecutionResult(ExitReason.EXITED, code=info.code, stderr=stderr)
 
 
 def _read_file(path: Path) -> bytes | None:

@@ -13,82 +13,89 @@ from urllib.parse import quote
 
 import orjson
 
-from runlane.protocol import Member
+from runlane.protocol import AttemptResult
 
 MASK: Final = "***"
-PIECE: Final = 8
+MIN_FRAGMENT_CHARS: Final = 8
 
-_OF_GO: Final = {ord(character): f"\\u{ord(character):04x}" for character in "<>&"}
+_GO_JSON_ESCAPES: Final = {ord(character): f"\\u{ord(character):04x}" for character in "<>&"}
 """Most tools are written in Go, whose JSON encoder also escapes these characters."""
 
 
-class Masks:
+class SecretMasker:
     """Masker for the secrets of one batch."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
-        values = {each for secret in secrets for each in (secret, *secret.split()) if len(each) >= PIECE}
-        spelt = {spelling for value in values for spelling in _spellings(value)}
+        values = {
+            item
+            for secret in secrets
+            for item in (secret, *secret.split())
+            if len(item) >= MIN_FRAGMENT_CHARS
+        }
+        encodings = {encoded for value in values for encoded in _encodings(value)}
         # Longest first, so that a secret that contains another is masked completely.
-        self._texts = sorted(spelt, key=len, reverse=True)
+        self._texts = sorted(encodings, key=len, reverse=True)
         self._bytes = [text.encode() for text in self._texts]
-        self._pieces = frozenset(
-            value[start : start + PIECE] for value in values for start in range(len(value) - PIECE + 1)
+        self._fragments = frozenset(
+            value[start : start + MIN_FRAGMENT_CHARS]
+            for value in values
+            for start in range(len(value) - MIN_FRAGMENT_CHARS + 1)
         )
 
-    def line(self, line: bytes) -> bytes:
+    def mask_line(self, line: bytes) -> bytes:
         for secret in self._bytes:
             line = line.replace(secret, MASK.encode())
         return line
 
-    def text(self, text: str) -> str:
+    def mask_text(self, text: str) -> str:
         """Mask whole secrets and their fragments."""
-        text = self._whole(text)
-        return self._without_pieces(text) if self._pieces else text
+        text = self._mask_exact(text)
+        return self._mask_fragments(text) if self._fragments else text
 
-    def member(self, member: Member) -> Member:
+    def mask_result(self, result: AttemptResult) -> AttemptResult:
         if not self._texts:
-            return member
+            return result
         return replace(
-            member,
-            error=None if member.error is None else self.text(member.error),
-            argv=tuple(self.text(argument) for argument in member.argv),
-            records=tuple(self._record(record) for record in member.records),
-            coverage={self._whole(key): self._value(each) for key, each in member.coverage.items()},
+            result,
+            error=None if result.error is None else self.mask_text(result.error),
+            argv=tuple(self.mask_text(argument) for argument in result.argv),
+            records=tuple(self._mask_record(record) for record in result.records),
+            coverage={self._mask_exact(key): self._mask_value(item) for key, item in result.coverage.items()},
         )
 
-    def _record(self, record: bytes) -> bytes:
+    def _mask_record(self, record: bytes) -> bytes:
         """Mask a JSON record so that it remains valid JSON."""
-        if self.line(record) == record:
+        if self.mask_line(record) == record:
             return record
-        return orjson.dumps(self._value(orjson.loads(record)))
+        return orjson.dumps(self._mask_value(orjson.loads(record)))
 
-    def _value(self, value: object) -> object:
+    def _mask_value(self, value: object) -> object:
         match value:
             case str():
-                return self._whole(value)
+                return self._mask_exact(value)
             case dict():
-                return {self._whole(str(key)): self._value(each) for key, each in value.items()}
+                return {self._mask_exact(str(key)): self._mask_value(item) for key, item in value.items()}
             case list():
-                return [self._value(each) for each in value]
-            case int() | float() if self._whole(json.dumps(value)) != json.dumps(value):
+                return [self._mask_value(item) for item in value]
+            case int() | float() if self._mask_exact(json.dumps(value)) != json.dumps(value):
                 return MASK
             case _:
                 return value
 
-    def _whole(self, text: str) -> str:
+    def _mask_exact(self, text: str) -> str:
         for secret in self._texts:
             text = text.replace(secret, MASK)
         return text
 
-    def _without_pieces(self, text: str) -> str:
+    def _mask_fragments(self, text: str) -> str:
         hidden = bytearray(len(text))
-        for start in range(len(text) - PIECE + 1):
-            if text[start : start + PIECE] in self._pieces:
-                hidden[start : start + PIECE] = b"\1" * PIECE
-        return "".join(_shown(text, hidden)) if any(hidden) else text
+        for start in range(len(text) - MIN_FRAGMENT_CHARS + 1):
+            if text[start : start + MIN_FRAGMENT_CHARS] in self._fragments:
+                hidden[start : start + MIN_FRAGMENT_CHARS] = b"\1" * MIN_FRAGMENT_CHARS
+        return "".join(_collapse_hidden(text, hidden)) if any(hidden) else text
 
 
-def _shown(text: str, hidden: bytearray) -> Iterator[str]:
+def _collapse_hidden(text: str, hidden: bytearray) -> Iterator[str]:
     is_masked = False
     for character, is_hidden in zip(text, hidden, strict=True):
         if not is_hidden:
@@ -98,11 +105,11 @@ def _shown(text: str, hidden: bytearray) -> Iterator[str]:
         is_masked = bool(is_hidden)
 
 
-def _spellings(value: str) -> Iterator[str]:
+def _encodings(value: str) -> Iterator[str]:
     yield value
     for is_ascii in (True, False):
-        inside = json.dumps(value, ensure_ascii=is_ascii)[1:-1]
-        yield inside
-        yield inside.translate(_OF_GO)
+        escaped = json.dumps(value, ensure_ascii=is_ascii)[1:-1]
+        yield escaped
+        yield escaped.translate(_GO_JSON_ESCAPES)
     yield quote(value, safe="")
     yield b64encode(value.encode()).decode()

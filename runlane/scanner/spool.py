@@ -11,17 +11,17 @@ import orjson
 import structlog
 
 from runlane.core.files import write_private
-from runlane.protocol import Member
+from runlane.protocol import AttemptResult
 
 log = structlog.get_logger(__name__)
 
 _SUFFIX: Final = ".result"
-_HEADER_BYTES: Final = 524_288
+_MAX_HEADER_BYTES: Final = 524_288
 """Keeps a package's header below the API's request size limit."""
 
 
 @dataclass(frozen=True, slots=True)
-class Package:
+class ResultPackage:
     """One delivery: a JSON header with the job outcomes and a body with their records."""
 
     header: bytes
@@ -49,24 +49,26 @@ class BatchIdentity:
     tool_version: str
 
 
-def pack(identity: BatchIdentity, members: Sequence[Member]) -> list[Package]:
+def pack_results(identity: BatchIdentity, results: Sequence[AttemptResult]) -> list[ResultPackage]:
     """Pack results into as few packages as the header size limit allows."""
-    packages: list[Package] = []
-    group: list[Member] = []
+    packages: list[ResultPackage] = []
+    group: list[AttemptResult] = []
     lines: list[bytes] = []
     size = 0
-    for member in members:
-        line = orjson.dumps(_header_of(member, identity.tool_version))
-        if group and size + len(line) > _HEADER_BYTES:
-            packages.append(_package(identity, group, lines))
+    for result in results:
+        line = orjson.dumps(_build_header(result, identity.tool_version))
+        if group and size + len(line) > _MAX_HEADER_BYTES:
+            packages.append(_build_package(identity, group, lines))
             group, lines, size = [], [], 0
-        group.append(member)
+        group.append(result)
         lines.append(line)
         size += len(line)
-    return [*packages, _package(identity, group, lines)] if group else packages
+    return [*packages, _build_package(identity, group, lines)] if group else packages
 
 
-def _package(identity: BatchIdentity, members: Sequence[Member], lines: Sequence[bytes]) -> Package:
+def _build_package(
+    identity: BatchIdentity, results: Sequence[AttemptResult], lines: Sequence[bytes]
+) -> ResultPackage:
     header = orjson.dumps(
         {
             "dispatch_id": identity.dispatch_id,
@@ -75,43 +77,43 @@ def _package(identity: BatchIdentity, members: Sequence[Member], lines: Sequence
             "members": [orjson.Fragment(line) for line in lines],
         }
     )
-    found = [_body_line(member) for member in members if member.records]
-    return Package(header, b"".join(found) if found else None)
+    body_lines = [_body_line(result) for result in results if result.records]
+    return ResultPackage(header, b"".join(body_lines) if body_lines else None)
 
 
-def _header_of(member: Member, tool_version: str) -> dict[str, object]:
+def _build_header(result: AttemptResult, tool_version: str) -> dict[str, object]:
     return {
-        "job_id": member.job_id,
-        "attempt": member.attempt,
-        "outcome": member.outcome,
-        "error": member.error,
-        "complete": member.complete,
-        "reachable": member.reachable,
-        "coverage": member.coverage,
-        "argv": member.argv or None,
+        "job_id": result.job_id,
+        "attempt": result.attempt,
+        "outcome": result.outcome,
+        "error": result.error,
+        "complete": result.complete,
+        "reachable": result.reachable,
+        "coverage": result.coverage,
+        "argv": result.argv or None,
         "tool_version": tool_version or None,  # Empty if no tool was run.
     }
 
 
-def _body_line(member: Member) -> bytes:
-    start = b'{"job":%b,"attempt":%d,"records":[' % (orjson.dumps(member.job_id), member.attempt)
-    return start + b",".join(member.records) + b"]}\n"
+def _body_line(result: AttemptResult) -> bytes:
+    start = b'{"job":%b,"attempt":%d,"records":[' % (orjson.dumps(result.job_id), result.attempt)
+    return start + b",".join(result.records) + b"]}\n"
 
 
 class Spool:
     """A size-limited folder of atomically written packages."""
 
-    def __init__(self, folder: Path, most_bytes: int) -> None:
+    def __init__(self, folder: Path, max_bytes: int) -> None:
         self._folder = folder
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
 
-    async def put(self, package: Package) -> Path | None:
+    async def put(self, package: ResultPackage) -> Path | None:
         """Store a package. Log an error and return None if the spool is full or the write fails."""
         return await asyncio.to_thread(self._put, package)
 
-    def _put(self, package: Package) -> Path | None:
+    def _put(self, package: ResultPackage) -> Path | None:
         used = sum(path.stat().st_size for path in self._folder.glob(f"*{_SUFFIX}"))
-        if used + package.size_bytes > self._most_bytes:
+        if used + package.size_bytes > self._max_bytes:
             log.error("spool_full", used_bytes=used, refused_bytes=package.size_bytes)
             return None
         path = self._folder / f"{uuid4().hex}{_SUFFIX}"
@@ -122,14 +124,14 @@ class Spool:
             return None
         return path
 
-    async def waiting(self) -> list[Path]:
+    async def list_files(self) -> list[Path]:
         """List the spooled files, oldest first."""
-        return await asyncio.to_thread(self._waiting)
+        return await asyncio.to_thread(self._list_files)
 
-    def _waiting(self) -> list[Path]:
+    def _list_files(self) -> list[Path]:
         return sorted(self._folder.glob(f"*{_SUFFIX}"), key=lambda path: path.stat().st_mtime)
 
-    async def load(self, path: Path) -> Package | None:
+    async def load(self, path: Path) -> ResultPackage | None:
         """Read a package. If the file is corrupt, delete it and return None."""
         content = await asyncio.to_thread(path.read_bytes)
         header, _, body = content.partition(b"\n")
@@ -141,7 +143,7 @@ class Spool:
             log.error("spool_file_unreadable", file=path.name)
             self.remove(path)
             return None
-        return Package(header, body or None)
+        return ResultPackage(header, body or None)
 
     def remove(self, path: Path) -> None:
         path.unlink(missing_ok=True)

@@ -16,11 +16,11 @@ MAX_LINES: Final = 200
 MAX_BYTES: Final = 16 * 1024
 """Buffer size per job. Small, because a worker may run hundreds of jobs."""
 
-MAX_LINE: Final = 2_000
-ASKED_FOR_S: Final = 15.0
-SEND_EVERY_S: Final = 0.5
+MAX_LINE_BYTES: Final = 2_000
+SUBSCRIPTION_TTL_S: Final = 15.0
+SEND_INTERVAL_S: Final = 0.5
 
-Key: TypeAlias = tuple[str, int]
+AttemptKey: TypeAlias = tuple[str, int]
 """Job and attempt."""
 
 
@@ -30,15 +30,15 @@ class TailApi(Protocol):
 
 
 @dataclass(slots=True)
-class _Ring:
+class _RingBuffer:
     lines: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
     next_number: int = 0
 
     def add(self, line: bytes) -> None:
-        kept = line[:MAX_LINE]
-        self.lines.append(kept)
-        self.size_bytes += len(kept)
+        truncated = line[:MAX_LINE_BYTES]
+        self.lines.append(truncated)
+        self.size_bytes += len(truncated)
         self.next_number += 1
         while len(self.lines) > MAX_LINES or self.size_bytes > MAX_BYTES:
             self.size_bytes -= len(self.lines.popleft())
@@ -51,62 +51,62 @@ class _Ring:
 
 
 @dataclass(slots=True)
-class _Asked:
-    ring: _Ring
-    until: float
+class _Subscription:
+    ring: _RingBuffer
+    expires_at: float
     next_number: int = 0
     """The number of the next line to send."""
 
 
-class Tails:
-    """Ring buffers of recent output per job. `hear` runs for every line, so it must stay cheap."""
+class TailBuffers:
+    """Ring buffers of recent output per job. `append` runs for every line, so it must stay cheap."""
 
     def __init__(self) -> None:
-        self._rings: dict[Key, _Ring] = {}
-        self._asked: dict[Key, _Asked] = {}
-        self._is_asked = asyncio.Event()
+        self._rings: dict[AttemptKey, _RingBuffer] = {}
+        self._subscriptions: dict[AttemptKey, _Subscription] = {}
+        self._has_subscriptions = asyncio.Event()
 
-    def open(self, keys: Iterable[Key]) -> None:
+    def open(self, keys: Iterable[AttemptKey]) -> None:
         for key in keys:
-            self._rings[key] = _Ring()
+            self._rings[key] = _RingBuffer()
 
-    def close(self, keys: Iterable[Key]) -> None:
+    def close(self, keys: Iterable[AttemptKey]) -> None:
         """Release the buffers of finished jobs. Existing subscriptions still get the remaining lines."""
         for key in keys:
             self._rings.pop(key, None)
 
-    def hear(self, key: Key, line: bytes) -> None:
+    def append(self, key: AttemptKey, line: bytes) -> None:
         if ring := self._rings.get(key):
             ring.add(line)
 
-    def ask(self, job_id: str, attempt: int, *, is_new: bool) -> None:
+    def subscribe(self, job_id: str, attempt: int, *, is_new: bool) -> None:
         """Start or renew a subscription. A new subscriber also gets the buffered lines."""
         key = (job_id, attempt)
         if (ring := self._rings.get(key)) is None:
             return
-        asked = self._asked.setdefault(key, _Asked(ring, 0.0))
-        asked.until = asyncio.get_running_loop().time() + ASKED_FOR_S
+        subscription = self._subscriptions.setdefault(key, _Subscription(ring, 0.0))
+        subscription.expires_at = asyncio.get_running_loop().time() + SUBSCRIPTION_TTL_S
         if is_new:
-            asked.next_number = 0
-        self._is_asked.set()
+            subscription.next_number = 0
+        self._has_subscriptions.set()
 
     async def send_forever(self, api: TailApi) -> None:
         """Send new lines periodically, sleeping while there are no subscriptions."""
         while True:
-            await self._is_asked.wait()
+            await self._has_subscriptions.wait()
             await self._send(api)
-            if not self._asked:
-                self._is_asked.clear()
-            await asyncio.sleep(SEND_EVERY_S)
+            if not self._subscriptions:
+                self._has_subscriptions.clear()
+            await asyncio.sleep(SEND_INTERVAL_S)
 
     async def _send(self, api: TailApi) -> None:
         now = asyncio.get_running_loop().time()
-        for key, asked in list(self._asked.items()):
-            first, lines = asked.ring.since(asked.next_number)
-            if asked.until < now or (not lines and key not in self._rings):
-                self._asked.pop(key, None)
+        for key, subscription in list(self._subscriptions.items()):
+            first, lines = subscription.ring.since(subscription.next_number)
+            if subscription.expires_at < now or (not lines and key not in self._rings):
+                self._subscriptions.pop(key, None)
             elif lines:
-                asked.next_number = asked.ring.next_number
+                subscription.next_number = subscription.ring.next_number
                 # Delivery is best effort, and the heartbeat detects a rejected worker.
                 with suppress(Unavailable, Refused):
                     await api.tail(*key, first, lines)

@@ -12,7 +12,7 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.scanner.children import ChildSpec, Launcher
-from runlane.scanner.confinement import Limits
+from runlane.scanner.confinement import ResourceLimits
 from runlane.tools import TOOLS
 from runlane.tools.adapters import ADAPTERS, required_programs
 from runlane.tools.adapters.adapter import Program
@@ -23,12 +23,14 @@ VERSION_S: Final = 20.0
 """Seconds that a program has to say its version."""
 
 _MAX_VERSION: Final = 50
-_LIMITS: Final = Limits(address_space_bytes=None)  # how much a program reserves is its adapter's business
+_LIMITS: Final = ResourceLimits(
+    address_space_bytes=None
+)  # how much a program reserves is its adapter's business
 _NOT_PRINTABLE: Final = re.compile(r"[^\x21-\x7e]")
 
 
 @dataclass(frozen=True, slots=True)
-class Toolbox:
+class DetectedTools:
     """The tool sets that were found whole."""
 
     slots: Mapping[str, int] = field(default_factory=dict)
@@ -39,7 +41,7 @@ class Toolbox:
     """Version of each tool that is made of programs."""
 
 
-async def find_tools(slots: Mapping[str, int], launcher: Launcher) -> Toolbox:
+async def detect_tools(slots: Mapping[str, int], launcher: Launcher) -> DetectedTools:
     """Looks for the programs of each tool set on PATH and asks them for their versions.
 
     A set with a program that is missing, does not run, or is another one of the same name is left out.
@@ -59,7 +61,7 @@ async def find_tools(slots: Mapping[str, int], launcher: Launcher) -> Toolbox:
         for tool in TOOLS.values():
             if tool.toolset == toolset and tool.name in ADAPTERS:
                 versions[tool.name] = places[ADAPTERS[tool.name].programs[0].name][1]
-    return Toolbox(kept, paths, versions)
+    return DetectedTools(kept, paths, versions)
 
 
 async def _find(program: Program, launcher: Launcher) -> tuple[str, str] | None:

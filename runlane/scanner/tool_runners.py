@@ -5,78 +5,86 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from runlane.core.errors import Defect, Invalid
-from runlane.protocol import Claimed
-from runlane.scanner.batch import Batch, BatchSpec, StreamBatch
-from runlane.scanner.containers.host import ContainerHost, short
+from runlane.protocol import ClaimedBatch
+from runlane.scanner.batch import BatchSpec, ProbeBatch, ToolBatch
+from runlane.scanner.containers.host import ContainerHost, short_digest
 from runlane.scanner.containers.job import ContainerRunner
-from runlane.scanner.program_batches import EachBatch, ManyBatch
+from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS, Tool
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerBatch, PerJob
 from runlane.tools.connectors import read_manifest
 
-Begin: TypeAlias = Callable[[BatchSpec, Callable[[], None]], Batch]
+BatchFactory: TypeAlias = Callable[[BatchSpec, Callable[[], None]], ToolBatch]
 
 
 @dataclass(frozen=True, slots=True)
-class Carried:
+class AvailableTool:
     tool: Tool
     version: str
-    begin: Begin
+    create_batch: BatchFactory
     """Creates a batch from its spec and an `on_finished` callback."""
 
 
 @dataclass(frozen=True, slots=True)
-class NotCarried:
+class UnavailableTool:
     """A tool that this host cannot run. Its jobs are rejected without charging an attempt."""
 
     reason: str
 
 
-def carry(programs: ProgramHost, containers: ContainerHost | None, claimed: Claimed) -> Carried | NotCarried:
+def resolve_tool(
+    programs: ProgramHost, containers: ContainerHost | None, claimed: ClaimedBatch
+) -> AvailableTool | UnavailableTool:
     """Decide whether and how to run a claim's tool, revalidating everything that the API sent."""
     if claimed.connector is not None:
-        return _connector(containers, claimed)
+        return _resolve_connector(containers, claimed)
     tool = TOOLS.get(claimed.tool_id)
     if tool is None:
-        return NotCarried(f"Tool {claimed.tool_id} is unknown to this worker.")
+        return UnavailableTool(f"Tool {claimed.tool_id} is unknown to this worker.")
     adapter = ADAPTERS.get(tool.name)
     if adapter is None:
-        return Carried(tool, tool.version, lambda spec, ended: StreamBatch(programs.launcher, spec, ended))
+        return AvailableTool(
+            tool, tool.version, lambda spec, on_finished: ProbeBatch(programs.launcher, spec, on_finished)
+        )
     if tool.name not in programs.versions:
-        return NotCarried(f"Tool {tool.name} is not installed on this host.")
+        return UnavailableTool(f"Tool {tool.name} is not installed on this host.")
 
-    def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
+    def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
         match adapter.execution:
-            case PerJob() as way:
+            case PerJob() as mode:
                 runner = ProgramRunner(programs, adapter, spec.mark, spec.limits.batch_output_bytes)
-                return EachBatch(runner, spec, adapter, way, ended)
-            case PerBatch() as way:
-                return ManyBatch(programs, spec, adapter, way, ended)
+                return PerJobBatch(runner, spec, adapter, mode, on_finished)
+            case PerBatch() as mode:
+                return SharedProcessBatch(programs, spec, adapter, mode, on_finished)
 
-    return Carried(tool, programs.versions[tool.name], begin)
+    return AvailableTool(tool, programs.versions[tool.name], create_batch)
 
 
-def _connector(containers: ContainerHost | None, claimed: Claimed) -> Carried | NotCarried:
+def _resolve_connector(
+    containers: ContainerHost | None, claimed: ClaimedBatch
+) -> AvailableTool | UnavailableTool:
     if containers is None:
-        return NotCarried("Container mode is disabled on this host.")
+        return UnavailableTool("Container mode is disabled on this host.")
     try:
         manifest = read_manifest(claimed.connector)
     except Invalid as error:
-        return NotCarried(f"{error.detail}: {error.fields}")
+        return UnavailableTool(f"{error.detail}: {error.fields}")
     # Workspace connectors have a suffix, because several workspaces may use the same slug.
     if claimed.tool_id != manifest.slug and not claimed.tool_id.startswith(f"{manifest.slug}_"):
-        return NotCarried(f"The manifest of {manifest.slug} does not match tool {claimed.tool_id}.")
-    if manifest.digest not in containers.settings.allowed:
-        return NotCarried(f"Image {short(manifest.digest)} of {manifest.slug} is not allowed on this host.")
+        return UnavailableTool(f"The manifest of {manifest.slug} does not match tool {claimed.tool_id}.")
+    if manifest.digest not in containers.settings.allowed_digests:
+        return UnavailableTool(
+            f"Image {short_digest(manifest.digest)} of {manifest.slug} is not allowed on this host."
+        )
     adapter = manifest.adapter()
-    way = adapter.execution
-    if not isinstance(way, PerJob):
+    mode = adapter.execution
+    if not isinstance(mode, PerJob):
         raise Defect("A connector must run one container per job.")
 
-    def begin(spec: BatchSpec, ended: Callable[[], None]) -> Batch:
+    def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
         runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)
-        return EachBatch(runner, spec, adapter, way, ended)
+        return PerJobBatch(runner, spec, adapter, mode, on_finished)
 
-    return Carried(manifest.tool(), manifest.version, begin)
+    return AvailableTool(manifest.tool(), manifest.version, create_batch)

@@ -7,54 +7,58 @@ from typing import Final
 
 import orjson
 
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR, DoneLine, RecordLine
+from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR_CHARS, DoneLine, RecordLine
 from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
 
-MAX_ARGUMENT: Final = 1_000
+MAX_ARGUMENT_CHARS: Final = 1_000
 """Recorded command-line arguments are truncated to this length."""
 
-WALL_MARGIN_S: Final = 5.0
+TIMEOUT_MARGIN_S: Final = 5.0
 """Lets the probe's own timeout fire first, because the probe can report a partial result."""
 
 
 @dataclass(slots=True)
-class _Entry:
+class _JobState:
     job: ClaimedJob
     argv: tuple[str, ...] = ()
     records: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
     unreadable: int = 0
-    first_fault: str = ""
-    is_cut: bool = False
+    first_parse_error: str = ""
+    is_truncated: bool = False
 
-    def to_result(self, outcome: Outcome, error: str | None) -> Member:
-        error = error and error[:MAX_ERROR]
+    def to_result(self, outcome: Outcome, error: str | None) -> AttemptResult:
+        error = error and error[:MAX_ERROR_CHARS]
         records = tuple(self.records)
-        return Member(self.job.job_id, self.job.attempt, outcome, error, records=records, argv=self.argv)
+        return AttemptResult(
+            self.job.job_id, self.job.attempt, outcome, error, records=records, argv=self.argv
+        )
 
     @property
-    def doubts(self) -> list[str]:
+    def warnings(self) -> list[str]:
         """The reasons why records may be missing."""
         reasons = []
         if self.unreadable:
-            reasons.append(f"{self.unreadable} part(s) of the output could not be read: {self.first_fault}")
-        if self.is_cut:
+            reasons.append(
+                f"{self.unreadable} part(s) of the output could not be read: {self.first_parse_error}"
+            )
+        if self.is_truncated:
             reasons.append(f"The output was truncated after {self.size_bytes} bytes.")
         return reasons
 
 
-class Book:
+class BatchTracker:
     """The state of each job in a batch. Updates to finished or cancelled jobs are ignored."""
 
     def __init__(self, jobs: Sequence[ClaimedJob], job_output_bytes: int) -> None:
-        self._most_bytes = job_output_bytes
-        self._open = {job.job_id: _Entry(job) for job in jobs}
-        self._finished: list[Member] = []
+        self._max_bytes = job_output_bytes
+        self._open = {job.job_id: _JobState(job) for job in jobs}
+        self._finished: list[AttemptResult] = []
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return not self._open
 
     def open_jobs(self) -> list[ClaimedJob]:
@@ -64,80 +68,80 @@ class Book:
     def is_open(self, job_id: str) -> bool:
         return job_id in self._open
 
-    def holds(self, job_id: str, attempt: int) -> bool:
+    def has_open_attempt(self, job_id: str, attempt: int) -> bool:
         return job_id in self._open and self._open[job_id].job.attempt == attempt
 
-    def take_finished(self) -> list[Member]:
+    def take_finished(self) -> list[AttemptResult]:
         """Return the results added since the previous call."""
         finished, self._finished = self._finished, []
         return finished
 
-    def drop(self, job_id: str) -> None:
+    def discard(self, job_id: str) -> None:
         """Discard a cancelled job and its records."""
         self._open.pop(job_id, None)
 
-    def begin(self, job_id: str, argv: Sequence[str]) -> None:
+    def start(self, job_id: str, argv: Sequence[str]) -> None:
         """Record the command line of a new process and discard the records of any earlier one."""
         entry = self._open.get(job_id)
         if entry is not None:
-            shown = tuple(argument[:MAX_ARGUMENT] for argument in argv)
-            self._open[job_id] = _Entry(entry.job, shown)
+            truncated = tuple(argument[:MAX_ARGUMENT_CHARS] for argument in argv)
+            self._open[job_id] = _JobState(entry.job, truncated)
 
-    def record(self, job_id: str, raw: RawRecord | bytes) -> None:
+    def add_record(self, job_id: str, raw: RawRecord | bytes) -> None:
         """Store a record, given as an object or as JSON, unless the job has reached its output limit."""
         entry = self._open.get(job_id)
         if entry is None:
             return
         text = raw if isinstance(raw, bytes) else orjson.dumps(dict(raw))
-        entry.is_cut |= entry.size_bytes + len(text) > self._most_bytes
-        if not entry.is_cut:
+        entry.is_truncated |= entry.size_bytes + len(text) > self._max_bytes
+        if not entry.is_truncated:
             entry.records.append(text)
             entry.size_bytes += len(text)
 
-    def doubt(self, job_id: str, reason: str) -> None:
+    def mark_unreadable(self, job_id: str, reason: str) -> None:
         """Mark a job as incomplete because output that may belong to it could not be parsed."""
         entry = self._open.get(job_id)
         if entry is not None:
             entry.unreadable += 1
-            entry.first_fault = entry.first_fault or reason
+            entry.first_parse_error = entry.first_parse_error or reason
 
-    def records(self, job_id: str) -> list[RawRecord]:
+    def get_records(self, job_id: str) -> list[RawRecord]:
         return [orjson.loads(text) for text in self._open[job_id].records]
 
-    def conclude(self, job_id: str, conclusion: ToolOutcome) -> None:
+    def finish(self, job_id: str, outcome: ToolOutcome) -> None:
         """Finish a job whose program exited on its own."""
         if job_id not in self._open:
             return
-        for raw in conclusion.records:
-            self.record(job_id, raw)
-        if conclusion.failure is not None:
-            self.end(job_id, Outcome.TOOL_FAILED, conclusion.failure)
+        for raw in outcome.records:
+            self.add_record(job_id, raw)
+        if outcome.failure is not None:
+            self.fail(job_id, Outcome.TOOL_FAILED, outcome.failure)
             return
         entry = self._open.pop(job_id)
-        doubts = entry.doubts
-        coverage = dict(conclusion.coverage)
-        is_small = len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
-        notes = [*doubts, *([conclusion.note] if conclusion.note else [])]
+        warnings = entry.warnings
+        coverage = dict(outcome.coverage)
+        coverage_fits = len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
+        notes = [*warnings, *([outcome.note] if outcome.note else [])]
         self._finished.append(
             replace(
                 entry.to_result(Outcome.COMPLETED, "; ".join(notes) or None),
-                complete=conclusion.complete and not doubts and is_small,
-                reachable=conclusion.reachable,
-                coverage=coverage if is_small else {},
+                complete=outcome.complete and not warnings and coverage_fits,
+                reachable=outcome.reachable,
+                coverage=coverage if coverage_fits else {},
             )
         )
 
-    def end(self, job_id: str, outcome: Outcome, error: str) -> None:
+    def fail(self, job_id: str, outcome: Outcome, error: str) -> None:
         """Finish a job unsuccessfully, keeping its records."""
         if entry := self._open.pop(job_id, None):
             self._finished.append(entry.to_result(outcome, error))
 
-    def end_all(self, outcome: Outcome, error: str) -> None:
+    def fail_all(self, outcome: Outcome, error: str) -> None:
         for job_id in list(self._open):
-            self.end(job_id, outcome, error)
+            self.fail(job_id, outcome, error)
 
 
-class Ledger(Book):
+class ProbeTracker(BatchTracker):
     """A tracker that also infers which jobs a probe process is running.
 
     A probe runs its jobs in order, `parallelism` at a time. Only running jobs can time out or be failed by a
@@ -157,23 +161,23 @@ class Ledger(Book):
         """Assign the open jobs to a new process and discard their earlier records."""
         self._waiting = deque(self._open)
         for job_id in self._waiting:
-            self.begin(job_id, ())
+            self.start(job_id, ())
         self._running_since.clear()
         self._start_next(now)
 
     def on_record(self, line: RecordLine, now: float) -> bool:
         """Store a record. If it exceeds the output limit, finish the job as incomplete and return False."""
-        self.record(line.job_id, line.record)
+        self.add_record(line.job_id, line.record)
         entry = self._open.get(line.job_id)
-        if entry is None or not entry.is_cut:
+        if entry is None or not entry.is_truncated:
             return True
-        self._finish(replace(entry.to_result(Outcome.COMPLETED, entry.doubts[-1]), reachable=True), now)
+        self._add_result(replace(entry.to_result(Outcome.COMPLETED, entry.warnings[-1]), reachable=True), now)
         return False
 
     def on_invalid_line(self) -> None:
         """Mark all running jobs as incomplete, since any of them may have lost a record."""
         for job_id in self._running_since:
-            self.doubt(job_id, "The line is not a protocol message.")
+            self.mark_unreadable(job_id, "The line is not a protocol message.")
 
     def on_done(self, line: DoneLine, now: float) -> None:
         entry = self._open.get(line.job_id)
@@ -185,26 +189,26 @@ class Ledger(Book):
             result = entry.to_result(line.outcome, line.error)
             complete = line.complete and not entry.unreadable
             result = replace(result, complete=complete, reachable=line.reachable, coverage=line.coverage)
-        self._finish(result, now)
+        self._add_result(result, now)
 
     def on_cancel(self, job_id: str, now: float) -> None:
-        self.drop(job_id)
+        self.discard(job_id)
         self._running_since.pop(job_id, None)
         self._start_next(now)
 
     def expire(self, now: float) -> list[str]:
         """Time out overdue jobs, keeping their records, and return their IDs."""
-        limit_s = self._timeout_s + WALL_MARGIN_S
+        limit_s = self._timeout_s + TIMEOUT_MARGIN_S
         overdue = [job_id for job_id, since in self._running_since.items() if now - since > limit_s]
         for job_id in overdue:
             error = f"The job timed out after {self._timeout_s:g} s."
-            self._finish(self._open[job_id].to_result(Outcome.TIMED_OUT, error), now)
+            self._add_result(self._open[job_id].to_result(Outcome.TIMED_OUT, error), now)
         return overdue
 
-    def blame(self, outcome: Outcome, error: str) -> None:
+    def fail_running(self, outcome: Outcome, error: str) -> None:
         """Fail the running jobs after a crash. Waiting jobs stay open."""
         for job_id in self._running_since:
-            self.end(job_id, outcome, error)
+            self.fail(job_id, outcome, error)
         self._running_since.clear()
 
     def _start_next(self, now: float) -> None:
@@ -212,7 +216,7 @@ class Ledger(Book):
             if (job_id := self._waiting.popleft()) in self._open:
                 self._running_since[job_id] = now
 
-    def _finish(self, result: Member, now: float) -> None:
+    def _add_result(self, result: AttemptResult, now: float) -> None:
         del self._open[result.job_id]
         self._running_since.pop(result.job_id, None)
         self._finished.append(result)

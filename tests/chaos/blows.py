@@ -64,7 +64,7 @@ class Striker:
 
     async def returned(self, blow: Blow, pid: int) -> None:
         """Waits for the successor of a process that was killed."""
-        recovered = asyncio.create_task(self._stack.recovered(blow.process, pid))
+        recovered = asyncio.create_task(self._stack.wait_for_restart(blow.process, pid))
         while (left_s := self._patience_s(blow.process)) > 0 and not recovered.done():
             await asyncio.wait([recovered], timeout=left_s)
         if not recovered.done():

@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.tools.connectors import load_manifest
 from tests.chaos.plan import Blow
 from tests.integration.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
-from tests.integration.containers.engines import answers, serving_host, url_of_engine
+from tests.integration.containers.engines import default_engine_url, is_reachable, serving_host
 
 TOOLSET: Final = "container=2"
 
@@ -136,8 +136,8 @@ def homes(folder: Path) -> list[str]:
 @contextmanager
 def engine_at_hand() -> Iterator[Engine]:
     """Looks for an engine, makes the images, and has a host served for the length of the block."""
-    url = url_of_engine()
-    if not answers(url):
+    url = default_engine_url()
+    if not is_reachable(url):
         yield Engine("none answers")
         return
     if not BUSYBOX.exists():

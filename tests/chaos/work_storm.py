@@ -145,7 +145,7 @@ class _Storm:
         self._stack.kill(name)
         self._outcome.kills[name] += 1
         await until(lambda: not any(map(lives, children)))
-        await self._stack.recovered(name, pid)
+        await self._stack.wait_for_restart(name, pid)
         (self._folder / HOLD).unlink()
 
     def _is_at_work(self, pid: int) -> bool:

@@ -162,7 +162,7 @@ class Installation:
         stack = self.platform.stack
         old = {name: stack.kill(name) for name in killed}
         async with asyncio.timeout(RUN_LIMIT_S):
-            await asyncio.gather(*(stack.recovered(name, pid) for name, pid in old.items()))
+            await asyncio.gather(*(stack.wait_for_restart(name, pid) for name, pid in old.items()))
 
     @asynccontextmanager
     async def stuck(self, program: str, locked: str, *arguments: object) -> AsyncIterator[None]:

@@ -13,7 +13,7 @@ from activities.sweeps import Buckets, SweepActivities, SweepTurn
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.maintenance.model import Bounds, Part, Retention
-from runlane.scanner.containers.engine import Engine
+from runlane.scanner.containers.engine import ContainerEngine
 from runlane.storage import Storage
 
 _AT_ONCE: Final = Retention(results_days=0)
@@ -47,9 +47,9 @@ async def containers(folder: Path, engine_url: str) -> list[str]:
     homes = await asyncio.to_thread(_homes, folder)
     if not homes:
         return []
-    engine = await Engine.open(engine_url, 1)
+    engine = await ContainerEngine.open(engine_url, 1)
     try:
-        return [each for home in homes for each in await engine.labelled({names.CONTAINER_HOME: home})]
+        return [each for home in homes for each in await engine.list_by_labels({names.CONTAINER_HOME: home})]
     finally:
         engine.close()
 

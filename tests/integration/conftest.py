@@ -20,7 +20,7 @@ from tests.support.registry.merge_harness import World as MergeWorld
 from tests.support.registry.run_harness import RunWorld
 from tests.support.registry.schedule_harness import ScheduleWorld, schedule_world
 from tests.support.registry.sweep_harness import SweepWorld, sweep_world
-from tests.support.scanner.worker_harness import World, core_of, world_of
+from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 from tests.support.work.work_runner_harness import WorkWorld, installed_kinds
 
 
@@ -94,16 +94,16 @@ async def deployed_harness(idle_harness: RunWorld, settings: Settings) -> AsyncI
 
 
 @pytest_asyncio.fixture
-async def deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
+async def deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
     """The API and the gateway on real ports, ready for scan workers to enrol."""
-    async with world_of(settings, pool, tmp_path) as opened:
+    async with open_worker_harness(settings, pool, tmp_path) as opened:
         yield opened
 
 
 @pytest_asyncio.fixture
-async def full_deployment(deployment: World) -> AsyncIterator[World]:
+async def full_deployment(deployment: WorkerHarness) -> AsyncIterator[WorkerHarness]:
     """`deployment` plus the core worker, the result worker and the command relay."""
-    async with core_of(deployment.settings):
+    async with run_core_services(deployment.settings):
         yield deployment
 
 

@@ -28,7 +28,7 @@ from runlane.work import Registry
 from runlane.work.runner.executor import Host, Plan, Slots
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunWorld, graph
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import WAIT_S, until
 from workflows.dispatcher import DispatchLimits
 from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
@@ -62,8 +62,8 @@ class Shape:
     status: str
 
 
-def _completed(step_id: str, job: ClaimedJob) -> Done:
-    return Done()
+def _completed(step_id: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult()
 
 
 async def _all_done(world: RunWorld) -> Played:
@@ -86,8 +86,8 @@ async def _admitted_aside(world: RunWorld) -> Played:
 
 
 async def _step_failed(world: RunWorld) -> Played:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(Outcome.FATAL, error="no such thing") if step_id == "a" else Done()
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with world.workers(), world.host(tool):
         run_id = await world.start(graph(a=[], b=["a"], side=[]))
@@ -98,10 +98,10 @@ async def _step_failed(world: RunWorld) -> Played:
 async def _worker_lost(world: RunWorld) -> Played:
     """Silent until its heartbeat is missed, then lost once more: the second time there is a back-off."""
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if job.attempt == 1:
             await asyncio.Event().wait()
-        return Done(None) if job.attempt == 2 else Done()
+        return FakeResult(None) if job.attempt == 2 else FakeResult()
 
     async with world.workers(heartbeat_s=1), world.host(tool):
         run_id = await world.start(graph(a=[]))
@@ -122,8 +122,8 @@ async def _worker_disconnected(world: RunWorld) -> Played:
 
 
 async def _tool_failed(world: RunWorld) -> Played:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else Done()
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else FakeResult()
 
     async with world.workers(), world.host(tool):
         run_id = await world.start(graph(a=[]))
@@ -196,8 +196,8 @@ async def _reset(world: RunWorld) -> Played:
 
 
 async def _merge_failed(world: RunWorld) -> Played:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(records=[{"name": f"bad.{job.spec['host']}"}])
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
     async with world.workers(), world.host(tool):
         async with world.broken_merge():

@@ -7,10 +7,10 @@ from uuid import UUID
 import httpx2
 
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_harness import WorkerHarness
 
 
-async def key_of(world: World, network_id: UUID | None, *scopes: Scope) -> str:
+async def key_of(world: WorkerHarness, network_id: UUID | None, *scopes: Scope) -> str:
     """A key of the workspace; for a network, one to enrol with."""
     pepper = world.settings.key_pepper.get_secret_value().encode()
     new = NewKey("k", world.workspace_id, scopes or [Scope.WORKER_JOIN], network_id=network_id)
@@ -19,7 +19,7 @@ async def key_of(world: World, network_id: UUID | None, *scopes: Scope) -> str:
 
 
 @asynccontextmanager
-async def operator(world: World) -> AsyncIterator[httpx2.AsyncClient]:
+async def operator(world: WorkerHarness) -> AsyncIterator[httpx2.AsyncClient]:
     """Somebody who may do everything in the workspace."""
     headers = {"Authorization": f"Bearer {await key_of(world, None, *Scope)}"}
     async with httpx2.AsyncClient(base_url=world.settings.api_url, trust_env=False, headers=headers) as http:

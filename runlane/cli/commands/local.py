@@ -69,7 +69,7 @@ def doctor(
 ) -> None:
     """Check servers, schema and settings. Exits with code 10 if a check fails."""
     from runlane.cli.doctor import SIGNS, run_doctor
-    from runlane.doctor.results import Level, worst
+    from runlane.doctor.results import CheckLevel, worst_level
 
     checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
     if as_json:
@@ -77,7 +77,7 @@ def doctor(
     else:
         for each in checks:
             print(f"{SIGNS[each.level]} {escape_controls(each.name):<20} {escape_controls(each.detail)}")
-    if worst(checks) is Level.FAIL:
+    if worst_level(checks) is CheckLevel.FAIL:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 

@@ -14,7 +14,7 @@ from runlane.cli.output import note, print_result
 
 if TYPE_CHECKING:
     from runlane.scanner.config import ContainerSettings
-    from runlane.scanner.containers.engine import Engine
+    from runlane.scanner.containers.engine import ContainerEngine
     from runlane.settings import Settings
 
     Process = Callable[[Settings, asyncio.Event], Awaitable[None]]
@@ -144,7 +144,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         state_dir=settings.state_dir / "worker",
         name=settings.worker_name or socket.gethostname(),
         toolsets=settings.worker_slots,
-        enrolment_key=settings.worker_enrolment_key.get_secret_value(),
+        enrollment_key=settings.worker_enrolment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,
         limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
         containers=_container_settings(settings),
@@ -158,9 +158,9 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
 
 
 def _container_settings(settings: "Settings") -> "ContainerSettings | None":
-    from runlane.scanner.config import ContainerSettings, read_digests
+    from runlane.scanner.config import ContainerSettings, parse_digests
 
-    allowed = read_digests(settings.container_allowed_images)
+    allowed = parse_digests(settings.container_allowed_images)
     if not allowed:
         return None
     return ContainerSettings(
@@ -168,13 +168,13 @@ def _container_settings(settings: "Settings") -> "ContainerSettings | None":
     )
 
 
-async def _open_engine(settings: "Settings") -> "Engine | None":
+async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
     """Connect to the container engine, or warn and return None if it is unavailable."""
     from runlane.core.errors import Unavailable
-    from runlane.scanner.containers.engine import Engine
+    from runlane.scanner.containers.engine import ContainerEngine
 
     try:
-        return await Engine.open(settings.engine_url, settings.max_containers)
+        return await ContainerEngine.open(settings.engine_url, settings.max_containers)
     except Unavailable as error:
         note(f"warning: Connectors are disabled on this host: {error.detail}")
         return None

@@ -10,7 +10,7 @@ NO_NETWORK: Final = "none"
 
 
 @dataclass(frozen=True, slots=True)
-class Image:
+class ContainerImage:
     """An image that is present on the engine."""
 
     id: str
@@ -20,7 +20,7 @@ class Image:
     has_volumes: bool = False
     """Whether the image declares volumes, which the engine would create without a size limit."""
 
-    def is_named(self, digest: str) -> bool:
+    def has_digest(self, digest: str) -> bool:
         """Return whether the digest is the image's ID or one of its registry digests."""
         return self.id == digest or any(name.endswith(f"@{digest}") for name in self.repo_digests)
 
@@ -42,16 +42,16 @@ class ContainerSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class ContainerEnd:
+class ContainerExit:
     code: int
     is_oom: bool
     """Whether the kernel killed one of its processes because its memory was used up."""
 
 
 @dataclass(frozen=True, slots=True)
-class EngineFacts:
+class EngineInfo:
     name: str
     version: str
     api_version: str
-    lacks: tuple[str, ...]
+    unsupported_limits: tuple[str, ...]
     """Resource limits that the engine cannot enforce."""

@@ -11,33 +11,33 @@ from typing import Final, Protocol
 _HEADER: Final = struct.Struct(">BxxxL")
 _STDERR: Final = 2
 
-_MOST_BYTES: Final = 65_536
+_READ_BYTES: Final = 65_536
 
 
-class Frames:
+class FrameDecoder:
     """Incremental decoder of multiplexed output. Each frame's 8-byte header gives its stream and length."""
 
     def __init__(self) -> None:
-        self._head = b""
-        self._left = 0
-        self._is_diagnostics = False
+        self._header = b""
+        self._remaining = 0
+        self._is_stderr = False
 
     def feed(self, data: bytes) -> list[tuple[bool, bytes]]:
         """Decode bytes into `(is_stderr, data)` chunks."""
-        pieces: list[tuple[bool, bytes]] = []
+        chunks: list[tuple[bool, bytes]] = []
         while data:
-            if self._left:
-                piece, data = data[: self._left], data[self._left :]
-                self._left -= len(piece)
-                pieces.append((self._is_diagnostics, piece))
+            if self._remaining:
+                chunk, data = data[: self._remaining], data[self._remaining :]
+                self._remaining -= len(chunk)
+                chunks.append((self._is_stderr, chunk))
                 continue
-            missing = _HEADER.size - len(self._head)
-            self._head, data = self._head + data[:missing], data[missing:]
-            if len(self._head) == _HEADER.size:
-                stream, self._left = _HEADER.unpack(self._head)
-                self._is_diagnostics = stream == _STDERR
-                self._head = b""
-        return pieces
+            missing = _HEADER.size - len(self._header)
+            self._header, data = self._header + data[:missing], data[missing:]
+            if len(self._header) == _HEADER.size:
+                stream, self._remaining = _HEADER.unpack(self._header)
+                self._is_stderr = stream == _STDERR
+                self._header = b""
+        return chunks
 
 
 class _Response(Protocol):
@@ -52,16 +52,16 @@ class RawSocket(Protocol):
     def fileno(self) -> int: ...
 
 
-class Attachment:
+class ContainerStreams:
     """An attach connection that allows one read and one write at a time, each blocking a pool thread."""
 
-    def __init__(self, given: RawSocket, pool: Executor) -> None:
+    def __init__(self, sdk_socket: RawSocket, pool: Executor) -> None:
         # Duplicate the SDK's socket, which has a timeout and does not support half-closing.
-        self._socket = socket.socket(fileno=os.dup(given.fileno()))
+        self._socket = socket.socket(fileno=os.dup(sdk_socket.fileno()))
         self._socket.setblocking(True)
-        self._response = given._response
+        self._response = sdk_socket._response
         self._pool = pool
-        self._frames = Frames()
+        self._frames = FrameDecoder()
         self._is_closed = False
 
     async def read(self) -> list[tuple[bool, bytes]] | None:
@@ -87,9 +87,9 @@ class Attachment:
 
     def _read(self) -> list[tuple[bool, bytes]] | None:
         with contextlib.suppress(OSError):
-            while data := self._socket.recv(_MOST_BYTES):
-                if pieces := self._frames.feed(data):
-                    return pieces
+            while data := self._socket.recv(_READ_BYTES):
+                if chunks := self._frames.feed(data):
+                    return chunks
         return None
 
     def _write(self, data: bytes) -> None:

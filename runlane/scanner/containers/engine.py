@@ -20,27 +20,27 @@ from requests.exceptions import RequestException
 
 from runlane.core.errors import Invalid, RunlaneError, Unavailable
 from runlane.core.errors import NotFound as Gone
-from runlane.scanner.containers import MIB, ContainerEnd, ContainerSpec, EngineFacts, Image
-from runlane.scanner.containers.attachment import Attachment
+from runlane.scanner.containers import MIB, ContainerExit, ContainerImage, ContainerSpec, EngineInfo
+from runlane.scanner.containers.attachment import ContainerStreams
 
 _NOBODY: Final = 65_534
 """User and group ID of every container, regardless of its image."""
 
-_CALL_S: Final = 30
+_CALL_TIMEOUT_S: Final = 30
 """Job cancellation does not wait for calls in progress, so this timeout does not delay it."""
 
-_PULL_S: Final = 3600.0
+_PULL_TIMEOUT_S: Final = 3600.0
 
 _SHARED_MEMORY_BYTES: Final = 8 * MIB
 _CONFLICT: Final = 409
-_SERVER_FAULT: Final = 500
+_SERVER_ERROR: Final = 500
 _REMOVING: Final = "removing"
 _TCP: Final = "tcp://"
 
 _T = TypeVar("_T")
 
 
-def configuration(spec: ContainerSpec) -> dict[str, object]:
+def build_create_request(spec: ContainerSpec) -> dict[str, object]:
     """Build the engine's create request for an unprivileged, read-only container."""
     return {
         "Image": spec.image_id,
@@ -85,7 +85,7 @@ def _tmpfs(size_bytes: int) -> dict[str, str]:
     return {"/tmp": options}  # noqa: S108  # inside the container
 
 
-class Engine:
+class ContainerEngine:
     """A container engine client. Calls raise `Unavailable` on connection and server errors."""
 
     def __init__(self, url: str, client: docker.APIClient, pool: ThreadPoolExecutor) -> None:
@@ -114,25 +114,25 @@ class Engine:
         self._pool.shutdown(wait=False)
         self._client.close()
 
-    async def facts(self) -> EngineFacts:
+    async def get_info(self) -> EngineInfo:
         info: Mapping[str, object] = await self._call(self._client.info)
         version: Mapping[str, object] = await self._call(self._client.version)
         limits = {"MemoryLimit": "memory", "SwapLimit": "swap", "CpuCfsQuota": "cpus", "PidsLimit": "pids"}
-        return EngineFacts(
+        return EngineInfo(
             name=str(info.get("Name", "")),
             version=str(version.get("Version", "")),
             api_version=str(version.get("ApiVersion", "")),
-            lacks=tuple(limit for key, limit in limits.items() if info.get(key) is False),
+            unsupported_limits=tuple(limit for key, limit in limits.items() if info.get(key) is False),
         )
 
-    async def image(self, reference: str) -> Image | None:
+    async def find_image(self, reference: str) -> ContainerImage | None:
         """Look up a local image by ID, tag or `repository@digest` without pulling it."""
-        found = await self._call(_or_none, self._client.inspect_image, reference)
-        if found is None:
+        response = await self._call(_inspect_or_none, self._client.inspect_image, reference)
+        if response is None:
             return None
-        config = found.get("Config") or {}
-        digests = tuple(found.get("RepoDigests") or ())
-        return Image(found["Id"], digests, has_volumes=bool(config.get("Volumes")))
+        config = response.get("Config") or {}
+        digests = tuple(response.get("RepoDigests") or ())
+        return ContainerImage(response["Id"], digests, has_volumes=bool(config.get("Volumes")))
 
     async def pull(self, repository: str, digest: str) -> None:
         """Pull an image by digest, in a daemon thread so that a slow registry cannot delay shutdown.
@@ -146,66 +146,66 @@ class Engine:
         def pull() -> None:
             error: RunlaneError | None = None
             try:
-                with _translated():
+                with _translate_errors():
                     self._client.pull(repository, tag=digest)
-            except RunlaneError as trouble:
-                error = trouble
+            except RunlaneError as failure:
+                error = failure
             with contextlib.suppress(RuntimeError):  # the loop has ended
-                loop.call_soon_threadsafe(_tell, pulled, error)
+                loop.call_soon_threadsafe(_resolve_future, pulled, error)
 
         threading.Thread(target=pull, name="engine-pull", daemon=True).start()
         try:
-            async with asyncio.timeout(_PULL_S):
+            async with asyncio.timeout(_PULL_TIMEOUT_S):
                 await pulled
         except TimeoutError as error:
-            raise Unavailable(f"Pulling {repository} timed out after {_PULL_S:g} s.") from error
+            raise Unavailable(f"Pulling {repository} timed out after {_PULL_TIMEOUT_S:g} s.") from error
 
     async def network_driver(self, name: str) -> str | None:
         """Return a network's driver, such as `bridge`, or None if the network does not exist."""
-        found = await self._call(_or_none, self._client.inspect_network, name)
-        return str(found["Driver"]) if found is not None else None
+        response = await self._call(_inspect_or_none, self._client.inspect_network, name)
+        return str(response["Driver"]) if response is not None else None
 
     async def create(self, name: str, spec: ContainerSpec) -> None:
         """Create a container without starting it. Raises `Invalid` if the engine rejects it."""
-        await self._call(self._client.create_container_from_config, configuration(spec), name)
+        await self._call(self._client.create_container_from_config, build_create_request(spec), name)
 
-    async def attach(self, name: str, *, has_stdin: bool) -> Attachment:
+    async def attach(self, name: str, *, has_stdin: bool) -> ContainerStreams:
         """Attach to a container's streams. Call this before `start`, or early output is lost."""
-        ways = {"stdin": int(has_stdin), "stdout": 1, "stderr": 1, "stream": 1}
-        given = await self._call(self._client.attach_socket, name, ways)
-        return Attachment(given, self._pool)
+        streams = {"stdin": int(has_stdin), "stdout": 1, "stderr": 1, "stream": 1}
+        sdk_socket = await self._call(self._client.attach_socket, name, streams)
+        return ContainerStreams(sdk_socket, self._pool)
 
     async def start(self, name: str) -> None:
         """Start a container. Raises `Invalid` if its entry point cannot be executed."""
         await self._call(self._client.start, name)
 
-    async def wait(self, name: str, at_most_s: float) -> ContainerEnd | None:
+    async def wait(self, name: str, timeout_s: float) -> ContainerExit | None:
         """Wait for a container to exit. Return None on timeout.
 
         Raises:
             Gone: The container was removed externally.
         """
-        return await self._call(_await_end, self._client, name, at_most_s)
+        return await self._call(_wait_for_exit, self._client, name, timeout_s)
 
     async def remove(self, name: str) -> None:
         """Kill and remove a container and its volumes. Idempotent."""
         await self._call(_remove, self._client, name)
 
-    async def labelled(self, labels: Mapping[str, str]) -> list[str]:
+    async def list_by_labels(self, labels: Mapping[str, str]) -> list[str]:
         """Return the IDs of running and stopped containers that have all the given labels."""
-        wanted = [f"{name}={value}" for name, value in labels.items()]
-        found = await self._call(self._client.containers, all=True, filters={"label": wanted})
-        return [str(container["Id"]) for container in found]
+        filters = [f"{name}={value}" for name, value in labels.items()]
+        response = await self._call(self._client.containers, all=True, filters={"label": filters})
+        return [str(container["Id"]) for container in response]
 
     async def _call(self, call: Callable[..., _T], *args: object, **kwargs: object) -> _T:
         def translated() -> _T:
-            with _translated():
+            with _translate_errors():
                 return call(*args, **kwargs)
 
         return await asyncio.get_running_loop().run_in_executor(self._pool, translated)
 
 
-def _tell(pulled: asyncio.Future[None], error: RunlaneError | None) -> None:
+def _resolve_future(pulled: asyncio.Future[None], error: RunlaneError | None) -> None:
     if pulled.done():
         return
     if error is None:
@@ -215,12 +215,12 @@ def _tell(pulled: asyncio.Future[None], error: RunlaneError | None) -> None:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except APIError as error:
         detail = str(error.explanation or error)[:500]
-        if error.status_code is not None and error.status_code < _SERVER_FAULT:
+        if error.status_code is not None and error.status_code < _SERVER_ERROR:
             raise Invalid(detail, code="container.refused") from error
         raise Unavailable(f"The container engine returned an error: {detail}") from error
     except (DockerException, RequestException, OSError) as error:
@@ -240,24 +240,24 @@ class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
 
 
 def _connect(url: str, connections: int) -> docker.APIClient:
-    with _translated():
+    with _translate_errors():
         if url.startswith("unix://"):  # Test the socket first: the SDK leaks one if the connection fails.
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.connect(url.removeprefix("unix://"))
         tls = kwargs_from_env().get("tls", False) if url.startswith(_TCP) else False
-        return _Client(base_url=url, timeout=_CALL_S, max_pool_size=connections, tls=tls)
+        return _Client(base_url=url, timeout=_CALL_TIMEOUT_S, max_pool_size=connections, tls=tls)
 
 
-def _or_none(call: Callable[[str], _T], name: str) -> _T | None:
+def _inspect_or_none(call: Callable[[str], _T], name: str) -> _T | None:
     try:
         return call(name)
     except (ImageNotFound, NotFound):
         return None
 
 
-def _await_end(client: docker.APIClient, name: str, at_most_s: float) -> ContainerEnd | None:
+def _wait_for_exit(client: docker.APIClient, name: str, timeout_s: float) -> ContainerExit | None:
     try:
-        client.wait(name, timeout=at_most_s)
+        client.wait(name, timeout=timeout_s)
         state = client.inspect_container(name)["State"]
     except NotFound as error:
         raise Gone(f"Container {name} was removed.") from error
@@ -266,7 +266,7 @@ def _await_end(client: docker.APIClient, name: str, at_most_s: float) -> Contain
         return None
     if state["Running"]:
         return None
-    return ContainerEnd(int(state["ExitCode"]), is_oom=bool(state["OOMKilled"]))
+    return ContainerExit(int(state["ExitCode"]), is_oom=bool(state["OOMKilled"]))
 
 
 def _remove(client: docker.APIClient, name: str) -> None:
@@ -275,10 +275,10 @@ def _remove(client: docker.APIClient, name: str) -> None:
     except NotFound:
         return
     except APIError as error:
-        if error.status_code != _CONFLICT or not _is_leaving(client, name):
+        if error.status_code != _CONFLICT or not _is_removed_or_removing(client, name):
             raise
 
 
-def _is_leaving(client: docker.APIClient, name: str) -> bool:
-    found = _or_none(client.inspect_container, name)
-    return found is None or found["State"]["Status"] == _REMOVING
+def _is_removed_or_removing(client: docker.APIClient, name: str) -> bool:
+    response = _inspect_or_none(client.inspect_container, name)
+    return response is None or response["State"]["Status"] == _REMOVING

@@ -19,22 +19,22 @@ from runlane.scanner.containers import NO_NETWORK
 from runlane.tools.connectors import Manifest, Network
 
 if TYPE_CHECKING:
-    from runlane.scanner.containers.engine import Engine
+    from runlane.scanner.containers.engine import ContainerEngine
 
 log = structlog.get_logger(__name__)
 
-_CLOSE_PATIENCE_S: Final = 10.0
+_CLOSE_TIMEOUT_S: Final = 10.0
 """How long shutdown waits for containers to be removed. The next start removes the rest."""
 
-LATE_S: Final = 60.0
+LATE_REMOVAL_DELAY_S: Final = 60.0
 """How long after a request times out the engine may still carry it out."""
 
-_REMOVE_PAUSE: Final = timedelta(seconds=5)
+_MAX_REMOVAL_BACKOFF: Final = timedelta(seconds=5)
 _HOME_FILE: Final = "home"
 _HOST_DRIVER: Final = "host"
 
 
-def home_of(state_dir: Path) -> str:
+def load_owner_id(state_dir: Path) -> str:
     """Return the ID that labels a state folder's containers, generating it on first use."""
     file = state_dir / _HOME_FILE
     if not file.exists():
@@ -42,7 +42,7 @@ def home_of(state_dir: Path) -> str:
     return file.read_text(encoding="ascii")
 
 
-async def clear(engine: "Engine", settings: ContainerSettings, home: str) -> None:
+async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
     """Validate the connector network and remove the containers of earlier incarnations.
 
     Call this while holding the state folder's lock and before starting any container.
@@ -53,38 +53,38 @@ async def clear(engine: "Engine", settings: ContainerSettings, home: str) -> Non
     """
     if await engine.network_driver(settings.network) == _HOST_DRIVER:
         raise Invalid(f"Network {settings.network!r} uses the host driver. Use a bridge network instead.")
-    orphans = await engine.labelled({names.CONTAINER_HOME: home})
+    orphans = await engine.list_by_labels({names.CONTAINER_HOME: owner_id})
     for container_id in orphans:
         await engine.remove(container_id)
     if orphans:
         log.warning("orphan_containers_removed", count=len(orphans))
 
 
-def short(digest: str) -> str:
+def short_digest(digest: str) -> str:
     """Abbreviate a digest for messages, where a full digest would be redacted as a secret."""
     return digest[:19]
 
 
-class Places:
+class ContainerSlots:
     """The limit on concurrent containers. A slot is held from before creation until after removal."""
 
-    def __init__(self, most: int) -> None:
-        self._free = asyncio.Semaphore(most)
+    def __init__(self, max_concurrent: int) -> None:
+        self._free = asyncio.Semaphore(max_concurrent)
 
-    async def take(self, unless: asyncio.Event) -> bool:
+    async def acquire(self, unless: asyncio.Event) -> bool:
         """Wait for a slot. Return False without one if `unless` is set first."""
-        taking = asyncio.create_task(self._free.acquire())
-        giving_up = asyncio.create_task(unless.wait())
+        acquire = asyncio.create_task(self._free.acquire())
+        abort = asyncio.create_task(unless.wait())
         try:
-            await asyncio.wait([taking, giving_up], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([acquire, abort], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            giving_up.cancel()
-            is_taken = taking.done() or not taking.cancel()
-        if is_taken and unless.is_set():
-            self.give_back()
-        return is_taken and not unless.is_set()
+            abort.cancel()
+            acquired = acquire.done() or not acquire.cancel()
+        if acquired and unless.is_set():
+            self.release()
+        return acquired and not unless.is_set()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self._free.release()
 
 
@@ -92,19 +92,19 @@ class Places:
 class ContainerHost:
     """Container resources shared by all batches of a worker."""
 
-    engine: "Engine"
+    engine: "ContainerEngine"
     settings: ContainerSettings
-    places: Places
+    slots: ContainerSlots
     labels: Mapping[str, str]
     """Applied to every container of this incarnation."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    _late: set[asyncio.Task[None]] = field(default_factory=set)
+    _late_removals: set[asyncio.Task[None]] = field(default_factory=set)
 
-    def network_of(self, manifest: Manifest) -> str:
+    def select_network(self, manifest: Manifest) -> str:
         return self.settings.network if manifest.network is Network.TARGETS else NO_NETWORK
 
-    async def image_id(self, manifest: Manifest) -> str:
+    async def resolve_image(self, manifest: Manifest) -> str:
         """Resolve a connector's digest to a local image ID.
 
         Raises:
@@ -112,23 +112,23 @@ class ContainerHost:
             Unavailable: The engine is unreachable.
         """
         for reference in (manifest.digest, f"{manifest.image}@{manifest.digest}"):
-            image = await self.engine.image(reference)
+            image = await self.engine.find_image(reference)
             if image is None:
                 continue
-            if not image.is_named(manifest.digest):
+            if not image.has_digest(manifest.digest):
                 raise Refused(f"The image stored as {reference} has a different digest.")
             if image.has_volumes:
                 raise Refused("The image declares volumes, which have no size limit. Remove them.")
             return image.id
-        raise Refused(self._absence(manifest))
+        raise Refused(self._handle_missing_image(manifest))
 
     async def require_network(self, manifest: Manifest) -> None:
         """Raise `Refused` if the connector's network does not exist."""
-        name = self.network_of(manifest)
+        name = self.select_network(manifest)
         if name != NO_NETWORK and await self.engine.network_driver(name) is None:
             raise Refused(f"Container network {name!r} does not exist.")
 
-    def begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start a background task that may outlive its caller."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -137,7 +137,7 @@ class ContainerHost:
 
     async def remove(self, name: str) -> None:
         """Remove a container, retrying until the engine confirms it."""
-        backoff = Backoff(timedelta(milliseconds=200), _REMOVE_PAUSE)
+        backoff = Backoff(timedelta(milliseconds=200), _MAX_REMOVAL_BACKOFF)
         while True:
             try:
                 await self.engine.remove(name)
@@ -147,37 +147,37 @@ class ContainerHost:
             else:
                 return
 
-    def remove_late(self, name: str) -> None:
+    def remove_later(self, name: str) -> None:
         """Schedule the removal of a container that a timed-out request may still create."""
-        task = self.begin(self._remove_late(name))
-        self._late.add(task)
-        task.add_done_callback(self._late.discard)
+        task = self.spawn(self._remove_after_delay(name))
+        self._late_removals.add(task)
+        task.add_done_callback(self._late_removals.discard)
 
-    async def _remove_late(self, name: str) -> None:
-        await asyncio.sleep(LATE_S)
+    async def _remove_after_delay(self, name: str) -> None:
+        await asyncio.sleep(LATE_REMOVAL_DELAY_S)
         await self.remove(name)
 
     async def close(self) -> bool:
         """Wait briefly for pending removals and return whether all containers are known to be gone."""
-        is_sure = not self._late
-        for task in (*self._pulls.values(), *self._late):
+        no_late_removals = not self._late_removals
+        for task in (*self._pulls.values(), *self._late_removals):
             task.cancel()
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=_CLOSE_PATIENCE_S)
-        is_clear = is_sure and not self._tasks
+            await asyncio.wait(self._tasks, timeout=_CLOSE_TIMEOUT_S)
+        all_removed = no_late_removals and not self._tasks
         for task in self._tasks:
             task.cancel()
-        return is_clear
+        return all_removed
 
-    def _absence(self, manifest: Manifest) -> str:
-        absence = f"Image {short(manifest.digest)} is not on this host."
+    def _handle_missing_image(self, manifest: Manifest) -> str:
+        message = f"Image {short_digest(manifest.digest)} is not on this host."
         if not self.settings.may_pull:
-            return absence
+            return message
         pull = self._pulls.get(manifest.digest)
         if pull is None or pull.done():
             # Pull in the background. Jobs that need the image are rejected and retried later.
-            self._pulls[manifest.digest] = self.begin(self._pull(manifest))
-        return f"{absence} It is being pulled."
+            self._pulls[manifest.digest] = self.spawn(self._pull(manifest))
+        return f"{message} It is being pulled."
 
     async def _pull(self, manifest: Manifest) -> None:
         try:

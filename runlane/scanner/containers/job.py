@@ -20,20 +20,20 @@ from runlane.protocol import ClaimedJob
 from runlane.scanner.children import CHECK_INTERVAL_S, STDERR_TAIL_BYTES
 from runlane.scanner.containers import MIB, ContainerSpec
 from runlane.scanner.containers.host import ContainerHost
-from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR, Splitter
-from runlane.scanner.programs import How, RunEnd
+from runlane.scanner.lines import NO_OUTPUT_ERROR, OUTPUT_LIMIT_ERROR, LineSplitter
+from runlane.scanner.programs import ExecutionResult, ExitReason
 from runlane.tools.adapters.adapter import Command
 from runlane.tools.connectors import Manifest
 
 if TYPE_CHECKING:
-    from runlane.scanner.containers.attachment import Attachment
+    from runlane.scanner.containers.attachment import ContainerStreams
 
 log = structlog.get_logger(__name__)
 
-KILL_PATIENCE_S: Final = 5.0
+KILL_TIMEOUT_S: Final = 5.0
 """How long a kill waits for the removal, which then continues in the background."""
 
-_WORKPLACE: Final = Path("/tmp")  # noqa: S108  # inside the container
+_WORK_DIR: Final = Path("/tmp")  # noqa: S108  # inside the container
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,20 +46,22 @@ class ContainerRunner:
     """The per-job timeout, counted from the container's start to exclude the wait for a slot."""
     run_id: str
 
-    def workplace(self) -> AbstractAsyncContextManager[Path]:
-        return nullcontext(_WORKPLACE)
+    def work_folder(self) -> AbstractAsyncContextManager[Path]:
+        return nullcontext(_WORK_DIR)
 
-    def child(self, job: ClaimedJob, timeout_s: float) -> "ContainerRun":
+    def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
         """Create an execution that uses the runner's timeout instead of `timeout_s`."""
-        own = {
+        job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
             names.CONTAINER_ATTEMPT: str(job.attempt),
         }
-        return ContainerRun(self.host, self.manifest, self.timeout_s, {**self.host.labels, **own})
+        return ContainerExecution(
+            self.host, self.manifest, self.timeout_s, {**self.host.labels, **job_labels}
+        )
 
 
-class ContainerRun:
+class ContainerExecution:
     """The `Running` implementation for containers."""
 
     def __init__(
@@ -71,70 +73,74 @@ class ContainerRun:
         self._labels = labels
         self._loop = asyncio.get_running_loop()
         self._killed = asyncio.Event()
-        self._output = Splitter(manifest.limits.output_mb * MIB)
+        self._output = LineSplitter(manifest.limits.output_mb * MIB)
         self._stderr = bytearray()
         self._started_at: float | None = None
-        self._alive_at = self._loop.time()
+        self._last_output_at = self._loop.time()
 
     @property
     def is_alive(self) -> bool:
         """Whether the container has produced output recently or has yet to start."""
-        silence_s = self._loop.time() - self._alive_at
+        silence_s = self._loop.time() - self._last_output_at
         return self._started_at is None or silence_s < self._manifest.limits.silence_s + 2 * CHECK_INTERVAL_S
 
     def kill(self) -> None:
         self._killed.set()
 
-    async def follow(self, command: Command, _folder: Path, on_line: Callable[[bytes], None]) -> RunEnd:
-        ended: asyncio.Future[RunEnd] = self._loop.create_future()
-        life = self._host.begin(self._live(command, on_line, ended))
+    async def run(self, command: Command, _folder: Path, on_line: Callable[[bytes], None]) -> ExecutionResult:
+        ended: asyncio.Future[ExecutionResult] = self._loop.create_future()
+        lifecycle = self._host.spawn(self._run_lifecycle(command, on_line, ended))
         killed = asyncio.create_task(self._killed.wait())
         try:
-            any_end: list[asyncio.Future[Any]] = [ended, life, killed]
-            await asyncio.wait(any_end, return_when=asyncio.FIRST_COMPLETED)
+            waiters: list[asyncio.Future[Any]] = [ended, lifecycle, killed]
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             if not self._killed.is_set():
-                return ended.result() if ended.done() else _of_broken(life)
-            await asyncio.wait([life], timeout=KILL_PATIENCE_S)
-            return RunEnd(How.KILLED)
+                return ended.result() if ended.done() else _raise_task_error(lifecycle)
+            await asyncio.wait([lifecycle], timeout=KILL_TIMEOUT_S)
+            return ExecutionResult(ExitReason.KILLED)
         finally:
             killed.cancel()
             self._killed.set()
 
-    async def _live(
-        self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[RunEnd]
+    async def _run_lifecycle(
+        self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[ExecutionResult]
     ) -> None:
         """Create, run and remove the container. Resolves `ended` before the removal."""
         try:
-            image_id = await self._host.image_id(self._manifest)
+            image_id = await self._host.resolve_image(self._manifest)
             await self._host.require_network(self._manifest)
-            if not await self._host.places.take(unless=self._killed):
-                return _tell(ended, RunEnd(How.KILLED))
+            if not await self._host.slots.acquire(unless=self._killed):
+                return _set_result(ended, ExecutionResult(ExitReason.KILLED))
         except (Refused, Unavailable) as error:
-            return _tell(ended, RunEnd(How.ABSENT, error.detail))
+            return _set_result(ended, ExecutionResult(ExitReason.NOT_STARTED, error.detail))
         # Choose the name here, so that the container can be removed even if the create response is lost.
         name = f"runlane-{uuid4().hex}"
         try:
-            _tell(ended, await self._make_and_run(name, self._spec(image_id, command), command, on_line))
+            _set_result(
+                ended, await self._create_and_run(name, self._build_spec(image_id, command), command, on_line)
+            )
         except Unavailable as error:
-            _tell(ended, RunEnd(How.ABSENT, error.detail))
-            self._host.remove_late(name)
+            _set_result(ended, ExecutionResult(ExitReason.NOT_STARTED, error.detail))
+            self._host.remove_later(name)
         finally:
             await self._host.remove(name)
-            self._host.places.give_back()
+            self._host.slots.release()
 
-    async def _make_and_run(
+    async def _create_and_run(
         self, name: str, spec: ContainerSpec, command: Command, on_line: Callable[[bytes], None]
-    ) -> RunEnd:
+    ) -> ExecutionResult:
         try:
             await self._host.engine.create(name, spec)
         except Refused as error:
-            return RunEnd(How.ABSENT, f"The container could not be created: {error.detail}")
+            return ExecutionResult(
+                ExitReason.NOT_STARTED, f"The container could not be created: {error.detail}"
+            )
         try:
             return await self._run(name, command, on_line)
         except Refused as error:
-            return RunEnd(How.FAILED, f"The container could not be started: {error.detail}")
+            return ExecutionResult(ExitReason.FAILED, f"The container could not be started: {error.detail}")
 
-    def _spec(self, image_id: str, command: Command) -> ContainerSpec:
+    def _build_spec(self, image_id: str, command: Command) -> ContainerSpec:
         limits = self._manifest.limits
         return ContainerSpec(
             image_id=image_id,
@@ -144,104 +150,112 @@ class ContainerRun:
             cpus=limits.cpus,
             pids=limits.pids,
             tmpfs_bytes=limits.tmpfs_mb * MIB,
-            network=self._host.network_of(self._manifest),
+            network=self._host.select_network(self._manifest),
             labels=self._labels,
         )
 
-    async def _run(self, name: str, command: Command, on_line: Callable[[bytes], None]) -> RunEnd:
+    async def _run(self, name: str, command: Command, on_line: Callable[[bytes], None]) -> ExecutionResult:
         engine = self._host.engine
         attachment = await engine.attach(name, has_stdin=bool(command.stdin))
         writing: asyncio.Task[None] | None = None
         try:
             if self._killed.is_set():
-                return RunEnd(How.KILLED)
+                return ExecutionResult(ExitReason.KILLED)
             await engine.start(name)
-            self._started_at = self._alive_at = self._loop.time()
+            self._started_at = self._last_output_at = self._loop.time()
             if command.stdin:
                 # Write concurrently: a container that ignores stdin must not block reading.
                 writing = asyncio.create_task(attachment.write(command.stdin))
-            end = await self._read(attachment, on_line)
-            return end if end is not None else await self._await_end(name)
+            result = await self._read(attachment, on_line)
+            return result if result is not None else await self._wait_for_exit(name)
         finally:
             attachment.close()
             if writing is not None:
                 await writing
 
-    async def _read(self, attachment: "Attachment", on_line: Callable[[bytes], None]) -> RunEnd | None:
+    async def _read(
+        self, attachment: "ContainerStreams", on_line: Callable[[bytes], None]
+    ) -> ExecutionResult | None:
         """Read output until EOF and return None, or return the reason for stopping early."""
         killed = asyncio.create_task(self._killed.wait())
         reading = asyncio.create_task(attachment.read())
         try:
             while True:
                 due = self._loop.time() + CHECK_INTERVAL_S
-                either: list[asyncio.Future[Any]] = [reading, killed]
-                await asyncio.wait(either, timeout=CHECK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+                waiters: list[asyncio.Future[Any]] = [reading, killed]
+                await asyncio.wait(waiters, timeout=CHECK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
                 if self._loop.time() - due > CHECK_INTERVAL_S:
-                    self._alive_at = self._loop.time()  # The worker was stalled, so output may be waiting.
+                    self._last_output_at = (
+                        self._loop.time()
+                    )  # The worker was stalled, so output may be waiting.
                 if self._killed.is_set():
-                    return RunEnd(How.KILLED)
+                    return ExecutionResult(ExitReason.KILLED)
                 if reading.done():
-                    pieces = reading.result()
-                    if pieces is None:
-                        for line in self._output.rest():
+                    chunks = reading.result()
+                    if chunks is None:
+                        for line in self._output.flush():
                             on_line(line)
                         return None
                     reading = asyncio.create_task(attachment.read())
-                    self._take(pieces, on_line)
-                if (end := self._overdue()) is not None:
-                    return end
+                    self._handle_output(chunks, on_line)
+                if (result := self._check_limits()) is not None:
+                    return result
         finally:
             killed.cancel()
             attachment.close()  # Unblocks the reader thread.
             with suppress(asyncio.CancelledError):
                 await reading
 
-    def _take(self, pieces: list[tuple[bool, bytes]], on_line: Callable[[bytes], None]) -> None:
-        self._alive_at = self._loop.time()
-        for is_diagnostics, piece in pieces:
-            if is_diagnostics:
-                self._stderr += piece
+    def _handle_output(self, chunks: list[tuple[bool, bytes]], on_line: Callable[[bytes], None]) -> None:
+        self._last_output_at = self._loop.time()
+        for is_stderr, chunk in chunks:
+            if is_stderr:
+                self._stderr += chunk
                 del self._stderr[:-STDERR_TAIL_BYTES]
                 continue
-            for line in self._output.feed(piece):
+            for line in self._output.feed(chunk):
                 on_line(line)
 
-    def _overdue(self) -> RunEnd | None:
+    def _check_limits(self) -> ExecutionResult | None:
         """Return a failure if the container has exceeded a limit."""
-        now, stderr = self._loop.time(), self._said
-        if self._output.is_over:
-            return RunEnd(How.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
+        now, stderr = self._loop.time(), self._stderr_text
+        if self._output.limit_exceeded:
+            return ExecutionResult(ExitReason.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
         if self._started_at is not None and now - self._started_at > self._timeout_s:
-            return RunEnd(How.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr)
-        if now - self._alive_at > self._manifest.limits.silence_s:
-            return RunEnd(How.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
+            return ExecutionResult(
+                ExitReason.TIMED_OUT, f"The job timed out after {self._timeout_s:g} s.", stderr=stderr
+            )
+        if now - self._last_output_at > self._manifest.limits.silence_s:
+            return ExecutionResult(ExitReason.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
         return None
 
-    async def _await_end(self, name: str) -> RunEnd:
+    async def _wait_for_exit(self, name: str) -> ExecutionResult:
         """Wait for the exit of a container that has closed its output. Its limits still apply."""
         try:
-            while (end := await self._host.engine.wait(name, 2 * CHECK_INTERVAL_S)) is None:
+            while (result := await self._host.engine.wait(name, 2 * CHECK_INTERVAL_S)) is None:
                 if self._killed.is_set():
-                    return RunEnd(How.KILLED)
-                if (overdue := self._overdue()) is not None:
+                    return ExecutionResult(ExitReason.KILLED)
+                if (overdue := self._check_limits()) is not None:
                     return overdue
         except NotFound:
-            return RunEnd(How.FAILED, "The container was removed externally.", stderr=self._said)
-        if end.is_oom:
+            return ExecutionResult(
+                ExitReason.FAILED, "The container was removed externally.", stderr=self._stderr_text
+            )
+        if result.is_oom:
             error = f"The container ran out of memory (limit: {self._manifest.limits.memory_mb} MB)."
-            return RunEnd(How.FAILED, error, stderr=self._said)
-        return RunEnd(How.EXITED, code=end.code, stderr=self._said)
+            return ExecutionResult(ExitReason.FAILED, error, stderr=self._stderr_text)
+        return ExecutionResult(ExitReason.EXITED, code=result.code, stderr=self._stderr_text)
 
     @property
-    def _said(self) -> str:
+    def _stderr_text(self) -> str:
         return self._stderr.decode(errors="replace").strip()
 
 
-def _of_broken(life: asyncio.Task[None]) -> RunEnd:
-    life.result()
+def _raise_task_error(lifecycle: asyncio.Task[None]) -> ExecutionResult:
+    lifecycle.result()
     raise Defect("The container task ended without a result.")
 
 
-def _tell(ended: asyncio.Future[RunEnd], end: RunEnd) -> None:
+def _set_result(ended: asyncio.Future[ExecutionResult], result: ExecutionResult) -> None:
     if not ended.done():
-        ended.set_result(end)
+        ended.set_result(result)

@@ -18,7 +18,7 @@ from runlane.core.processes import python_argv
 
 _ALL_CLEAR: Final = b"."
 
-_PASSED_ON: Final = ("PATH", "HOME", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+_INHERITED_VARIABLES: Final = ("PATH", "HOME", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 """The only variables that the watchdog inherits."""
 
 _MAX_ATTEMPTS: Final = 60
@@ -28,39 +28,44 @@ _IN_FLIGHT_S: Final = 3.0
 
 
 @dataclass(slots=True)
-class Guard:
+class WatchdogHandle:
     is_all_clear: bool = False
     """Set by the worker once it has removed all of its containers."""
 
 
 @asynccontextmanager
-async def guarded(engine_url: str, incarnation: str) -> AsyncIterator[Guard]:
+async def run_watchdog(engine_url: str, incarnation: str) -> AsyncIterator[WatchdogHandle]:
     """Run a watchdog that cleans up after the block unless `is_all_clear` is set."""
-    guard = Guard()
+    handle = WatchdogHandle()
     process = await asyncio.create_subprocess_exec(
         *python_argv("runlane.scanner.containers.watchdog", engine_url, incarnation),
         stdin=asyncio.subprocess.PIPE,
-        env={"PATH": os.defpath, **{name: os.environ[name] for name in _PASSED_ON if name in os.environ}},
+        env={
+            "PATH": os.defpath,
+            **{name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ},
+        },
         start_new_session=True,  # Signals sent to the worker's group must not reach the watchdog.
     )
     try:
-        yield guard
+        yield handle
     finally:
         if process.stdin is not None:
-            process.stdin.write(_ALL_CLEAR if guard.is_all_clear else b"")
+            process.stdin.write(_ALL_CLEAR if handle.is_all_clear else b"")
             process.stdin.close()
-        if guard.is_all_clear:
+        if handle.is_all_clear:
             await process.wait()
 
 
 async def _remove_orphans(engine_url: str, incarnation: str) -> None:
-    from runlane.scanner.containers.engine import Engine  # Imported late to keep an idle watchdog small.
+    from runlane.scanner.containers.engine import (
+        ContainerEngine,  # Imported late to keep an idle watchdog small.
+    )
 
     for _ in range(_MAX_ATTEMPTS):
-        with suppress(Invalid, Unavailable), closing(await Engine.open(engine_url, 1)) as engine:
+        with suppress(Invalid, Unavailable), closing(await ContainerEngine.open(engine_url, 1)) as engine:
             for delay_s in (0, _IN_FLIGHT_S):
                 await asyncio.sleep(delay_s)
-                for container_id in await engine.labelled({names.CONTAINER_INCARNATION: incarnation}):
+                for container_id in await engine.list_by_labels({names.CONTAINER_INCARNATION: incarnation}):
                     await engine.remove(container_id)
             return
         await asyncio.sleep(_RETRY_S)

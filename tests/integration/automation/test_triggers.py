@@ -24,7 +24,7 @@ from runlane.storage import Storage, StorageConfig
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.triggers import STEP, end_runs, hops_of, relay, save
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -213,9 +213,9 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
         definition = parse_definition({"name": name, "on": [entry], "jobs": STEP})
         async with pool.acquire() as conn, conn.transaction():
             await save_definition(conn, workspace_id, definition, AuditContext())
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
-    found = Done(records=[{"name": "app.a.test"}, {"name": "www.a.test"}])
+    found = FakeResult(records=[{"name": "app.a.test"}, {"name": "www.a.test"}])
     await host.stage(await host.delivery(run.dispatches[0], [(job, found)]))
 
     results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))

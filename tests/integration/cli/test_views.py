@@ -9,7 +9,7 @@ from runlane.db.connection import Pool
 from tests.support.api_harness import ApiWorld, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import dispatched_run
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 
@@ -23,9 +23,9 @@ async def test_operator_watches_a_run_from_plan_to_raw_result(
         plan = await terminal.run("run", "plan", "--target", "lab.test", "--strict")
         run = await dispatched_run(pool, caller.workspace_id)
         why = await terminal.run("job", "explain", "@last")
-        host = await enrol(pool, caller.workspace_id)
+        host = await enroll(pool, caller.workspace_id)
         (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
-        await host.stage(await host.delivery(run.dispatches[0], [(job, Done(records=[{"n": 1}]))]))
+        await host.stage(await host.delivery(run.dispatches[0], [(job, FakeResult(records=[{"n": 1}]))]))
 
         run_why = await terminal.run("run", "explain", "@last", "--json")
         attempts = await terminal.run("job", "attempts", str(job.job_id))

@@ -14,19 +14,19 @@ import pytest
 import pytest_asyncio
 
 from connectors.build import build
-from runlane.scanner.containers.engine import Engine
+from runlane.scanner.containers.engine import ContainerEngine
 from tests.integration.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
-from tests.integration.containers.engines import DEFAULT_SOCKET, START_S, answers, serving_host
+from tests.integration.containers.engines import DEFAULT_SOCKET, START_S, is_reachable, serving_host
 
 
 @pytest.fixture(scope="session")
 def engine_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Use the running engine or start a private one. Skip the tests if neither is possible."""
     if url := os.environ.get("DOCKER_HOST"):
-        if not answers(url):
+        if not is_reachable(url):
             pytest.skip(f"No container engine is reachable at DOCKER_HOST={url}.")
         yield url
-    elif answers(f"unix://{DEFAULT_SOCKET}"):
+    elif is_reachable(f"unix://{DEFAULT_SOCKET}"):
         yield f"unix://{DEFAULT_SOCKET}"
     elif os.geteuid() == 0 and shutil.which("dockerd"):
         with _own_engine(tmp_path_factory.mktemp("engine")) as own:
@@ -46,7 +46,7 @@ def _own_engine(folder: Path) -> Iterator[str]:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         deadline = time.monotonic() + START_S
-        while not answers(url):
+        while not is_reachable(url):
             if process.poll() is not None or time.monotonic() > deadline:
                 last = (folder / "log").read_text(errors="replace").splitlines()[-1:]
                 pytest.skip(f"dockerd failed to start: {last}")
@@ -67,8 +67,8 @@ def client(engine_url: str) -> Iterator[docker.APIClient]:
 
 
 @pytest_asyncio.fixture
-async def engine(engine_url: str) -> AsyncIterator[Engine]:
-    opened = await Engine.open(engine_url, 8)
+async def engine(engine_url: str) -> AsyncIterator[ContainerEngine]:
+    opened = await ContainerEngine.open(engine_url, 8)
     yield opened
     opened.close()
 

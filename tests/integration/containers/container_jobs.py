@@ -10,13 +10,13 @@ from uuid import uuid4
 import docker
 
 from runlane.core import names
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.config import ContainerSettings, ScanLimits
-from runlane.scanner.containers.engine import Engine
-from runlane.scanner.containers.host import ContainerHost, Places
+from runlane.scanner.containers.engine import ContainerEngine
+from runlane.scanner.containers.host import ContainerHost, ContainerSlots
 from runlane.scanner.containers.job import ContainerRunner
-from runlane.scanner.program_batches import EachBatch
+from runlane.scanner.program_batches import PerJobBatch
 from runlane.tools.adapters.adapter import PerJob
 from runlane.tools.connectors import Manifest, read_manifest
 from tests.support.paths import ROOT
@@ -60,7 +60,7 @@ def script(image: str, text: str, *, reads_job: bool = False, **limits: float) -
 
 
 @dataclass(slots=True)
-class Host:
+class ContainerHarness:
     """A scan host in container mode that belongs to one test."""
 
     containers: ContainerHost
@@ -70,34 +70,38 @@ class Host:
 
     def batch(
         self, manifest: Manifest, *jobs: str, target: Mapping[str, object] | None = None, **options: object
-    ) -> EachBatch:
+    ) -> PerJobBatch:
         """Create a batch for `target`, or for one generated host name per job."""
         runner = ContainerRunner(self.containers, manifest, manifest.limits.timeout_s, "run-1")
         claimed = tuple(ClaimedJob(job, 1, target or {"host": f"{job}.lab.test"}) for job in jobs or ("j0",))
         spec = BatchSpec(manifest.tool(), claimed, options, f"test/{self.home}", ScanLimits())
         adapter = manifest.adapter()
         assert isinstance(adapter.execution, PerJob)
-        return EachBatch(runner, spec, adapter, adapter.execution, self.finished.set)
+        return PerJobBatch(runner, spec, adapter, adapter.execution, self.finished.set)
 
     def containers_now(self) -> list[str]:
         """Return the IDs of this host's running and stopped containers."""
         label = f"{names.CONTAINER_HOME}={self.home}"
-        return [each["Id"] for each in self.client.containers(all=True, filters={"label": label})]
+        return [container["Id"] for container in self.client.containers(all=True, filters={"label": label})]
 
     def running_now(self) -> list[str]:
         label = f"{names.CONTAINER_HOME}={self.home}"
-        return [each["Id"] for each in self.client.containers(filters={"label": label})]
+        return [container["Id"] for container in self.client.containers(filters={"label": label})]
 
 
-def host_on(engine: Engine, client: docker.APIClient, *images: str, most: int = 8, **more: object) -> Host:
+def make_host(
+    engine: ContainerEngine, client: docker.APIClient, *images: str, max_concurrent: int = 8, **more: object
+) -> ContainerHarness:
     """Create a host that allows the given images."""
     home = str(uuid4())
     labels = {names.CONTAINER_HOME: home, names.CONTAINER_INCARNATION: "incarnation-1"}
-    settings = ContainerSettings(frozenset(images), most, **more)  # The type depends on the field.
-    return Host(ContainerHost(engine, settings, Places(most), labels), client, home)
+    settings = ContainerSettings(frozenset(images), max_concurrent, **more)  # The type depends on the field.
+    return ContainerHarness(
+        ContainerHost(engine, settings, ContainerSlots(max_concurrent), labels), client, home
+    )
 
 
-async def run(batch: EachBatch) -> dict[str, Member]:
+async def run(batch: PerJobBatch) -> dict[str, AttemptResult]:
     async with asyncio.timeout(WAIT_S):
         await batch.run()
-    return {member.job_id: member for member in batch.take_finished()}
+    return {result.job_id: result for result in batch.take_finished()}

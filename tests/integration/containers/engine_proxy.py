@@ -7,37 +7,37 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 
-class Door:
+class EngineProxy:
     def __init__(self, engine: str) -> None:
         self._engine = engine
         self._writers: set[asyncio.StreamWriter] = set()
         self._is_open = True
 
-    def shut(self) -> None:
+    def disconnect(self) -> None:
         """Abort current connections and refuse new ones."""
         self._is_open = False
         for writer in self._writers:
             writer.transport.abort()
 
-    def open(self) -> None:
+    def reconnect(self) -> None:
         self._is_open = True
 
-    async def take(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if not self._is_open:
             writer.transport.abort()
             return
-        their_reader, their_writer = await asyncio.open_unix_connection(self._engine)
-        both = {writer, their_writer}
+        engine_reader, engine_writer = await asyncio.open_unix_connection(self._engine)
+        both = {writer, engine_writer}
         self._writers |= both
         try:
-            await asyncio.gather(_pass(reader, their_writer), _pass(their_reader, writer))
+            await asyncio.gather(_forward(reader, engine_writer), _forward(engine_reader, writer))
         finally:
             self._writers -= both
-            for each in both:
-                each.transport.abort()
+            for stream in both:
+                stream.transport.abort()
 
 
-async def _pass(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(OSError):
         while data := await reader.read(65_536):
             writer.write(data)
@@ -46,10 +46,10 @@ async def _pass(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 @asynccontextmanager
-async def door_to(engine: str, folder: Path) -> AsyncIterator[tuple[Door, str]]:
+async def serve_engine_proxy(engine: str, folder: Path) -> AsyncIterator[tuple[EngineProxy, str]]:
     """Yield a proxy and its URL."""
-    door = Door(engine.removeprefix("unix://"))
+    proxy = EngineProxy(engine.removeprefix("unix://"))
     path = folder / "proxy.sock"
-    async with await asyncio.start_unix_server(door.take, path):
-        yield door, f"unix://{path}"
-        door.shut()
+    async with await asyncio.start_unix_server(proxy.handle, path):
+        yield proxy, f"unix://{path}"
+        proxy.disconnect()

@@ -21,16 +21,16 @@ OPEN_PORTS: Final = (2222, 8080)
 _SERVE: Final = "nc -ll -p 2222 -e /bin/busybox echo SSH-2.0-lab & nc -ll -p 8080 -e /bin/busybox id & wait"
 
 
-def url_of_engine() -> str:
+def default_engine_url() -> str:
     return os.environ.get("DOCKER_HOST") or f"unix://{DEFAULT_SOCKET}"
 
 
-def answers(url: str) -> bool:
+def is_reachable(url: str) -> bool:
     path = url.removeprefix("unix://")
     try:
         if path != url:  # The SDK leaks a socket if the connection fails.
-            with socket.socket(socket.AF_UNIX) as knocking:
-                knocking.connect(path)
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.connect(path)
         docker.APIClient(base_url=url, timeout=5).close()
     except (OSError, docker.errors.DockerException):
         return False

@@ -16,11 +16,11 @@ MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
 
 @dataclass(slots=True)
-class Registry:
+class FakeRegistry:
     address: str
     digest: str
-    asked: threading.Event = field(default_factory=threading.Event)
-    answers: threading.Event = field(default_factory=threading.Event)
+    requested: threading.Event = field(default_factory=threading.Event)
+    unblocked: threading.Event = field(default_factory=threading.Event)
     """Responses block until this is set."""
 
     @property
@@ -30,33 +30,33 @@ class Registry:
 
 
 @contextmanager
-def registry(program: Path, *, is_answering: bool) -> Iterator[Registry]:
+def registry(program: Path, *, responsive: bool) -> Iterator[FakeRegistry]:
     """Serve an image that contains `program` as /bin/sh."""
     blobs, digest = _image(program)
-    server = ThreadingHTTPServer(("127.0.0.1", 0), _handler_of(blobs))
-    made = Registry(f"127.0.0.1:{server.server_address[1]}", digest)
-    server.registry = made  # type: ignore[attr-defined]  # Read by the handler.
-    if is_answering:
-        made.answers.set()
+    server = ThreadingHTTPServer(("127.0.0.1", 0), _make_handler(blobs))
+    state = FakeRegistry(f"127.0.0.1:{server.server_address[1]}", digest)
+    server.registry = state  # type: ignore[attr-defined]  # Read by the handler.
+    if responsive:
+        state.unblocked.set()
     serving = threading.Thread(target=server.serve_forever)
     serving.start()
     try:
-        yield made
+        yield state
     finally:
-        made.answers.set()
+        state.unblocked.set()
         server.shutdown()
         serving.join()
         server.server_close()
 
 
-def _handler_of(blobs: dict[str, tuple[str, bytes]]) -> type[BaseHTTPRequestHandler]:
+def _make_handler(blobs: dict[str, tuple[str, bytes]]) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_GET(self) -> None:
-            made: Registry = self.server.registry  # type: ignore[attr-defined]  # see above
-            made.asked.set()
-            made.answers.wait()
+            state: FakeRegistry = self.server.registry  # type: ignore[attr-defined]  # see above
+            state.requested.set()
+            state.unblocked.wait()
             kind, body = blobs.get(self.path.rsplit("/", 1)[-1], ("text/plain", b""))
             self.send_response(200 if body or self.path == "/v2/" else 404)
             self.send_header("Content-Type", kind)

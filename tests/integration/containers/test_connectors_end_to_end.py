@@ -21,13 +21,13 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.config import ContainerSettings
-from runlane.scanner.containers.engine import Engine
-from runlane.scanner.containers.host import short
+from runlane.scanner.containers.engine import ContainerEngine
+from runlane.scanner.containers.host import short_digest
 from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
 from runlane.tools.connectors import Manifest, load_manifest, read_manifest
 from tests.integration.containers.container_jobs import CONNECTORS, LabHost
-from tests.support.scanner.worker_harness import World, core_of, world_of
+from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -37,19 +37,19 @@ ECHO = "bench/echo"
 
 
 @pytest_asyncio.fixture
-async def full_deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world, core_of(world.settings):
-        yield world
+async def full_deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
+    async with open_worker_harness(settings, pool, tmp_path) as harness, run_core_services(harness.settings):
+        yield harness
 
 
-def shipped(folder: str, digest: str) -> Manifest:
+def bundled_manifest(folder: str, digest: str) -> Manifest:
     raw = load_manifest((CONNECTORS / folder / "manifest.yaml").read_bytes())
     assert isinstance(raw, dict)
     return read_manifest({**raw, "digest": digest})
 
 
 async def start(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
     manifest: Manifest,
     target: tuple[str, str],
     config: Mapping[str, object] | None = None,
@@ -77,7 +77,7 @@ async def start(
 
 @asynccontextmanager
 async def container_worker(
-    full_deployment: World, engine: Engine, *images: str, network: str = "bridge"
+    full_deployment: WorkerHarness, engine: ContainerEngine, *images: str, network: str = "bridge"
 ) -> AsyncIterator[None]:
     stop = asyncio.Event()
     containers = ContainerSettings(frozenset(images), network=network)
@@ -91,12 +91,12 @@ async def container_worker(
         await worker
 
 
-def of_job(client: docker.APIClient, job_id: UUID) -> list[str]:
+def job_containers(client: docker.APIClient, job_id: UUID) -> list[str]:
     label = f"{names.CONTAINER_JOB}={job_id}"
-    return [each["Id"] for each in client.containers(all=True, filters={"label": label})]
+    return [container["Id"] for container in client.containers(all=True, filters={"label": label})]
 
 
-def mode_of(engine_url: str, image: str) -> dict[str, str]:
+def container_mode_env(engine_url: str, image: str) -> dict[str, str]:
     return {
         "DOCKER_HOST": engine_url,
         "RUNLANE_CONTAINER_ALLOWED_IMAGES": image,
@@ -104,22 +104,26 @@ def mode_of(engine_url: str, image: str) -> dict[str, str]:
     }
 
 
-async def only_job(full_deployment: World) -> UUID:
+async def only_job(full_deployment: WorkerHarness) -> UUID:
     job_id: UUID = await full_deployment.pool.fetchval("SELECT id FROM jobs")
     return job_id
 
 
 async def test_containerized_nmap_results_reach_inventory(
-    full_deployment: World, engine: Engine, nmap_image: str, lab_host: LabHost, client: docker.APIClient
+    full_deployment: WorkerHarness,
+    engine: ContainerEngine,
+    nmap_image: str,
+    lab_host: LabHost,
+    client: docker.APIClient,
 ) -> None:
     await full_deployment.pool.execute(
         "UPDATE workspaces SET allowed_networks = ARRAY[$1::cidr]", lab_host.subnet
     )
-    manifest = shipped(NMAP, nmap_image)
+    manifest = bundled_manifest(NMAP, nmap_image)
 
     async with container_worker(full_deployment, engine, nmap_image, network=lab_host.network):
         run_id = await start(full_deployment, manifest, ("ip", lab_host.address), {"ports": "22,2222,8080"})
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
 
     ports = await full_deployment.pool.fetch("SELECT host(address), port FROM ports ORDER BY port")
     assert [tuple(row) for row in ports] == [(lab_host.address, 2222), (lab_host.address, 8080)]
@@ -128,15 +132,15 @@ async def test_containerized_nmap_results_reach_inventory(
     )
     assert attempt is not None
     assert tuple(attempt) == ("/usr/bin/nmap", "7.93", True)
-    assert of_job(client, await only_job(full_deployment)) == []
+    assert job_containers(client, await only_job(full_deployment)) == []
 
 
 async def test_disallowed_image_rejects_job_without_charging_attempt(
-    full_deployment: World, engine: Engine, busybox: str
+    full_deployment: WorkerHarness, engine: ContainerEngine, busybox: str
 ) -> None:
     """Registering a connector on the server does not override the host's allowlist."""
     async with container_worker(full_deployment, engine, f"sha256:{'0' * 64}"):
-        run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"))
+        run_id = await start(full_deployment, bundled_manifest(ECHO, busybox), ("domain", "a.lab.test"))
         await until(lambda: full_deployment.has_staged(run_id, 1))
         await until(lambda: full_deployment.has_status(run_id, "pending", 1))
 
@@ -145,51 +149,53 @@ async def test_disallowed_image_rejects_job_without_charging_attempt(
     )
     assert row is not None
     assert (row["outcome"], row["charged"]) == ("rejected", False)
-    assert row["staged_error"] == f"Image {short(busybox)} of echo is not allowed on this host."
+    assert row["staged_error"] == f"Image {short_digest(busybox)} of echo is not allowed on this host."
     assert await full_deployment.pool.fetchval("SELECT failures FROM jobs") == 0
 
 
 async def test_watchdog_removes_containers_of_killed_worker(
-    full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
+    full_deployment: WorkerHarness, busybox: str, engine_url: str, client: docker.APIClient
 ) -> None:
-    mode = mode_of(engine_url, busybox)
+    mode = container_mode_env(engine_url, busybox)
     worker = await full_deployment.spawn_scan_worker(**mode)
-    run_id = await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
+    run_id = await start(
+        full_deployment, bundled_manifest(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600}
+    )
     job_id = await only_job(full_deployment)
-    await until(lambda: of_job(client, job_id))
+    await until(lambda: job_containers(client, job_id))
 
     worker.send_signal(signal.SIGKILL)
     await worker.wait()
-    await until(lambda: not of_job(client, job_id))
+    await until(lambda: not job_containers(client, job_id))
     successor = await full_deployment.spawn_scan_worker(**mode)
 
-    await until(lambda: of_job(client, job_id))  # the next attempt
+    await until(lambda: job_containers(client, job_id))  # the next attempt
     async with full_deployment.pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, full_deployment.workspace_id, run_id)
-    await until(lambda: not of_job(client, job_id))
+    await until(lambda: not job_containers(client, job_id))
     successor.terminate()
     await successor.wait()
 
 
 async def test_restart_removes_containers_if_watchdog_was_killed(
-    full_deployment: World, busybox: str, engine_url: str, client: docker.APIClient
+    full_deployment: WorkerHarness, busybox: str, engine_url: str, client: docker.APIClient
 ) -> None:
-    mode = mode_of(engine_url, busybox)
+    mode = container_mode_env(engine_url, busybox)
     worker = await full_deployment.spawn_scan_worker(**mode)
-    await start(full_deployment, shipped(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
+    await start(full_deployment, bundled_manifest(ECHO, busybox), ("domain", "a.lab.test"), {"linger_s": 600})
     job_id = await only_job(full_deployment)
-    await until(lambda: of_job(client, job_id))
-    orphans = of_job(client, job_id)
+    await until(lambda: job_containers(client, job_id))
+    orphans = job_containers(client, job_id)
 
-    for guard in psutil.Process(worker.pid).children():
-        if "runlane.scanner.containers.watchdog" in guard.cmdline():
-            guard.kill()
+    for child in psutil.Process(worker.pid).children():
+        if "runlane.scanner.containers.watchdog" in child.cmdline():
+            child.kill()
     worker.send_signal(signal.SIGKILL)
     await worker.wait()
-    assert of_job(client, job_id) == orphans
+    assert job_containers(client, job_id) == orphans
     successor = await full_deployment.spawn_scan_worker(**mode)
 
-    await until(lambda: not set(orphans) & set(of_job(client, job_id)))
+    await until(lambda: not set(orphans) & set(job_containers(client, job_id)))
     successor.terminate()
     await successor.wait()
-    assert of_job(client, job_id) == []
+    assert job_containers(client, job_id) == []

@@ -10,33 +10,35 @@ import pytest_asyncio
 
 from runlane.core import names
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.containers.engine import Engine
-from tests.integration.containers.container_jobs import DONE, RECORD, Host, host_on, run, script
+from runlane.scanner.containers.engine import ContainerEngine
+from tests.integration.containers.container_jobs import DONE, RECORD, ContainerHarness, make_host, run, script
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest_asyncio.fixture
-async def host(engine: Engine, client: docker.APIClient, busybox: str) -> AsyncIterator[Host]:
+async def host(
+    engine: ContainerEngine, client: docker.APIClient, busybox: str
+) -> AsyncIterator[ContainerHarness]:
     """Provide a host that allows the test image, and verify that it leaves no containers."""
-    made = host_on(engine, client, busybox)
-    yield made
-    await until(lambda: not made.containers_now())
+    harness = make_host(engine, client, busybox)
+    yield harness
+    await until(lambda: not harness.containers_now())
 
 
-async def test_container_reads_job_and_writes_records(host: Host, busybox: str) -> None:
+async def test_container_reads_job_and_writes_records(host: ContainerHarness, busybox: str) -> None:
     copy = 'read job; echo "{\\"record\\":{\\"job\\":$job}}"; echo note >&2; echo \'' + DONE + "'"
-    members = await run(host.batch(script(busybox, copy, reads_job=True), "j0"))
+    results = await run(host.batch(script(busybox, copy, reads_job=True), "j0"))
 
-    member = members["j0"]
-    assert (member.outcome, member.complete, member.reachable) == (Outcome.COMPLETED, True, True)
-    assert orjson.loads(member.records[0])["job"]["target"]["host"] == "j0.lab.test"
-    assert member.argv[:2] == ("/bin/sh", "-c")
+    result = results["j0"]
+    assert (result.outcome, result.complete, result.reachable) == (Outcome.COMPLETED, True, True)
+    assert orjson.loads(result.records[0])["job"]["target"]["host"] == "j0.lab.test"
+    assert result.argv[:2] == ("/bin/sh", "-c")
 
 
-async def test_container_is_unprivileged_offline_and_read_only(host: Host, busybox: str) -> None:
-    look = """
+async def test_container_is_unprivileged_offline_and_read_only(host: ContainerHarness, busybox: str) -> None:
+    checks = """
     say() { echo "{\\"record\\":{\\"name\\":\\"$1\\"}}"; }
     say "$(id -u):$(id -g)"
     say "$(grep -c . /proc/net/route)"
@@ -47,11 +49,11 @@ async def test_container_is_unprivileged_offline_and_read_only(host: Host, busyb
     echo x > /tmp/x && say writable
     (dd if=/dev/zero of=/tmp/y bs=1024 count=4096) 2>/dev/null || say bounded
     """
-    members = await run(host.batch(script(busybox, f"{look} echo '{DONE}'")))
+    results = await run(host.batch(script(busybox, f"{checks} echo '{DONE}'")))
 
-    said = [orjson.loads(record)["name"] for record in members["j0"].records]
+    reported = [orjson.loads(record)["name"] for record in results["j0"].records]
     none = "0" * 16
-    assert said == [
+    assert reported == [
         "65534:65534",
         "1",  # Only the routing table's header.
         f"CapBnd:{none}",
@@ -63,7 +65,9 @@ async def test_container_is_unprivileged_offline_and_read_only(host: Host, busyb
     ]
 
 
-async def test_manifest_limits_are_applied(host: Host, busybox: str, client: docker.APIClient) -> None:
+async def test_manifest_limits_are_applied(
+    host: ContainerHarness, busybox: str, client: docker.APIClient
+) -> None:
     batch = host.batch(script(busybox, "sleep 600", memory_mb=24, cpus=0.25, pids=5, tmpfs_mb=2))
     running = asyncio.create_task(batch.run())
     await until(host.running_now)
@@ -72,18 +76,18 @@ async def test_manifest_limits_are_applied(host: Host, busybox: str, client: doc
     batch.stop()
     await running
 
-    given = found["HostConfig"]
+    config = found["HostConfig"]
     mib = 1024 * 1024
-    assert (given["Memory"], given["MemorySwap"], given["NanoCpus"], given["PidsLimit"]) == (
+    assert (config["Memory"], config["MemorySwap"], config["NanoCpus"], config["PidsLimit"]) == (
         24 * mib,
         24 * mib,
         250_000_000,
         5,
     )
-    assert given["NetworkMode"] == "none"
-    assert (given["Privileged"], given["CapDrop"], given["ReadonlyRootfs"]) == (False, ["ALL"], True)
-    assert given["Binds"] is None
-    assert given["RestartPolicy"]["Name"] == "no"
+    assert config["NetworkMode"] == "none"
+    assert (config["Privileged"], config["CapDrop"], config["ReadonlyRootfs"]) == (False, ["ALL"], True)
+    assert config["Binds"] is None
+    assert config["RestartPolicy"]["Name"] == "no"
     labels = found["Config"]["Labels"]
     assert labels[names.CONTAINER_JOB] == "j0"
     assert labels[names.CONTAINER_ATTEMPT] == "1"
@@ -91,73 +95,75 @@ async def test_manifest_limits_are_applied(host: Host, busybox: str, client: doc
     assert labels[names.CONTAINER_INCARNATION] == "incarnation-1"
 
 
-async def test_container_out_of_memory_is_reported_as_such(host: Host, busybox: str) -> None:
+async def test_container_out_of_memory_is_reported_as_such(host: ContainerHarness, busybox: str) -> None:
     hungry = f"echo '{RECORD}'; x=$(yes | head -c 100000000); echo '{DONE}'"
-    members = await run(host.batch(script(busybox, hungry)))
+    results = await run(host.batch(script(busybox, hungry)))
 
-    assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert members["j0"].error == "The container ran out of memory (limit: 16 MB)."
-    assert len(members["j0"].records) == 1
+    assert results["j0"].outcome is Outcome.TOOL_FAILED
+    assert results["j0"].error == "The container ran out of memory (limit: 16 MB)."
+    assert len(results["j0"].records) == 1
 
 
-async def test_timed_out_job_keeps_its_records(host: Host, busybox: str) -> None:
+async def test_timed_out_job_keeps_its_records(host: ContainerHarness, busybox: str) -> None:
     slow = f"echo '{RECORD}'; echo '{RECORD}'; while sleep 0.2; do echo '{{\"tick\":1}}'; done"
-    members = await run(host.batch(script(busybox, slow, timeout_s=2)))
+    results = await run(host.batch(script(busybox, slow, timeout_s=2)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (Outcome.TIMED_OUT, "The job timed out after 2 s.")
-    assert len(members["j0"].records) == 2
-    assert not members["j0"].complete
+    assert (results["j0"].outcome, results["j0"].error) == (Outcome.TIMED_OUT, "The job timed out after 2 s.")
+    assert len(results["j0"].records) == 2
+    assert not results["j0"].complete
 
 
-async def test_silent_container_is_killed(host: Host, busybox: str) -> None:
-    members = await run(host.batch(script(busybox, f"echo '{RECORD}'; sleep 600", silence_s=1)))
+async def test_silent_container_is_killed(host: ContainerHarness, busybox: str) -> None:
+    results = await run(host.batch(script(busybox, f"echo '{RECORD}'; sleep 600", silence_s=1)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (
+    assert (results["j0"].outcome, results["j0"].error) == (
         Outcome.TIMED_OUT,
         "The tool stopped producing output.",
     )
-    assert len(members["j0"].records) == 1
+    assert len(results["j0"].records) == 1
 
 
-async def test_engine_wait_timeout_does_not_end_job(host: Host, busybox: str) -> None:
+async def test_engine_wait_timeout_does_not_end_job(host: ContainerHarness, busybox: str) -> None:
     closes_early = f"echo '{RECORD}'; echo '{DONE}'; exec >&- 2>&-; sleep 3"
-    members = await run(host.batch(script(busybox, closes_early)))
+    results = await run(host.batch(script(busybox, closes_early)))
 
-    assert members["j0"].outcome is Outcome.COMPLETED
+    assert results["j0"].outcome is Outcome.COMPLETED
 
 
-async def test_container_exceeding_output_limit_is_killed(host: Host, busybox: str) -> None:
-    members = await run(host.batch(script(busybox, f"yes '{RECORD}'", output_mb=1)))
+async def test_container_exceeding_output_limit_is_killed(host: ContainerHarness, busybox: str) -> None:
+    results = await run(host.batch(script(busybox, f"yes '{RECORD}'", output_mb=1)))
 
-    assert (members["j0"].outcome, members["j0"].error) == (
+    assert (results["j0"].outcome, results["j0"].error) == (
         Outcome.TOOL_FAILED,
         "The tool exceeded its output limit.",
     )
-    assert members["j0"].records
+    assert results["j0"].records
 
 
-async def test_failure_includes_exit_code_and_stderr(host: Host, busybox: str) -> None:
-    members = await run(host.batch(script(busybox, "echo no such host >&2; exit 3")))
+async def test_failure_includes_exit_code_and_stderr(host: ContainerHarness, busybox: str) -> None:
+    results = await run(host.batch(script(busybox, "echo no such host >&2; exit 3")))
 
-    assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert members["j0"].error == "exit code 3: no such host"
+    assert results["j0"].outcome is Outcome.TOOL_FAILED
+    assert results["j0"].error == "exit code 3: no such host"
 
 
-async def test_missing_entry_point_fails_job(host: Host, busybox: str) -> None:
+async def test_missing_entry_point_fails_job(host: ContainerHarness, busybox: str) -> None:
     absent = script(busybox, "").model_copy(update={"entrypoint": ["/nothing/here"]})
-    members = await run(host.batch(absent))
+    results = await run(host.batch(absent))
 
-    assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert "/nothing/here" in str(members["j0"].error)
-
-
-async def test_container_that_does_not_read_its_job_does_not_hang(host: Host, busybox: str) -> None:
-    members = await run(host.batch(script(busybox, f"echo '{DONE}'", reads_job=True)))
-
-    assert members["j0"].outcome is Outcome.COMPLETED
+    assert results["j0"].outcome is Outcome.TOOL_FAILED
+    assert "/nothing/here" in str(results["j0"].error)
 
 
-async def test_cancel_removes_container(host: Host, busybox: str) -> None:
+async def test_container_that_does_not_read_its_job_does_not_hang(
+    host: ContainerHarness, busybox: str
+) -> None:
+    results = await run(host.batch(script(busybox, f"echo '{DONE}'", reads_job=True)))
+
+    assert results["j0"].outcome is Outcome.COMPLETED
+
+
+async def test_cancel_removes_container(host: ContainerHarness, busybox: str) -> None:
     batch = host.batch(script(busybox, f"echo '{RECORD}'; sleep 600"), "j0", "j1")
     running = asyncio.create_task(batch.run())
     await until(lambda: len(host.running_now()) == 2)
@@ -171,7 +177,9 @@ async def test_cancel_removes_container(host: Host, busybox: str) -> None:
     assert batch.take_finished() == []
 
 
-async def test_task_cancelled_during_creation_leaves_no_container(host: Host, busybox: str) -> None:
+async def test_task_cancelled_during_creation_leaves_no_container(
+    host: ContainerHarness, busybox: str
+) -> None:
     running = asyncio.create_task(host.batch(script(busybox, "sleep 600")).run())
     await until(host.containers_now)
 
@@ -181,15 +189,15 @@ async def test_task_cancelled_during_creation_leaves_no_container(host: Host, bu
 
 
 async def test_containers_never_exceed_the_cap(
-    engine: Engine, client: docker.APIClient, busybox: str
+    engine: ContainerEngine, client: docker.APIClient, busybox: str
 ) -> None:
-    host = host_on(engine, client, busybox, most=1)
-    most = 0
+    host = make_host(engine, client, busybox, max_concurrent=1)
+    peak = 0
 
     async def watch() -> None:
-        nonlocal most
+        nonlocal peak
         while True:
-            most = max(most, len(await asyncio.to_thread(host.containers_now)))
+            peak = max(peak, len(await asyncio.to_thread(host.containers_now)))
 
     watching = asyncio.create_task(watch())
     jobs = [f"j{number}" for number in range(4)]
@@ -197,16 +205,16 @@ async def test_containers_never_exceed_the_cap(
     first, second = await asyncio.gather(*(run(batch) for batch in two))
 
     watching.cancel()
-    assert most == 1
-    assert {member.outcome for member in first.values()} == {Outcome.COMPLETED}
-    assert {member.outcome for member in second.values()} == {Outcome.TOOL_FAILED}
+    assert peak == 1
+    assert {result.outcome for result in first.values()} == {Outcome.COMPLETED}
+    assert {result.outcome for result in second.values()} == {Outcome.TOOL_FAILED}
     assert len(first) == len(second) == 4
 
 
 async def test_job_waiting_for_slot_can_be_stopped(
-    engine: Engine, client: docker.APIClient, busybox: str
+    engine: ContainerEngine, client: docker.APIClient, busybox: str
 ) -> None:
-    host = host_on(engine, client, busybox, most=1)
+    host = make_host(engine, client, busybox, max_concurrent=1)
     holder, waiter = (host.batch(script(busybox, "sleep 600")) for _ in range(2))
     holding, waiting = asyncio.create_task(holder.run()), asyncio.create_task(waiter.run())
     await until(host.running_now)
@@ -220,22 +228,24 @@ async def test_job_waiting_for_slot_can_be_stopped(
     await until(lambda: not host.containers_now())
 
 
-async def test_containers_are_not_reused(host: Host, busybox: str) -> None:
+async def test_containers_are_not_reused(host: ContainerHarness, busybox: str) -> None:
     leaves = f"test -e /tmp/mark && exit 9; echo x > /tmp/mark; hostname >&2; echo '{DONE}'"
     jobs = [f"j{number}" for number in range(6)]
-    members = await run(host.batch(script(busybox, leaves), *jobs))
+    results = await run(host.batch(script(busybox, leaves), *jobs))
 
-    assert {member.outcome for member in members.values()} == {Outcome.COMPLETED}
-    assert sorted(members) == jobs
+    assert {result.outcome for result in results.values()} == {Outcome.COMPLETED}
+    assert sorted(results) == jobs
 
 
-async def test_external_removal_fails_job(host: Host, busybox: str, client: docker.APIClient) -> None:
+async def test_external_removal_fails_job(
+    host: ContainerHarness, busybox: str, client: docker.APIClient
+) -> None:
     batch = host.batch(script(busybox, f"echo '{RECORD}'; sleep 600"))
     running = asyncio.create_task(run(batch))
     await until(host.running_now)
 
     client.remove_container(host.running_now()[0], force=True)
 
-    members = await running
-    assert members["j0"].outcome is Outcome.TOOL_FAILED
-    assert members["j0"].error == "The container was removed externally."
+    results = await running
+    assert results["j0"].outcome is Outcome.TOOL_FAILED
+    assert results["j0"].error == "The container was removed externally."

@@ -21,11 +21,11 @@ async def test_leftover_container_is_attributed_to_its_state_folder(
         (tmp_path / name / "worker").mkdir(parents=True)
         (tmp_path / name / "worker" / "home").write_text(homes[name])
     labels = {names.CONTAINER_HOME: homes["one"]}
-    made = client.create_container(busybox, ["-c", "true"], entrypoint="/bin/sh", labels=labels)["Id"]
+    container_id = client.create_container(busybox, ["-c", "true"], entrypoint="/bin/sh", labels=labels)["Id"]
 
     try:
-        assert await containers(tmp_path / "one", engine_url) == [made]
-        assert await containers(tmp_path, engine_url) == [made]
+        assert await containers(tmp_path / "one", engine_url) == [container_id]
+        assert await containers(tmp_path, engine_url) == [container_id]
         assert await containers(tmp_path / "other", engine_url) == []
     finally:
-        client.remove_container(made, force=True)
+        client.remove_container(container_id, force=True)

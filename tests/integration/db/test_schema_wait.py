@@ -19,7 +19,7 @@ from runlane.db.migrate import BEHIND, _config, head, revisions, until_current, 
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.databases import Database
-from tests.support.scanner.worker_harness import api_on, free_port
+from tests.support.scanner.worker_harness import free_port, serve_api
 from tests.support.tcp_proxy import forward
 
 pytestmark = pytest.mark.integration
@@ -91,7 +91,7 @@ async def test_api_that_starts_before_its_database_says_503_and_serves_once_it_i
         database_api_url=behind(port, settings.database_api_url),
         database_system_url=behind(port, settings.database_system_url),
     )
-    async with api_on(away):
+    async with serve_api(away):
         assert await status(away, "/healthz") == (200, None)
         assert await status(away, "/readyz") == (503, None)
         assert await status(away, "/v1/targets") == (503, "unavailable")
@@ -109,7 +109,7 @@ async def test_api_on_an_older_schema_refuses_until_it_is_migrated(
         database_api_url=old_database.api,
         database_system_url=old_database.system,
     )
-    async with api_on(old):
+    async with serve_api(old):
         assert await status(old, "/healthz") == (200, None)
         assert await status(old, "/readyz") == (503, None)
         assert await status(old, "/v1/targets") == (503, BEHIND)

@@ -30,7 +30,7 @@ from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.support.scanner.manifests import ECHO
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -79,7 +79,10 @@ async def test_jobs_of_a_connector_go_to_workers_in_container_mode_with_its_mani
     pool: Pool, workspace_id: UUID
 ) -> None:
     await add(pool, None)
-    probes, containers = await enrol(pool, workspace_id), await enrol(pool, workspace_id, toolset="container")
+    probes, containers = (
+        await enroll(pool, workspace_id),
+        await enroll(pool, workspace_id, toolset="container"),
+    )
 
     run = await dispatched_run(pool, workspace_id, Shape("echo", {"times": 3}, batches=2, jobs_each=2))
     unfit = await probes.claim(run.dispatches[0], "probe", 10)
@@ -102,10 +105,10 @@ async def test_claims_of_tools_that_come_with_us_pay_nothing_for_connectors(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     async with pool.acquire() as conn, statements(conn) as seen:
-        held = ScanHost(_Held(conn), workspace_id, host.worker_id, host.incarnation)  # type: ignore[arg-type]  # gives this very connection
+        held = FakeScanWorker(_Held(conn), workspace_id, host.worker_id, host.incarnation)  # type: ignore[arg-type]  # gives this very connection
         answer = await held.claim(run.dispatches[0], "key", 1)
 
     assert len(answer.jobs) == 1
@@ -144,7 +147,7 @@ async def test_shared_worker_is_never_given_a_workspace_s_own_image(pool: Pool, 
     await pool.execute("UPDATE workspaces SET allow_shared = true")
     tool_id = await add(pool, workspace_id)
     await add(pool, None, slug="common")
-    shared = await enrol(pool, workspace_id, toolset="container", is_shared=True)
+    shared = await enroll(pool, workspace_id, toolset="container", is_shared=True)
 
     run = await dispatched_run(pool, workspace_id, Shape("echo"))
     await pool.execute("UPDATE targets SET value = 'other.test'")
@@ -168,7 +171,7 @@ async def _why(pool: Pool, workspace_id: UUID, run: DispatchedRun) -> str:
 
 async def test_new_manifest_is_what_later_claims_are_given(pool: Pool, workspace_id: UUID) -> None:
     await add(pool, workspace_id)
-    host = await enrol(pool, workspace_id, toolset="container")
+    host = await enroll(pool, workspace_id, toolset="container")
     run = await dispatched_run(pool, workspace_id, Shape("echo"))
 
     await add(pool, workspace_id, version="3", digest=f"sha256:{'ff' * 32}", limits={"timeout_s": 30})
@@ -210,7 +213,7 @@ async def test_what_was_dispatched_before_a_connector_was_switched_off_is_given_
     pool: Pool, workspace_id: UUID
 ) -> None:
     await add(pool, workspace_id)
-    host = await enrol(pool, workspace_id, toolset="container")
+    host = await enroll(pool, workspace_id, toolset="container")
     run = await dispatched_run(pool, workspace_id, Shape("echo", batches=2))
     running = await host.claim(run.dispatches[0], "first", 1)
 

@@ -49,9 +49,11 @@ async def test_postgres_init_is_idempotent(stack: Stack, secrets: Path) -> None:
         _run(ROOT / "deploy" / "postgres-init.sh", env)
 
     for name in ("runlane_database_url", "runlane_database_api_url", "runlane_database_system_url"):
-        drawn = urlsplit((secrets / name).read_text())
-        connection = await asyncpg.connect(drawn._replace(netloc=_moved(drawn.netloc, admin.port)).geturl())
-        assert await connection.fetchval("SELECT current_user") == drawn.username
+        url = urlsplit((secrets / name).read_text())
+        connection = await asyncpg.connect(
+            url._replace(netloc=_with_local_port(url.netloc, admin.port)).geturl()
+        )
+        assert await connection.fetchval("SELECT current_user") == url.username
         await connection.close()
     temporal = f"postgresql://temporal:{(secrets / 'temporal_password').read_text()}@127.0.0.1:{admin.port}"
     for database in ("temporal", "temporal_visibility"):
@@ -83,10 +85,10 @@ def test_compose_file_is_valid() -> None:
 
 
 def _run(script: Path, env: dict[str, str], *arguments: str) -> None:
-    whole = os.environ | env
-    done = subprocess.run(["sh", str(script), *arguments], env=whole, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    full_env = os.environ | env
+    result = subprocess.run(["sh", str(script), *arguments], env=full_env, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def _moved(netloc: str, port: int | None) -> str:
+def _with_local_port(netloc: str, port: int | None) -> str:
     return f"{netloc.rpartition('@')[0]}@127.0.0.1:{port}"

@@ -14,7 +14,7 @@ from temporalio.service import RPCError
 from runlane.core.errors import Unavailable
 from runlane.db import migrate
 from runlane.doctor.checks import run_checks
-from runlane.doctor.results import Check, Level, worst
+from runlane.doctor.results import CheckLevel, CheckResult, worst_level
 from runlane.doctor.servers import check_postgres, check_redis, check_s3
 from runlane.doctor.temporal import check_temporal
 from runlane.embedded import binaries
@@ -59,7 +59,7 @@ async def test_fresh_stack_is_healthy(configure: Configure) -> None:
     checks = await run_checks(configure())
 
     # The first core worker creates the sweep schedules.
-    assert [check.name for check in checks if check.level is not Level.OK] == ["sweeps"]
+    assert [check.name for check in checks if check.level is not CheckLevel.OK] == ["sweeps"]
     assert {"packages", "schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
 
@@ -69,18 +69,18 @@ async def test_doctor_leaves_no_workflow_and_no_object_behind(stack: Stack, conf
 
     repeated = await asyncio.gather(check_s3(settings), check_temporal(settings))
 
-    assert worst([check for answer in repeated for check in answer]) is Level.OK
+    assert worst_level([check for group in repeated for check in group]) is CheckLevel.OK
     assert not list((stack.folder / "s3" / "data").rglob("doctor/*"))
 
 
 async def test_extra_checks_come_last(configure: Configure) -> None:
-    async def invariants(settings: Settings) -> list[Check]:
-        return [Check("invariants", Level.WARN, settings.temporal_namespace)]
+    async def invariants(settings: Settings) -> list[CheckResult]:
+        return [CheckResult("invariants", CheckLevel.WARN, settings.temporal_namespace)]
 
     checks = await run_checks(configure(), [invariants])
 
-    assert checks[-1] == Check("invariants", Level.WARN, "default")
-    assert worst(checks) is Level.WARN
+    assert checks[-1] == CheckResult("invariants", CheckLevel.WARN, "default")
+    assert worst_level(checks) is CheckLevel.WARN
 
 
 async def test_outdated_schema_suggests_migration(stack: Stack, configure: Configure) -> None:
@@ -89,7 +89,7 @@ async def test_outdated_schema_suggests_migration(stack: Stack, configure: Confi
 
     checks = await check_postgres(configure(RUNLANE_DATABASE_URL=empty))
 
-    assert _by_name(checks)["schema"].level is Level.FAIL
+    assert _by_name(checks)["schema"].level is CheckLevel.FAIL
     assert "runlane migrate" in _by_name(checks)["schema"].detail
 
 
@@ -113,18 +113,18 @@ async def test_a_redis_that_may_evict_events_fails(stack: Stack, configure: Conf
         finally:
             await client.config_set("maxmemory-policy", "noeviction")
 
-    assert [(check.name, check.level) for check in checks] == [("redis memory", Level.FAIL)]
+    assert [(check.name, check.level) for check in checks] == [("redis memory", CheckLevel.FAIL)]
 
 
 async def test_wrong_s3_keys_are_reported(configure: Configure) -> None:
     checks = await check_s3(configure(RUNLANE_S3_SECRET_KEY="x" * 40))
 
-    assert checks[0].level is Level.FAIL
+    assert checks[0].level is CheckLevel.FAIL
 
 
 async def test_unreachable_servers_are_reported_without_raising(configure: Configure) -> None:
     nowhere = "127.0.0.1:1"
-    away = configure(
+    broken = configure(
         RUNLANE_DATABASE_URL="",
         RUNLANE_DATABASE_API_URL=f"postgresql://x:y@{nowhere}/z",
         RUNLANE_REDIS_URL=f"redis://{nowhere}",
@@ -133,7 +133,7 @@ async def test_unreachable_servers_are_reported_without_raising(configure: Confi
         RUNLANE_KEY_PEPPER="short",
     )
 
-    failed = {check.name for check in await run_checks(away) if check.level is Level.FAIL}
+    failed = {check.name for check in await run_checks(broken) if check.level is CheckLevel.FAIL}
 
     assert failed == {"key pepper", "postgres as owner", "postgres as runlane_api", "redis", "s3", "temporal"}
 
@@ -153,10 +153,10 @@ async def test_default_temporal_settings_are_reported(
         checks = _by_name(await check_temporal(configure(RUNLANE_TEMPORAL_ADDRESS=address)))
 
     levels = {name: check.level for name, check in checks.items()}
-    assert levels["temporal worker_commands"] is Level.WARN
-    assert levels["temporal fairness"] is Level.WARN
-    assert levels["temporal partitions"] is (Level.WARN if partitions > 1 else Level.OK)
-    assert levels["temporal search attributes"] is Level.FAIL
+    assert levels["temporal worker_commands"] is CheckLevel.WARN
+    assert levels["temporal fairness"] is CheckLevel.WARN
+    assert levels["temporal partitions"] is (CheckLevel.WARN if partitions > 1 else CheckLevel.OK)
+    assert levels["temporal search attributes"] is CheckLevel.FAIL
 
 
 async def test_doctor_imports_without_embedded_extra() -> None:
@@ -189,5 +189,5 @@ async def _plain_temporal(stack: Stack, partitions: int) -> AsyncIterator[str]:
         await stack.stop_process(name)
 
 
-def _by_name(checks: list[Check]) -> dict[str, Check]:
+def _by_name(checks: list[CheckResult]) -> dict[str, CheckResult]:
     return {check.name: check for check in checks}

@@ -12,9 +12,9 @@ import pytest
 
 from runlane.core import errors
 from runlane.embedded.errors import ProcessDied, StackError
-from runlane.embedded.process_monitor import FIRST_DELAY_S, Keeper, ProcessState, stop_leftover
+from runlane.embedded.process_monitor import FIRST_DELAY_S, ProcessMonitor, ProcessState, stop_leftover
 from runlane.embedded.processes import ProcessSpec, launch, wait_ready
-from runlane.embedded.state import ProcessRecord, State, prepare_folder
+from runlane.embedded.state import ProcessRecord, StackState, prepare_folder
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -30,61 +30,65 @@ CRASHER = (sys.executable, "-c", "import time; time.sleep(0.2)")
 
 
 @pytest.fixture
-def state(tmp_path: Path) -> State:
-    return State.load(prepare_folder(tmp_path / "state"))
+def state(tmp_path: Path) -> StackState:
+    return StackState.load(prepare_folder(tmp_path / "state"))
 
 
 @pytest.fixture
-async def keeper(state: State, tmp_path: Path) -> AsyncIterator[Keeper]:
-    kept = Keeper("sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log")
-    yield kept
-    await kept.stop()
+async def monitor(state: StackState, tmp_path: Path) -> AsyncIterator[ProcessMonitor]:
+    instance = ProcessMonitor(
+        "sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log"
+    )
+    yield instance
+    await instance.stop()
 
 
 @pytest.fixture
-def stranger() -> Iterator[subprocess.Popen[bytes]]:
+def unrelated_process() -> Iterator[subprocess.Popen[bytes]]:
     """A process that the monitor does not own and must not stop."""
     with subprocess.Popen(SLEEPER, start_new_session=True) as process:
         yield process
         process.kill()
 
 
-async def test_a_killed_process_is_restarted_and_counted(keeper: Keeper) -> None:
-    await keeper.start()
+async def test_a_killed_process_is_restarted_and_counted(monitor: ProcessMonitor) -> None:
+    await monitor.start()
 
     for restarts in (1, 2):
-        killed = keeper.kill()
-        successor = await keeper.recovered(killed)
+        killed = monitor.kill()
+        successor = await monitor.wait_for_restart(killed)
 
         assert successor != killed
-        assert keeper.status().restarts == restarts
+        assert monitor.status().restarts == restarts
 
 
-async def test_requested_restart_is_not_counted_as_crash(keeper: Keeper) -> None:
-    await keeper.start()
-    before = keeper.pid
+async def test_requested_restart_is_not_counted_as_crash(monitor: ProcessMonitor) -> None:
+    await monitor.start()
+    before = monitor.pid
 
-    await keeper.restart()
+    await monitor.restart()
 
-    assert keeper.pid != before
-    assert keeper.status().restarts == 0
+    assert monitor.pid != before
+    assert monitor.status().restarts == 0
 
 
-async def test_a_stopped_process_stays_stopped_and_is_forgotten(keeper: Keeper, state: State) -> None:
-    await keeper.start()
+async def test_a_stopped_process_stays_stopped_and_is_forgotten(
+    monitor: ProcessMonitor, state: StackState
+) -> None:
+    await monitor.start()
     record = state.processes["sleeper"]
 
-    await keeper.stop()
+    await monitor.stop()
 
     assert not record.is_alive()
-    assert keeper.status().state is ProcessState.STOPPED
+    assert monitor.status().state is ProcessState.STOPPED
     assert state.processes == {}
     with pytest.raises(StackError, match="is not running"):
-        _ = keeper.pid
+        _ = monitor.pid
 
 
 async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
-    state: State, tmp_path: Path
+    state: StackState, tmp_path: Path
 ) -> None:
     log_path = tmp_path / "stubborn.log"
 
@@ -93,7 +97,7 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
             raise errors.Unavailable("handler not set")
 
     spec = ProcessSpec("stubborn", (sys.executable, "-c", STUBBORN), ready=ready, stop_grace_s=0.2)
-    keeper = Keeper("stubborn", lambda: spec, state, log_path)
+    keeper = ProcessMonitor("stubborn", lambda: spec, state, log_path)
     await keeper.start()
     record = state.processes["stubborn"]
 
@@ -102,9 +106,9 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
     assert not record.is_alive()
 
 
-async def test_startup_failure_includes_log_tail(state: State, tmp_path: Path) -> None:
+async def test_startup_failure_includes_log_tail(state: StackState, tmp_path: Path) -> None:
     spec = ProcessSpec("broken", (sys.executable, "-c", "raise SystemExit('no such table')"), ready=_never)
-    keeper = Keeper("broken", lambda: spec, state, tmp_path / "broken.log")
+    keeper = ProcessMonitor("broken", lambda: spec, state, tmp_path / "broken.log")
 
     with pytest.raises(ProcessDied, match="no such table"):
         await keeper.start()
@@ -112,8 +116,10 @@ async def test_startup_failure_includes_log_tail(state: State, tmp_path: Path) -
     assert keeper.status().state is ProcessState.STOPPED
 
 
-async def test_missing_executable_is_named_in_error(state: State, tmp_path: Path) -> None:
-    keeper = Keeper("ghost", lambda: ProcessSpec("ghost", ("/nonexistent/program",)), state, tmp_path / "log")
+async def test_missing_executable_is_named_in_error(state: StackState, tmp_path: Path) -> None:
+    keeper = ProcessMonitor(
+        "ghost", lambda: ProcessSpec("ghost", ("/nonexistent/program",)), state, tmp_path / "log"
+    )
 
     with pytest.raises(StackError, match="/nonexistent/program"):
         await keeper.start()
@@ -141,7 +147,7 @@ async def test_output_goes_to_the_log_and_a_large_log_is_rotated(tmp_path: Path)
 
 
 async def test_restarts_back_off_exponentially(
-    state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    state: StackState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
     sleep = asyncio.sleep
@@ -152,20 +158,24 @@ async def test_restarts_back_off_exponentially(
 
     monkeypatch.setattr(asyncio, "sleep", record_sleep)
     spec = ProcessSpec("crasher", CRASHER)
-    keeper = Keeper("crasher", lambda: spec, state, tmp_path / "crasher.log")
+    keeper = ProcessMonitor("crasher", lambda: spec, state, tmp_path / "crasher.log")
 
     await keeper.start()
-    await until(lambda: len([each for each in pauses if each >= FIRST_DELAY_S]) >= 3)
+    await until(lambda: len([delay for delay in pauses if delay >= FIRST_DELAY_S]) >= 3)
     await keeper.stop()
 
-    assert [each for each in pauses if each >= FIRST_DELAY_S][:3] == [0.1, 0.2, 0.4]
+    assert [delay for delay in pauses if delay >= FIRST_DELAY_S][:3] == [0.1, 0.2, 0.4]
 
 
-async def test_adopted_process_is_supervised(keeper: Keeper, state: State, tmp_path: Path) -> None:
-    await keeper.start()
-    pid = keeper.pid
-    await keeper.detach()
-    successor = Keeper("sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log")
+async def test_adopted_process_is_supervised(
+    monitor: ProcessMonitor, state: StackState, tmp_path: Path
+) -> None:
+    await monitor.start()
+    pid = monitor.pid
+    await monitor.detach()
+    successor = ProcessMonitor(
+        "sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log"
+    )
 
     assert await successor.adopt()
 
@@ -173,15 +183,15 @@ async def test_adopted_process_is_supervised(keeper: Keeper, state: State, tmp_p
         assert successor.pid == pid
         assert successor.status().adopted
         killed = successor.kill()
-        assert await successor.recovered(killed) != pid
+        assert await successor.wait_for_restart(killed) != pid
     finally:
         await successor.stop()
 
 
-async def test_unrecorded_process_is_adopted_by_command_line(state: State, tmp_path: Path) -> None:
+async def test_unrecorded_process_is_adopted_by_command_line(state: StackState, tmp_path: Path) -> None:
     marked = ProcessSpec("sleeper", (*SLEEPER, str(tmp_path)))
     orphan = launch(marked, tmp_path / "sleeper.log")
-    keeper = Keeper("sleeper", lambda: marked, state, tmp_path / "sleeper.log")
+    keeper = ProcessMonitor("sleeper", lambda: marked, state, tmp_path / "sleeper.log")
 
     assert await keeper.adopt()
 
@@ -190,10 +200,12 @@ async def test_unrecorded_process_is_adopted_by_command_line(state: State, tmp_p
     await orphan.wait()
 
 
-async def test_a_leftover_with_another_command_line_is_stopped(state: State, tmp_path: Path) -> None:
+async def test_a_leftover_with_another_command_line_is_stopped(state: StackState, tmp_path: Path) -> None:
     old = launch(ProcessSpec("sleeper", (*SLEEPER, "old")), tmp_path / "sleeper.log")
     state.record("sleeper", old.record)
-    keeper = Keeper("sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log")
+    keeper = ProcessMonitor(
+        "sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log"
+    )
 
     assert not await keeper.adopt()
 
@@ -201,15 +213,15 @@ async def test_a_leftover_with_another_command_line_is_stopped(state: State, tmp
 
 
 async def test_unrelated_process_with_reused_pid_is_not_stopped(
-    state: State, tmp_path: Path, stranger: subprocess.Popen[bytes]
+    state: StackState, tmp_path: Path, unrelated_process: subprocess.Popen[bytes]
 ) -> None:
-    record = ProcessRecord.of(stranger.pid)
+    record = ProcessRecord.from_pid(unrelated_process.pid)
     assert record is not None
     state.record("sleeper", replace(record, started_at=record.started_at - 3600))
 
     assert not await stop_leftover(state, "sleeper")
 
-    assert stranger.poll() is None
+    assert unrelated_process.poll() is None
     assert state.processes == {}
 
 

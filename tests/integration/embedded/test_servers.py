@@ -25,7 +25,7 @@ from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import ProcessState
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.shutdown import down
-from runlane.embedded.state import LOOPBACK, ProcessRecord, State
+from runlane.embedded.state import LOOPBACK, ProcessRecord, StackState
 from runlane.embedded.supervisor import SERVERS, Stack
 from runlane.embedded.urls import StackUrls, running_environment
 from tests.support.waiting import WAIT_S
@@ -83,23 +83,23 @@ async def test_each_killed_server_comes_back_with_its_data(stack: Stack) -> None
 
     for name in SERVERS:
         killed = stack.kill(name)
-        assert await stack.recovered(name, killed) != killed
+        assert await stack.wait_for_restart(name, killed) != killed
 
     await _check_data(stack.urls, "each")
-    assert [(each.state, each.restarts) for each in stack.status()] == [(ProcessState.READY, 1)] * 4
+    assert [(item.state, item.restarts) for item in stack.status()] == [(ProcessState.READY, 1)] * 4
 
 
 async def test_partial_upload_is_removed_after_s3_crash(stack: Stack) -> None:
-    half = stack.folder / "s3" / "data" / names.RESULTS_BUCKET / "batch" / f".tmp.{uuid4().hex}"
-    half.parent.mkdir()
-    half.write_bytes(b"half")
+    partial = stack.folder / "s3" / "data" / names.RESULTS_BUCKET / "batch" / f".tmp.{uuid4().hex}"
+    partial.parent.mkdir()
+    partial.write_bytes(b"half")
 
     killed = stack.kill("s3")
-    await stack.recovered("s3", killed)
+    await stack.wait_for_restart("s3", killed)
 
     found = _bucket(stack.urls).list_objects(names.RESULTS_BUCKET, prefix="batch/", recursive=True)
-    assert [each.object_name for each in found] == []
-    assert not half.exists()
+    assert [item.object_name for item in found] == []
+    assert not partial.exists()
 
 
 async def test_data_and_addresses_survive_graceful_stop(folder: Path, clean_env: dict[str, str]) -> None:
@@ -126,11 +126,11 @@ async def test_new_supervisor_adopts_servers_and_stops_other_processes(
 
     async with Stack.open(folder, clean_env, guarded=True) as stack:
         assert {name: stack.pid(name) for name in SERVERS} == {name: pids[name] for name in SERVERS}
-        assert all(each.adopted for each in stack.status())
+        assert all(item.adopted for item in stack.status())
         assert not _is_running(pids["sleeper"])
         await _check_data(urls, "adopted")
         killed = stack.kill("postgres")
-        await stack.recovered("postgres", killed)
+        await stack.wait_for_restart("postgres", killed)
 
 
 async def test_data_survives_killing_all_processes(folder: Path, clean_env: dict[str, str]) -> None:
@@ -143,7 +143,7 @@ async def test_data_survives_killing_all_processes(folder: Path, clean_env: dict
             os.kill(pid, signal.SIGKILL)
 
     async with Stack.open(folder, clean_env, guarded=True) as stack:
-        assert not any(each.adopted for each in stack.status())
+        assert not any(item.adopted for item in stack.status())
         await _check_data(stack.urls, "everything")
 
 
@@ -153,7 +153,7 @@ async def test_a_busy_backend_of_a_killed_postgres_does_not_block_its_successor(
     await _wait_for_query(stack.urls, "END LOOP")
 
     killed = stack.kill("postgres")
-    await asyncio.wait_for(stack.recovered("postgres", killed), WAIT_S)
+    await asyncio.wait_for(stack.wait_for_restart("postgres", killed), WAIT_S)
 
     with pytest.raises((asyncpg.PostgresError, asyncpg.InterfaceError, OSError)):
         await busy
@@ -197,12 +197,12 @@ async def test_temporal_has_search_attributes_and_web_ui(stack: Stack) -> None:
     found = client.list_workflows(f"{names.SA_WORKSPACE} = 'none' AND {names.SA_TOOLS} = 'none'")
 
     assert [workflow.id async for workflow in found] == []
-    answer = await asyncio.to_thread(urllib3.request, "GET", str(stack.urls.temporal_ui))
-    assert answer.status == 200
+    response = await asyncio.to_thread(urllib3.request, "GET", str(stack.urls.temporal_ui))
+    assert response.status == 200
 
 
 async def test_occupied_port_is_reassigned(folder: Path, clean_env: dict[str, str]) -> None:
-    port = State.load(folder).port("s3")
+    port = StackState.load(folder).port("s3")
     with socket.create_server((LOOPBACK, port)):
         async with Stack.open(folder, clean_env, guarded=True) as stack:
             assert urlsplit(stack.urls.s3_endpoint).port != port
@@ -221,12 +221,12 @@ async def test_external_server_is_not_started(
     async with Stack.open(tmp_path / "second", clean_env | given, guarded=True) as second:
         assert second.urls.database_api == stack.urls.database_api
         assert second.urls.redis != stack.urls.redis
-        external = {each.name for each in second.status() if each.state is ProcessState.EXTERNAL}
+        external = {item.name for item in second.status() if item.state is ProcessState.EXTERNAL}
         assert external == names_of_others
         assert second.database_admin is None
         with pytest.raises(StackError, match="no postgres"):
             second.pid("postgres")
-    assert all(each.state is ProcessState.READY for each in stack.status())
+    assert all(item.state is ProcessState.READY for item in stack.status())
 
 
 async def test_a_second_supervisor_of_the_same_folder_is_refused(
@@ -236,13 +236,13 @@ async def test_a_second_supervisor_of_the_same_folder_is_refused(
         async with Stack.open(stack.folder, clean_env):
             pass
 
-    assert all(each.state is ProcessState.READY for each in stack.status())
+    assert all(item.state is ProcessState.READY for item in stack.status())
 
 
 async def test_processes_get_the_addresses_and_are_restarted(stack: Stack) -> None:
     spec = ProcessSpec("printer", (sys.executable, "-c", PRINTER), {"MARK": "mine"})
     await stack.start_process(spec)
-    await stack.recovered("printer", stack.kill("printer"))
+    await stack.wait_for_restart("printer", stack.kill("printer"))
     await stack.stop_process("printer")
 
     assert set(stack.log_path("printer").read_text().split()) <= {stack.urls.redis, "mine"}
@@ -298,11 +298,11 @@ async def test_root_runs_postgres_under_private_folder(tmp_path: Path, clean_env
 
 
 def _is_running(pid: int) -> bool:
-    return ProcessRecord.of(pid) is not None
+    return ProcessRecord.from_pid(pid) is not None
 
 
 def _recorded_pids(folder: Path) -> dict[str, int]:
-    return {name: record.pid for name, record in State.load(folder).processes.items()}
+    return {name: record.pid for name, record in StackState.load(folder).processes.items()}
 
 
 @asynccontextmanager

@@ -19,8 +19,8 @@ from runlane.lab.server import Lab
 from runlane.scanner.worker import run_scan_worker
 from runlane.workspaces.api_keys import rotate_key
 from tests.support.api_keys import key_of, operator
-from tests.support.scanner.gateway_host import raw_host, refused
-from tests.support.scanner.worker_harness import World, core_of
+from tests.support.scanner.gateway_host import raises_status, raw_host
+from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
 from tests.support.scanner.worker_host import claimed_host, dispatch, joined_host, post
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ BASE = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}.64/26"
 CONNECTED = "SELECT data FROM outbox WHERE type = 'worker.network.connected'"
 
 
-async def network(deployment: World, name: str = "site", cidr: str = BASE) -> UUID:
+async def network(deployment: WorkerHarness, name: str = "site", cidr: str = BASE) -> UUID:
     """A network of the workspace."""
     network_id: UUID = await deployment.pool.fetchval(
         """INSERT INTO internal_networks (workspace_id, name, cidrs) VALUES ($1, $2, $3::text[]::cidr[])
@@ -43,10 +43,10 @@ async def network(deployment: World, name: str = "site", cidr: str = BASE) -> UU
 
 
 @asynccontextmanager
-async def bound_worker(deployment: World, key: str, name: str = "bound") -> AsyncIterator[None]:
+async def bound_worker(deployment: WorkerHarness, key: str, name: str = "bound") -> AsyncIterator[None]:
     """A real worker that was enrolled with this key, on line."""
     stop = asyncio.Event()
-    wanted = replace(deployment.scan_settings(name), enrolment_key=key)
+    wanted = replace(deployment.scan_settings(name), enrollment_key=key)
     worker = asyncio.create_task(run_scan_worker(wanted, stop))
     try:
         await until(lambda: deployment.is_online(name))
@@ -57,10 +57,14 @@ async def bound_worker(deployment: World, key: str, name: str = "bound") -> Asyn
 
 
 @pytest.mark.slow
-async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment: World) -> None:
+async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment: WorkerHarness) -> None:
     site = await network(deployment)
     key = await key_of(deployment, site)
-    async with Lab.open(BASE, "small") as lab, core_of(deployment.settings), operator(deployment) as http:
+    async with (
+        Lab.open(BASE, "small") as lab,
+        run_core_services(deployment.settings),
+        operator(deployment) as http,
+    ):
         found = next(each for each in lab.manifest.services)
         address = next(each.address for each in lab.manifest.assets if each.name == found.host)
         inside = (await http.post("/v1/targets", json={"value": address, "network": "site"})).json()["id"]
@@ -79,7 +83,7 @@ async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment:
             await until(lambda: deployment.pool.fetchval("SELECT blocked_reason FROM job_histories"))
             blocked = await why(run_id)
             async with bound_worker(deployment, key):
-                assert await deployment.closed(UUID(run_id)) == "completed"
+                assert await deployment.wait_for_run(UUID(run_id)) == "completed"
                 busy = await http.delete(f"/v1/networks/{site}")
         workers = (await http.get("/v1/workers")).json()["items"]
         services = (await http.get("/v1/services")).json()["items"]
@@ -93,7 +97,7 @@ async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment:
     assert busy.json()["code"] == "network.in_use"
 
 
-async def test_worker_is_bound_by_its_key_and_says_so_once(deployment: World) -> None:
+async def test_worker_is_bound_by_its_key_and_says_so_once(deployment: WorkerHarness) -> None:
     site = await network(deployment)
     key = await key_of(deployment, site)
 
@@ -107,13 +111,13 @@ async def test_worker_is_bound_by_its_key_and_says_so_once(deployment: World) ->
     assert (event["network_id"], event["network"]) == (str(site), "site")
 
 
-async def test_worker_cannot_choose_its_network(deployment: World) -> None:
+async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> None:
     site = await network(deployment)
     said: Mapping[str, object] = {
         "name": "host", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1",
         "protocol": names.WORKER_PROTOCOL, "incarnation": str(uuid4()),
     }  # fmt: skip
-    bearer = {"Authorization": f"Bearer {deployment.enrolment_key}"}
+    bearer = {"Authorization": f"Bearer {deployment.enrollment_key}"}
 
     fields = ("network_id", "network")
     chosen = [await post(deployment, "/join", {**said, field: str(site)}, **bearer) for field in fields]
@@ -125,10 +129,12 @@ async def test_worker_cannot_choose_its_network(deployment: World) -> None:
     assert await deployment.pool.fetch(CONNECTED) == []
 
 
-async def test_bound_worker_gets_nothing_of_others_and_others_nothing_of_it(deployment: World) -> None:
+async def test_bound_worker_gets_nothing_of_others_and_others_nothing_of_it(
+    deployment: WorkerHarness,
+) -> None:
     here, there = await network(deployment, "here"), await network(deployment, "there")
     run_id = await deployment.start_run(1)
-    hosts = [await key_of(deployment, here), await key_of(deployment, there), deployment.enrolment_key]
+    hosts = [await key_of(deployment, here), await key_of(deployment, there), deployment.enrollment_key]
 
     refusals = 0
     for at in (here, there, None):
@@ -148,9 +154,9 @@ async def test_bound_worker_gets_nothing_of_others_and_others_nothing_of_it(depl
     assert await deployment.statuses(run_id) == {"pending": 1}
 
 
-async def test_gateway_lets_a_bound_worker_poll_no_other_queue(deployment: World) -> None:
+async def test_gateway_lets_a_bound_worker_poll_no_other_queue(deployment: WorkerHarness) -> None:
     here, there = await network(deployment, "here"), await network(deployment, "there")
-    deployment.enrolment_key = await key_of(deployment, here)
+    deployment.enrollment_key = await key_of(deployment, here)
 
     async with raw_host(deployment) as raw:
         for queue in (
@@ -158,13 +164,13 @@ async def test_gateway_lets_a_bound_worker_poll_no_other_queue(deployment: World
             names.scan_queue(deployment.workspace_id, "probe", there),
             names.shared_scan_queue("probe"),
         ):
-            async with refused(StatusCode.PERMISSION_DENIED):
+            async with raises_status(StatusCode.PERMISSION_DENIED):
                 await raw.poll(queue)
 
     assert raw.queue == names.scan_queue(deployment.workspace_id, "probe", here)
 
 
-async def test_bound_worker_is_told_to_contact_its_network_alone(deployment: World) -> None:
+async def test_bound_worker_is_told_to_contact_its_network_alone(deployment: WorkerHarness) -> None:
     site = await network(deployment, cidr="10.1.0.0/16")
     await deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/8}'")
 
@@ -185,7 +191,7 @@ async def test_bound_worker_is_told_to_contact_its_network_alone(deployment: Wor
     assert (options["allow"], options["bound"]) == (["10.1.0.0/16"], True)
 
 
-async def test_key_of_a_network_stays_one_when_it_is_rotated(deployment: World) -> None:
+async def test_key_of_a_network_stays_one_when_it_is_rotated(deployment: WorkerHarness) -> None:
     site = await network(deployment)
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     await key_of(deployment, site)

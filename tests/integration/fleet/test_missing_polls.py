@@ -25,15 +25,21 @@ from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.sweep_harness import SweepWorld, sweep_world
-from tests.support.scanner.gateway_host import RawHost, raw_host
-from tests.support.scanner.worker_harness import World, core_of, free_port, gateway_on, world_of
+from tests.support.scanner.gateway_host import RawGatewayClient, raw_host
+from tests.support.scanner.worker_harness import (
+    WorkerHarness,
+    free_port,
+    open_worker_harness,
+    run_core_services,
+    serve_gateway,
+)
 from tests.support.scanner.worker_host import (
-    NOTHING,
-    Host,
+    IDLE_HEARTBEAT,
+    JoinedWorker,
     claimed_host,
     dispatch,
     joined_host,
-    next_of,
+    next_message,
     open_stream,
 )
 from tests.support.waiting import until
@@ -48,10 +54,10 @@ LOOK_S = 0.5
 @pytest_asyncio.fixture
 async def deployment(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[World]:
-    monkeypatch.setattr(poll_recorder, "NOTE_S", 0.1)
-    monkeypatch.setattr(poller, "_ABANDON_S", 1.0)
-    async with world_of(settings, pool, tmp_path) as world:
+) -> AsyncIterator[WorkerHarness]:
+    monkeypatch.setattr(poll_recorder, "RECORD_INTERVAL_S", 0.1)
+    monkeypatch.setattr(poller, "_SHUTDOWN_MARGIN_S", 1.0)
+    async with open_worker_harness(settings, pool, tmp_path) as world:
         yield world
 
 
@@ -68,7 +74,7 @@ class TestWhoIsTold:
             yield sweeps
 
     async def test_worker_that_lets_work_wait_is_told_once_and_then_lost(
-        self, deployment: World, patient: SweepWorld
+        self, deployment: WorkerHarness, patient: SweepWorld
     ) -> None:
         async with joined_host(deployment) as host:
             await waiting_batch(deployment)
@@ -87,7 +93,7 @@ class TestWhoIsTold:
         assert await loss_reasons(deployment) == ["not_polling"]
 
     async def test_worker_that_polls_is_left_alone_whoever_noted_it(
-        self, deployment: World, patient: SweepWorld
+        self, deployment: WorkerHarness, patient: SweepWorld
     ) -> None:
         async with joined_host(deployment) as host:
             await waiting_batch(deployment)
@@ -97,7 +103,7 @@ class TestWhoIsTold:
             assert await patient.sweep(Part.MISSING_POLLS) == Report()
 
     async def test_worker_that_is_full_or_has_nothing_to_take_is_left_alone(
-        self, deployment: World, patient: SweepWorld
+        self, deployment: WorkerHarness, patient: SweepWorld
     ) -> None:
         async with claimed_host(deployment, 1) as (host, _, _):
             await came_long_ago(deployment, host)
@@ -114,7 +120,7 @@ class TestWhoIsTold:
         ("seen", "steady"), [(LONG, LONG), (timedelta(0), LONG / 4)], ids=["gone", "just back"]
     )
     async def test_missing_polls_say_nothing_while_no_gateway_noted_any(
-        self, deployment: World, patient: SweepWorld, seen: timedelta, steady: timedelta
+        self, deployment: WorkerHarness, patient: SweepWorld, seen: timedelta, steady: timedelta
     ) -> None:
         await deployment.stop_gateway()
         async with joined_host(deployment) as host:
@@ -129,7 +135,9 @@ class TestWhoIsTold:
 
             assert await patient.sweep(Part.MISSING_POLLS) == Report()
 
-    async def test_new_life_of_a_worker_is_given_time(self, deployment: World, patient: SweepWorld) -> None:
+    async def test_new_life_of_a_worker_is_given_time(
+        self, deployment: WorkerHarness, patient: SweepWorld
+    ) -> None:
         async with joined_host(deployment) as host:
             await waiting_batch(deployment)
             await came_long_ago(deployment, host)
@@ -168,13 +176,13 @@ async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_onl
 
 @pytest.mark.slow
 async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
-    deployment: World, sweeps: SweepWorld
+    deployment: WorkerHarness, sweeps: SweepWorld
 ) -> None:
     async def is_told() -> bool:
         return (await sweeps.sweep(Part.MISSING_POLLS)).changed > 0
 
     async with (
-        core_of(deployment.settings),
+        run_core_services(deployment.settings),
         line_to(deployment.settings.gateway_port) as line,
         worker_on(deployment, line),
     ):
@@ -182,7 +190,7 @@ async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
         line.die()
         run_id = await deployment.start_run(1)
         await until(is_told)
-        assert await deployment.closed(run_id) == "completed"
+        assert await deployment.wait_for_run(run_id) == "completed"
         await until(lambda: deployment.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
     assert await deployment.attempts(run_id) == {"completed": 1}
     assert await loss_reasons(deployment) == []
@@ -190,7 +198,7 @@ async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
 
 @pytest.mark.slow
 async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_polls(
-    deployment: World, sweeps: SweepWorld
+    deployment: WorkerHarness, sweeps: SweepWorld
 ) -> None:
     async def sweep_finds(status: str) -> bool:
         await sweeps.sweep(Part.MISSING_POLLS)
@@ -203,15 +211,15 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
 
     other = deployment.settings.model_copy(update={"gateway_port": free_port()})
     async with (
-        core_of(deployment.settings),
-        gateway_on(other),
+        run_core_services(deployment.settings),
+        serve_gateway(other),
         raw_host(deployment) as host,
         open_stream(deployment, host.host) as messages,
         beating(host),
     ):
         run_id = await deployment.start_run(1)
         await until(lambda: sweep_finds("online"))
-        assert await next_of(messages, "renew_polls") == ["probe"]
+        assert await next_message(messages, "renew_polls") == ["probe"]
 
         await until(lambda: sweep_finds("offline"))
         async with deployment.pool.acquire() as conn:
@@ -233,13 +241,13 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
     assert await row_of(deployment, host.host, "not_polling") == ([],)
 
 
-async def waiting_batch(deployment: World) -> None:
+async def waiting_batch(deployment: WorkerHarness) -> None:
     """A batch that has waited for long on the queue of the workspace's workers."""
     await dispatch(deployment, await deployment.start_run(2))
     await deployment.pool.execute("UPDATE dispatches SET created_at = now() - $1::interval", LONG)
 
 
-async def came_long_ago(deployment: World, host: Host) -> None:
+async def came_long_ago(deployment: WorkerHarness, host: JoinedWorker) -> None:
     """A host that is there since long, as is a gateway."""
     await deployment.pool.execute(
         "UPDATE workers SET joined_at = now() - $2::interval, stream_seen_at = now() WHERE id = $1",
@@ -250,29 +258,29 @@ async def came_long_ago(deployment: World, host: Host) -> None:
         await polls.record_gateway_health(conn, "gateway", 120)
 
 
-async def note(deployment: World, host: Host) -> None:
+async def note(deployment: WorkerHarness, host: JoinedWorker) -> None:
     async with deployment.pool.acquire() as conn:
         await polls.record_polls(
             conn, [WorkerPoll(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")]
         )
 
 
-async def row_of(deployment: World, host: Host, *columns: str) -> tuple[object, ...]:
+async def row_of(deployment: WorkerHarness, host: JoinedWorker, *columns: str) -> tuple[object, ...]:
     row = await deployment.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
     assert row is not None
     return tuple(row[column] for column in columns)
 
 
-async def loss_reasons(deployment: World) -> list[str]:
+async def loss_reasons(deployment: WorkerHarness) -> list[str]:
     rows = await deployment.pool.fetch("SELECT data FROM outbox WHERE type = 'worker.timed_out'")
     return [row["data"]["reason"] for row in rows]
 
 
 @asynccontextmanager
-async def beating(host: RawHost) -> AsyncIterator[None]:
+async def beating(host: RawGatewayClient) -> AsyncIterator[None]:
     async def beat() -> None:
         while True:
-            await host.host.api.heartbeat(NOTHING)
+            await host.host.api.heartbeat(IDLE_HEARTBEAT)
             await asyncio.sleep(1)
 
     task = asyncio.create_task(beat())
@@ -331,7 +339,7 @@ async def line_to(port: int) -> AsyncIterator[Line]:
 
 
 @asynccontextmanager
-async def worker_on(deployment: World, line: Line) -> AsyncIterator[None]:
+async def worker_on(deployment: WorkerHarness, line: Line) -> AsyncIterator[None]:
     """A scan worker that reaches the gateway over a line."""
     stop = asyncio.Event()
     settings = replace(deployment.scan_settings(), temporal_address=line.address)

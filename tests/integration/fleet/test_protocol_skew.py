@@ -6,7 +6,7 @@ import httpx2
 import pytest
 
 from runlane.core import names
-from tests.support.scanner.worker_harness import World, core_of
+from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
 from tests.support.scanner.worker_host import post
 
 pytestmark = pytest.mark.integration
@@ -20,19 +20,19 @@ def newer_api(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "WORKER_PROTOCOL", NEXT)
 
 
-async def join(deployment: World, protocol: int, **more: object) -> httpx2.Response:
+async def join(deployment: WorkerHarness, protocol: int, **more: object) -> httpx2.Response:
     body = {"name": "a", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1"}
     said = body | {"protocol": protocol, "incarnation": str(uuid4())} | more
-    return await post(deployment, "/join", said, Authorization=f"Bearer {deployment.enrolment_key}")
+    return await post(deployment, "/join", said, Authorization=f"Bearer {deployment.enrollment_key}")
 
 
 @pytest.mark.usefixtures("newer_api")
 @pytest.mark.slow
-async def test_worker_of_the_version_before_works_and_is_told(deployment: World) -> None:
-    async with core_of(deployment.settings):
+async def test_worker_of_the_version_before_works_and_is_told(deployment: WorkerHarness) -> None:
+    async with run_core_services(deployment.settings):
         worker = await deployment.spawn_scan_worker()
         run_id = await deployment.start_run(3)
-        status = await deployment.closed(run_id)
+        status = await deployment.wait_for_run(run_id)
         worker.terminate()
         await worker.wait()
 
@@ -43,7 +43,7 @@ async def test_worker_of_the_version_before_works_and_is_told(deployment: World)
 
 
 @pytest.mark.usefixtures("newer_api")
-async def test_worker_of_two_versions_before_is_refused(deployment: World) -> None:
+async def test_worker_of_two_versions_before_is_refused(deployment: WorkerHarness) -> None:
     answer = await join(deployment, NEXT - 2)
 
     assert (answer.status_code, answer.json()["code"]) == (409, "worker.protocol")
@@ -51,7 +51,7 @@ async def test_worker_of_two_versions_before_is_refused(deployment: World) -> No
 
 
 async def test_worker_that_is_ahead_is_refused_by_its_version_whatever_else_it_says(
-    deployment: World,
+    deployment: WorkerHarness,
 ) -> None:
     answer = await join(deployment, NEXT, invented="later", slots="another form")
 

@@ -14,9 +14,14 @@ from runlane.workspaces.api_keys import Scope
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.api_keys import operator
 from tests.support.cli import Terminal
-from tests.support.scanner.scan_host import enrol
-from tests.support.scanner.worker_harness import World, core_of, is_true, world_of
-from tests.support.scanner.worker_host import dispatch, has, joined_host, open_stream
+from tests.support.scanner.scan_host import enroll
+from tests.support.scanner.worker_harness import (
+    WorkerHarness,
+    is_true,
+    open_worker_harness,
+    run_core_services,
+)
+from tests.support.scanner.worker_host import column_equals, dispatch, joined_host, open_stream
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -25,15 +30,15 @@ ACTS = "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORD
 
 
 @pytest_asyncio.fixture
-async def live(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as world:
+async def live(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
+    async with open_worker_harness(settings, pool, tmp_path) as world:
         yield world
 
 
 async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_is_undone(
-    live: World,
+    live: WorkerHarness,
 ) -> None:
-    async with core_of(live.settings), live.scan_worker(), operator(live) as http:
+    async with run_core_services(live.settings), live.scan_worker(), operator(live) as http:
         worker_id = (await http.get("/v1/workers")).json()["items"][0]["id"]
         first = await live.start_run(1, {"sleep_ms": 1_500})
         await until(lambda: live.has_status(first, "in_progress", 1))
@@ -41,7 +46,7 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
         drained = await http.post(f"/v1/workers/{worker_id}/drain", json={"reason": "patches"})
         shown = (await http.get(f"/v1/workers/{worker_id}")).json()
         second = await live.start_run(2)  # about the target that is new
-        assert await live.closed(first) == "completed"
+        assert await live.wait_for_run(first) == "completed"
         await until(
             lambda: is_true(
                 live.pool.fetchval("SELECT blocked_reason FROM job_histories WHERE id = $1", second)
@@ -50,7 +55,7 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
         waiting = await live.statuses(second)
         undone = await http.post(f"/v1/workers/{worker_id}/undrain")
 
-        assert await live.closed(second) == "completed"
+        assert await live.wait_for_run(second) == "completed"
 
     assert (drained.json()["changed"], undone.json()["changed"]) == (True, True)
     assert (shown["status"], shown["drained_at"] is not None) == ("draining", True)
@@ -60,30 +65,32 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
 
 
 @pytest.mark.slow
-async def test_batch_that_waits_for_a_revoked_worker_is_dispatched_where_another_is(live: World) -> None:
+async def test_batch_that_waits_for_a_revoked_worker_is_dispatched_where_another_is(
+    live: WorkerHarness,
+) -> None:
     await live.pool.execute("UPDATE workspaces SET allow_shared = true")
-    async with core_of(live.settings), operator(live) as http:
-        lost = await enrol(live.pool, live.workspace_id)  # on line, but never polls
+    async with run_core_services(live.settings), operator(live) as http:
+        lost = await enroll(live.pool, live.workspace_id)  # on line, but never polls
         run_id = await live.start_run(1)
         await until(lambda: is_true(live.pool.fetchval("SELECT count(*) = 1 FROM dispatches")))
 
         await http.post(f"/v1/workers/{lost.worker_id}/revoke")
         await until(lambda: is_true(live.pool.fetchval("SELECT blocked_reason FROM job_histories")))
         async with live.scan_worker():
-            assert await live.closed(run_id) == "completed"
+            assert await live.wait_for_run(run_id) == "completed"
 
 
-async def test_host_that_is_started_again_stays_drained(live: World) -> None:
+async def test_host_that_is_started_again_stays_drained(live: WorkerHarness) -> None:
     async with operator(live) as http, joined_host(live) as host:
         await http.post(f"/v1/workers/{host.joined.worker_id}/drain")
         async with joined_host(live, host.joined.token) as again, open_stream(live, again):
             await live.pool.execute("UPDATE workers SET status = 'offline'")
-            await until(lambda: has(live, again, "status", "draining"))
+            await until(lambda: column_equals(live, again, "status", "draining"))
             dispatch_id = await dispatch(live, await live.start_run(1))
             claimed = await again.api.claim(dispatch_id, "key", 1)
             await http.post(f"/v1/workers/{host.joined.worker_id}/undrain")
 
-            assert await has(live, again, "status", "online")
+            assert await column_equals(live, again, "status", "online")
 
     assert claimed.jobs == ()
 
@@ -91,7 +98,7 @@ async def test_host_that_is_started_again_stays_drained(live: World) -> None:
 async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    host = await enrol(pool, caller.workspace_id)
+    host = await enroll(pool, caller.workspace_id)
     path = f"/v1/workers/{host.worker_id}"
 
     async def act(verb: str) -> object:
@@ -120,11 +127,11 @@ async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
     assert_problem(await caller.http.post(f"/v1/workers/{uuid4()}/drain"), 404, "worker.not_found")
 
 
-async def test_attempts_refer_to_a_worker_that_was_deleted(live: World) -> None:
-    async with core_of(live.settings), operator(live) as http:
+async def test_attempts_refer_to_a_worker_that_was_deleted(live: WorkerHarness) -> None:
+    async with run_core_services(live.settings), operator(live) as http:
         async with live.scan_worker():
             run_id = await live.start_run(1)
-            assert await live.closed(run_id) == "completed"
+            assert await live.wait_for_run(run_id) == "completed"
         worker_id = (await http.get("/v1/workers")).json()["items"][0]["id"]
         deleted = await http.delete(f"/v1/workers/{worker_id}")
         job = (await http.get(f"/v1/jobs?run={run_id}")).json()["items"][0]["id"]
@@ -138,8 +145,8 @@ async def test_attempts_refer_to_a_worker_that_was_deleted(live: World) -> None:
 async def test_workers_are_managed_from_the_command_line(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
-    own = str((await enrol(pool, caller.workspace_id)).worker_id)
-    shared = str((await enrol(pool, caller.workspace_id, is_shared=True)).worker_id)
+    own = str((await enroll(pool, caller.workspace_id)).worker_id)
+    shared = str((await enroll(pool, caller.workspace_id, is_shared=True)).worker_id)
     # These workers have no control stream, so the API would soon mark them offline.
     await pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp() + interval '1 hour'")
     async with served(api.app) as url, api.caller_of(caller.workspace_id) as other:

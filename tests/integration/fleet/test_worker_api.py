@@ -6,20 +6,20 @@ import pytest
 
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unauthenticated, Unavailable
-from runlane.protocol import Beat
+from runlane.protocol import HeartbeatRequest
 from runlane.scanner.client import WorkerApi
 from runlane.scanner.spool import Spool
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import (
-    NOTHING,
+    IDLE_HEARTBEAT,
     claimed_host,
     column,
+    column_is_null,
     deliverer,
     dispatch,
-    has_no,
+    join_request,
     joined_host,
-    life,
     open_stream,
     package,
     post,
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.integration
 
 
 class TestJoin:
-    async def test_enrolment_gives_a_token_once(self, deployment: World) -> None:
+    async def test_enrolment_gives_a_token_once(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             assert host.joined.token is not None
             assert await column(deployment, host, "status") == "online"
@@ -38,18 +38,18 @@ class TestJoin:
             assert again.joined.token is None
             assert again.joined.worker_id == host.joined.worker_id
 
-    async def test_token_is_not_stored(self, deployment: World) -> None:
+    async def test_token_is_not_stored(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             row = await deployment.pool.fetchval("SELECT workers::text FROM workers")
             assert host.joined.token is not None
             assert host.joined.token.rpartition("_")[2] not in row
 
-    async def test_queues_are_those_of_the_workspace(self, deployment: World) -> None:
+    async def test_queues_are_those_of_the_workspace(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             (queue,) = host.joined.queues
             assert (queue.task_queue, queue.slots) == (names.scan_queue(deployment.workspace_id, "probe"), 2)
 
-    async def test_key_without_the_scope_is_refused(self, deployment: World) -> None:
+    async def test_key_without_the_scope_is_refused(self, deployment: WorkerHarness) -> None:
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
             key = await create_key(conn, NewKey("other", deployment.workspace_id, [Scope.RUNS_WRITE]), pepper)
@@ -59,29 +59,29 @@ class TestJoin:
         assert refused.value.code == "key.scope"
 
     @pytest.mark.parametrize("secret", ["rlw_" + "0" * 32 + "_" + "x" * 43, "nonsense", "rl_abc_def"])
-    async def test_wrong_secret_is_refused(self, deployment: World, secret: str) -> None:
+    async def test_wrong_secret_is_refused(self, deployment: WorkerHarness, secret: str) -> None:
         with pytest.raises(Unauthenticated):
             async with joined_host(deployment, secret):
                 pass
 
-    async def test_other_protocol_is_refused_with_a_clear_text(self, deployment: World) -> None:
+    async def test_other_protocol_is_refused_with_a_clear_text(self, deployment: WorkerHarness) -> None:
         async with WorkerApi(deployment.settings.api_url) as api:
             with pytest.raises(Conflict, match="protocol 1, the worker 2") as refused:
-                await api.join(life(str(uuid4()), protocol=2), deployment.enrolment_key)
+                await api.join(join_request(str(uuid4()), protocol=2), deployment.enrollment_key)
         assert refused.value.code == "worker.protocol"
 
     async def test_known_worker_of_another_protocol_is_refused_and_that_is_published_once(
-        self, deployment: World
+        self, deployment: WorkerHarness
     ) -> None:
         async with joined_host(deployment) as host:
-            newer = life(str(uuid4()), protocol=2)
+            newer = join_request(str(uuid4()), protocol=2)
             for _ in range(2):
                 with pytest.raises(Conflict):
                     await host.api.join(newer, str(host.joined.token))
         assert await rejections(deployment) == 1
 
     async def test_second_process_with_the_credential_is_refused_while_the_first_lives(
-        self, deployment: World
+        self, deployment: WorkerHarness
     ) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host):
             with pytest.raises(Conflict) as refused:
@@ -91,21 +91,21 @@ class TestJoin:
             assert await column(deployment, host, "incarnation") == UUID(host.incarnation)
         assert await rejections(deployment) == 1
 
-    async def test_newcomer_takes_over_once_the_stream_is_closed(self, deployment: World) -> None:
+    async def test_newcomer_takes_over_once_the_stream_is_closed(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             async with open_stream(deployment, host):
                 pass
-            await until(lambda: has_no(deployment, host, "stream_seen_at"))
+            await until(lambda: column_is_null(deployment, host, "stream_seen_at"))
             async with joined_host(deployment, host.joined.token):
                 with pytest.raises(Conflict) as refused:
-                    await host.api.heartbeat(NOTHING)
+                    await host.api.heartbeat(IDLE_HEARTBEAT)
         assert refused.value.code == "worker.stale_incarnation"
 
-    async def test_revoked_worker_is_refused_everywhere(self, deployment: World) -> None:
+    async def test_revoked_worker_is_refused_everywhere(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
             with pytest.raises(Unauthenticated) as refused:
-                await host.api.heartbeat(NOTHING)
+                await host.api.heartbeat(IDLE_HEARTBEAT)
             with pytest.raises(Unauthenticated):
                 await host.api.claim(str(uuid4()), "key", 1)
             with pytest.raises(Unauthenticated):
@@ -113,7 +113,7 @@ class TestJoin:
                     pass
         assert refused.value.code == "worker.revoked"
 
-    async def test_joining_and_leaving_are_events(self, deployment: World) -> None:
+    async def test_joining_and_leaving_are_events(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             await host.api.leave()
         rows = await deployment.pool.fetch("SELECT type FROM outbox WHERE type LIKE 'worker.%' ORDER BY id")
@@ -123,32 +123,36 @@ class TestJoin:
     @pytest.mark.parametrize(
         "change", [{"slots": {}}, {"toolsets": []}, {"name": "a\x00b"}, {"incarnation": "x"}, {"more": 1}]
     )
-    async def test_malformed_join_is_refused(self, deployment: World, change: dict[str, object]) -> None:
+    async def test_malformed_join_is_refused(
+        self, deployment: WorkerHarness, change: dict[str, object]
+    ) -> None:
         body: dict[str, object] = {"name": "a", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1"}
         body |= {"protocol": 1, "incarnation": str(uuid4())} | change
-        answer = await post(deployment, "/join", body, Authorization=f"Bearer {deployment.enrolment_key}")
+        answer = await post(deployment, "/join", body, Authorization=f"Bearer {deployment.enrollment_key}")
         assert answer.status_code == 422
         assert answer.json()["code"] == "request.invalid"
 
 
-async def rejections(deployment: World) -> int:
+async def rejections(deployment: WorkerHarness) -> int:
     """How many events say that a host was refused."""
     count: int = await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.rejected'")
     return count
 
 
 class TestClaim:
-    async def test_repeated_key_gets_the_same_answer(self, deployment: World) -> None:
+    async def test_repeated_key_gets_the_same_answer(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             again = await host.api.claim(dispatch_id, "key", 2)
         assert len(claimed.jobs) == 2
         assert again == claimed
 
-    async def test_other_key_gets_nothing_more(self, deployment: World) -> None:
+    async def test_other_key_gets_nothing_more(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, _):
             assert (await host.api.claim(dispatch_id, "other", 2)).jobs == ()
 
-    async def test_dispatch_of_another_queue_is_refused_and_keeps_its_jobs(self, deployment: World) -> None:
+    async def test_dispatch_of_another_queue_is_refused_and_keeps_its_jobs(
+        self, deployment: WorkerHarness
+    ) -> None:
         run_id = await deployment.start_run(1)
         dispatch_id = await dispatch(deployment, run_id, names.scan_queue(uuid4(), "probe"))
         async with joined_host(deployment) as host:
@@ -160,7 +164,7 @@ class TestClaim:
         assert await rejections(deployment) == 1
 
     async def test_shared_worker_is_given_jobs_of_workspaces_that_allow_it_and_of_no_other(
-        self, deployment: World
+        self, deployment: WorkerHarness
     ) -> None:
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
@@ -176,11 +180,11 @@ class TestClaim:
         assert (len(unwilling.jobs), len(willing.jobs)) == (0, 1)
         assert willing.options["allow"] == []
 
-    async def test_unknown_dispatch_has_no_jobs(self, deployment: World) -> None:
+    async def test_unknown_dispatch_has_no_jobs(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             assert (await host.api.claim(str(uuid4()), "key", 1)).jobs == ()
 
-    async def test_offline_worker_must_open_its_stream_first(self, deployment: World) -> None:
+    async def test_offline_worker_must_open_its_stream_first(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             dispatch_id = await dispatch(deployment, await deployment.start_run(1))
             await deployment.pool.execute("UPDATE workers SET status = 'offline'")
@@ -189,7 +193,7 @@ class TestClaim:
             async with open_stream(deployment, host):
                 assert len((await host.api.claim(dispatch_id, "key", 1)).jobs) == 1
 
-    async def test_no_token_is_401_and_wrong_incarnation_409(self, deployment: World) -> None:
+    async def test_no_token_is_401_and_wrong_incarnation_409(self, deployment: WorkerHarness) -> None:
         body = {"dispatch_id": str(uuid4()), "claim_key": "k", "slots": 1}
         async with joined_host(deployment) as host:
             nobody = await post(deployment, "/claims", body)
@@ -202,31 +206,31 @@ class TestClaim:
 
 
 class TestHeartbeat:
-    async def test_heartbeat_is_no_event(self, deployment: World) -> None:
+    async def test_heartbeat_is_no_event(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             before = await deployment.pool.fetchval("SELECT count(*) FROM outbox")
             for sequence in range(1, 4):
-                await host.api.heartbeat(Beat(sequence, is_draining=False, running=()))
+                await host.api.heartbeat(HeartbeatRequest(sequence, is_draining=False, running=()))
             assert await deployment.pool.fetchval("SELECT count(*) FROM outbox") == before
 
-    async def test_jobs_that_are_not_the_workers_are_named(self, deployment: World) -> None:
+    async def test_jobs_that_are_not_the_workers_are_named(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, _, claimed):
             mine, other = claimed.jobs
             running = [(mine.job_id, mine.attempt), (other.job_id, other.attempt + 1), (str(uuid4()), 1)]
-            answer = await host.api.heartbeat(Beat(1, is_draining=False, running=running))
+            answer = await host.api.heartbeat(HeartbeatRequest(1, is_draining=False, running=running))
         assert {(job.job_id, job.attempt) for job in answer.cancels} == set(running[1:])
 
-    async def test_draining_worker_is_given_nothing_more(self, deployment: World) -> None:
+    async def test_draining_worker_is_given_nothing_more(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             dispatch_id = await dispatch(deployment, await deployment.start_run(1))
-            await host.api.heartbeat(Beat(1, is_draining=True, running=()))
+            await host.api.heartbeat(HeartbeatRequest(1, is_draining=True, running=()))
             assert (await host.api.claim(dispatch_id, "key", 1)).jobs == ()
             assert await column(deployment, host, "status") == "draining"
 
 
 class TestResults:
     async def test_small_result_is_staged_inline_and_a_repeat_is_answered_alike(
-        self, deployment: World
+        self, deployment: WorkerHarness
     ) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             only = package(host, dispatch_id, claimed, b'{"number":1}')
@@ -237,7 +241,7 @@ class TestResults:
         (stored,) = await deployment.pool.fetch("SELECT body FROM job_results")
         assert stored["body"].count(b'"records":[{"number":1}]') == 2
 
-    async def test_large_result_goes_through_the_bucket(self, deployment: World) -> None:
+    async def test_large_result_goes_through_the_bucket(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             only = package(host, dispatch_id, claimed, b'"' + b"x" * 200_000 + b'"')
             answer = await deliverer(deployment, host).deliver(only, 5)
@@ -247,42 +251,46 @@ class TestResults:
         assert stored["size_bytes"] == len(only.body or b"")
         assert stored["object_key"].startswith(f"{deployment.workspace_id}/{dispatch_id}/")
 
-    async def test_result_that_is_too_large_for_the_call_is_uploaded_instead(self, deployment: World) -> None:
+    async def test_result_that_is_too_large_for_the_call_is_uploaded_instead(
+        self, deployment: WorkerHarness
+    ) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             only = package(host, dispatch_id, claimed, b'"' + b"x" * 200_000 + b'"')
             await deliverer(deployment, host, inline_bytes=10_000_000).deliver(only, 5)
         assert await deployment.pool.fetchval("SELECT object_key IS NOT NULL FROM job_results")
 
-    async def test_inline_result_over_the_limit_is_refused(self, deployment: World) -> None:
+    async def test_inline_result_over_the_limit_is_refused(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             only = package(host, dispatch_id, claimed)
             with pytest.raises(TooLarge) as refused:
-                await host.api.results(only.fields, b"x" * 70_000)
+                await host.api.stage_results(only.fields, b"x" * 70_000)
         assert refused.value.code == "result.inline"
 
-    async def test_object_of_somebody_else_is_refused(self, deployment: World) -> None:
+    async def test_object_of_somebody_else_is_refused(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             foreign = {"key": f"{uuid4()}/{uuid4()}/x.ndjson", "size": 1, "sha256": "0" * 64}
             fields = {**package(host, dispatch_id, claimed).fields, "object": foreign}
             with pytest.raises(Invalid) as refused:
-                await host.api.results(fields, None)
+                await host.api.stage_results(fields, None)
         assert refused.value.code == "result.object"
 
-    async def test_result_of_another_category_is_refused(self, deployment: World) -> None:
+    async def test_result_of_another_category_is_refused(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             fields = {**package(host, dispatch_id, claimed).fields, "category": "ports_scanner"}
             with pytest.raises(Invalid) as refused:
-                await host.api.results(fields, None)
+                await host.api.stage_results(fields, None)
         assert refused.value.code == "result.category"
 
     @pytest.mark.breaks_invariants  # the attempt moves on without a claim
-    async def test_result_at_another_attempt_is_stale(self, deployment: World) -> None:
+    async def test_result_at_another_attempt_is_stale(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             await deployment.pool.execute("UPDATE jobs SET attempt = attempt + 1")
             answer = await deliverer(deployment, host).deliver(package(host, dispatch_id, claimed), 1)
         assert (len(answer.accepted), len(answer.stale)) == (0, 2)
 
-    async def test_later_life_delivers_what_an_earlier_one_left_in_the_spool(self, deployment: World) -> None:
+    async def test_later_life_delivers_what_an_earlier_one_left_in_the_spool(
+        self, deployment: WorkerHarness
+    ) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             only = package(host, dispatch_id, claimed)
             await Spool(deployment.folder / "spool", 1_000_000).put(only)
@@ -293,7 +301,7 @@ class TestResults:
         )
         assert staged == 2
 
-    async def test_hostile_text_is_stored_clean(self, deployment: World) -> None:
+    async def test_hostile_text_is_stored_clean(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment, 1) as (host, dispatch_id, claimed):
             member = {
                 "job_id": claimed.jobs[0].job_id,
@@ -304,7 +312,7 @@ class TestResults:
             member |= {"reachable": True, "argv": None, "tool_version": None}
             member |= {"error": "a\x00b", "coverage": {"\x00": "\x00"}}
             fields = {**package(host, dispatch_id, claimed).fields, "members": [member]}
-            await host.api.results(fields, None)
+            await host.api.stage_results(fields, None)
         row = await deployment.pool.fetchrow("SELECT staged_error, coverage FROM job_attempts")
         assert row is not None
         assert "\x00" not in row["staged_error"]

@@ -10,12 +10,12 @@ from grpc import StatusCode
 from temporalio.api.workflowservice import v1 as api
 
 from runlane.core.errors import Conflict, Unauthenticated
-from runlane.scanner.credentials import Rotation, Token, load_credential
-from runlane.scanner.poller import Temporal, connect
+from runlane.scanner.credentials import CurrentToken, TokenRotator, load_credential
+from runlane.scanner.poller import GatewayConfig, connect
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.scanner.gateway_host import RawHost, present_host, raw_host, refused
-from tests.support.scanner.worker_harness import World, core_of
-from tests.support.scanner.worker_host import NOTHING, Host, joined_host, life
+from tests.support.scanner.gateway_host import RawGatewayClient, present_host, raises_status, raw_host
+from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
+from tests.support.scanner.worker_host import IDLE_HEARTBEAT, JoinedWorker, join_request, joined_host
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -23,7 +23,9 @@ pytestmark = pytest.mark.integration
 OVERLAP_IS_OVER = "UPDATE workers SET previous_expires_at = clock_timestamp()"
 
 
-async def ask(deployment: World, worker_id: object, scope: str = Scope.WORKERS_WRITE) -> httpx2.Response:
+async def ask(
+    deployment: WorkerHarness, worker_id: object, scope: str = Scope.WORKERS_WRITE
+) -> httpx2.Response:
     """What the API says to somebody who wants a worker to get a new credential."""
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     workspace_id = None if scope == Scope.PLATFORM_ADMIN else deployment.workspace_id
@@ -35,19 +37,19 @@ async def ask(deployment: World, worker_id: object, scope: str = Scope.WORKERS_W
         return await http.post(path, json={"reason": "quarterly"}, headers=headers)
 
 
-async def rotated(deployment: World, host: Host) -> str:
+async def rotated(deployment: WorkerHarness, host: JoinedWorker) -> str:
     """A host that has been asked, has taken a new token, and has used it."""
     assert (await ask(deployment, host.joined.worker_id)).status_code == 202
-    token = await host.api.new_credential()
+    token = await host.api.rotate_token()
     host.api.use_token(token)
-    await host.api.heartbeat(NOTHING)
+    await host.api.heartbeat(IDLE_HEARTBEAT)
     return token
 
 
 @pytest.mark.slow
-async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: World) -> None:
+async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: WorkerHarness) -> None:
     folder = deployment.scan_settings().state_dir
-    async with core_of(deployment.settings), deployment.scan_worker():
+    async with run_core_services(deployment.settings), deployment.scan_worker():
         run_id = await deployment.start_run(3, {"sleep_ms": 3_000})
         await until(lambda: deployment.has_status(run_id, "in_progress", 3))
         before = load_credential(folder)
@@ -58,9 +60,9 @@ async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: Wor
         await until(lambda: deployment.pool.fetchval("SELECT previous_expires_at IS NOT NULL FROM workers"))
         await deployment.pool.execute(OVERLAP_IS_OVER)
 
-        assert await deployment.closed(run_id) == "completed"
+        assert await deployment.wait_for_run(run_id) == "completed"
         later = await deployment.start_run(5)  # two targets more
-        assert await deployment.closed(later) == "completed"
+        assert await deployment.wait_for_run(later) == "completed"
     after = load_credential(folder)
     assert after is not None
     assert (after.worker_id, after.token == before.token) == (before.worker_id, False)
@@ -79,52 +81,54 @@ async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: Wor
     ]
 
 
-async def test_stolen_old_credential_begins_nothing_and_is_dead_after_the_overlap(deployment: World) -> None:
+async def test_stolen_old_credential_begins_nothing_and_is_dead_after_the_overlap(
+    deployment: WorkerHarness,
+) -> None:
     async with joined_host(deployment) as host:
         stolen = str(host.joined.token)
         await rotated(deployment, host)
 
         host.api.use_token(stolen)
         with pytest.raises(Unauthenticated) as no_token:
-            await host.api.new_credential()
+            await host.api.rotate_token()
         with pytest.raises(Unauthenticated) as no_life:
-            await host.api.join(life(str(uuid4())), stolen)
-        await host.api.heartbeat(NOTHING)
+            await host.api.join(join_request(str(uuid4())), stolen)
+        await host.api.heartbeat(IDLE_HEARTBEAT)
         await deployment.pool.execute(OVERLAP_IS_OVER)
         with pytest.raises(Unauthenticated) as dead:
-            await host.api.heartbeat(NOTHING)
+            await host.api.heartbeat(IDLE_HEARTBEAT)
 
     assert {no_token.value.code, no_life.value.code, dead.value.code} == {"worker.token"}
 
 
-async def test_token_whose_answer_was_lost_is_asked_for_again(deployment: World) -> None:
+async def test_token_whose_answer_was_lost_is_asked_for_again(deployment: WorkerHarness) -> None:
     async with joined_host(deployment) as host:
         await ask(deployment, host.joined.worker_id)
-        lost = await host.api.new_credential()
-        await host.api.heartbeat(NOTHING)
-        token = await host.api.new_credential()
+        lost = await host.api.rotate_token()
+        await host.api.heartbeat(IDLE_HEARTBEAT)
+        token = await host.api.rotate_token()
 
         host.api.use_token(lost)
         with pytest.raises(Unauthenticated):
-            await host.api.heartbeat(NOTHING)
+            await host.api.heartbeat(IDLE_HEARTBEAT)
         async with joined_host(deployment, token, host.incarnation) as later:
             assert later.joined.worker_id == host.joined.worker_id
-            assert not (await later.api.heartbeat(NOTHING)).must_rotate
+            assert not (await later.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
 
 
 async def test_worker_that_is_told_twice_that_a_credential_is_due_goes_on_with_the_one_it_keeps(
-    deployment: World, tmp_path: Path
+    deployment: WorkerHarness, tmp_path: Path
 ) -> None:
     async with joined_host(deployment) as host:
         await ask(deployment, host.joined.worker_id)
-        token = Token(str(host.joined.token))
+        token = CurrentToken(str(host.joined.token))
         token.follow(host.api.use_token)
-        rotation = Rotation(host.api, tmp_path, host.joined.worker_id, token)
+        rotation = TokenRotator(host.api, tmp_path, host.joined.worker_id, token)
 
-        await asyncio.gather(rotation.renew(), rotation.renew())  # by both heartbeats when a drain begins
-        await host.api.heartbeat(NOTHING)
-        await rotation.renew()  # by an API with other settings than the one that is asked then
-        answer = await host.api.heartbeat(NOTHING)
+        await asyncio.gather(rotation.rotate(), rotation.rotate())  # by both heartbeats when a drain begins
+        await host.api.heartbeat(IDLE_HEARTBEAT)
+        await rotation.rotate()  # by an API with other settings than the one that is asked then
+        answer = await host.api.heartbeat(IDLE_HEARTBEAT)
 
     kept = load_credential(tmp_path)
     assert kept is not None
@@ -132,12 +136,12 @@ async def test_worker_that_is_told_twice_that_a_credential_is_due_goes_on_with_t
 
 
 async def test_token_that_is_replaced_while_the_gateway_is_connected_to_is_presented_there(
-    deployment: World,
+    deployment: WorkerHarness,
 ) -> None:
     async with raw_host(deployment) as host:
-        token = Token(host.token)
+        token = CurrentToken(host.token)
         joined = host.host.joined
-        temporal = Temporal(
+        temporal = GatewayConfig(
             joined.temporal_address, joined.temporal_namespace, "test", token, host.host.incarnation
         )
         connecting = asyncio.create_task(connect(temporal, asyncio.Event()))
@@ -150,34 +154,36 @@ async def test_token_that_is_replaced_while_the_gateway_is_connected_to_is_prese
     assert client.api_key == "later"
 
 
-async def test_credential_is_given_only_when_one_is_due(deployment: World) -> None:
+async def test_credential_is_given_only_when_one_is_due(deployment: WorkerHarness) -> None:
     async with joined_host(deployment) as host:
-        assert not (await host.api.heartbeat(NOTHING)).must_rotate
+        assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
         with pytest.raises(Conflict) as refused_:
-            await host.api.new_credential()
+            await host.api.rotate_token()
 
         await deployment.pool.execute(
             "UPDATE workers SET token_issued_at = token_issued_at - interval '31 days'"
         )
 
-        assert (await host.api.heartbeat(NOTHING)).must_rotate
-        host.api.use_token(await host.api.new_credential())
-        assert not (await host.api.heartbeat(NOTHING)).must_rotate
+        assert (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
+        host.api.use_token(await host.api.rotate_token())
+        assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
     assert refused_.value.code == "worker.rotation_not_due"
     cause = "SELECT data->>'cause' FROM outbox WHERE type = 'worker.credential_rotated'"
     assert await deployment.pool.fetchval(cause) == "age"
 
 
-async def test_gateway_takes_the_new_token_at_once_and_the_old_one_for_the_overlap(deployment: World) -> None:
+async def test_gateway_takes_the_new_token_at_once_and_the_old_one_for_the_overlap(
+    deployment: WorkerHarness,
+) -> None:
     async with present_host(deployment) as host:
         await call(host)
         await ask(deployment, host.host.joined.worker_id)
-        token = await host.host.api.new_credential()
-        renewed = RawHost(deployment, host.channel, token, host.incarnation, host.host)
+        token = await host.host.api.rotate_token()
+        renewed = RawGatewayClient(deployment, host.channel, token, host.incarnation, host.host)
 
         await call(renewed)
         host.host.api.use_token(token)
-        await host.host.api.heartbeat(NOTHING)
+        await host.host.api.heartbeat(IDLE_HEARTBEAT)
         await call(host)
         await deployment.pool.execute(OVERLAP_IS_OVER)
 
@@ -185,46 +191,50 @@ async def test_gateway_takes_the_new_token_at_once_and_the_old_one_for_the_overl
         await call(renewed)
 
 
-async def test_new_token_is_taken_though_the_row_was_read_a_moment_before(deployment: World) -> None:
+async def test_new_token_is_taken_though_the_row_was_read_a_moment_before(deployment: WorkerHarness) -> None:
     async with present_host(deployment) as host:
         for _ in range(5):
             await ask(deployment, host.host.joined.worker_id)
-            token = await host.host.api.new_credential()
-            wrong = RawHost(deployment, host.channel, token[:-43] + "x" * 43, host.incarnation, host.host)
-            async with refused(StatusCode.UNAUTHENTICATED):
+            token = await host.host.api.rotate_token()
+            wrong = RawGatewayClient(
+                deployment, host.channel, token[:-43] + "x" * 43, host.incarnation, host.host
+            )
+            async with raises_status(StatusCode.UNAUTHENTICATED):
                 await call(wrong)
-            token = await host.host.api.new_credential()
+            token = await host.host.api.rotate_token()
 
-            await call(RawHost(deployment, host.channel, token, host.incarnation, host.host))
+            await call(RawGatewayClient(deployment, host.channel, token, host.incarnation, host.host))
 
             host.host.api.use_token(token)
-            await host.host.api.heartbeat(NOTHING)  # the new token replaces the old one
+            await host.host.api.heartbeat(IDLE_HEARTBEAT)  # the new token replaces the old one
 
 
-async def call(host: RawHost) -> None:
+async def call(host: RawGatewayClient) -> None:
     """A call that the gateway answers at once, if it takes the credential."""
     await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
 
 
-async def is_refused(host: RawHost) -> bool:
+async def is_refused(host: RawGatewayClient) -> bool:
     """Whether the gateway knows this credential no more."""
     try:
-        async with refused(StatusCode.UNAUTHENTICATED):
+        async with raises_status(StatusCode.UNAUTHENTICATED):
             await call(host)
     except (AssertionError, pytest.fail.Exception):
         return False
     return True
 
 
-async def test_wrong_token_of_a_known_worker_is_refused_by_the_gateway(deployment: World) -> None:
+async def test_wrong_token_of_a_known_worker_is_refused_by_the_gateway(deployment: WorkerHarness) -> None:
     async with raw_host(deployment) as host:
-        wrong = RawHost(deployment, host.channel, host.token[:-43] + "x" * 43, host.incarnation, host.host)
+        wrong = RawGatewayClient(
+            deployment, host.channel, host.token[:-43] + "x" * 43, host.incarnation, host.host
+        )
         for _ in range(3):
-            async with refused(StatusCode.UNAUTHENTICATED):
+            async with raises_status(StatusCode.UNAUTHENTICATED):
                 await call(wrong)
 
 
-async def test_rotation_of_a_worker_that_is_not_there_is_refused(deployment: World) -> None:
+async def test_rotation_of_a_worker_that_is_not_there_is_refused(deployment: WorkerHarness) -> None:
     async with joined_host(deployment) as host:
         worker_id = UUID(host.joined.worker_id)
         unknown = await ask(deployment, uuid4())
@@ -242,13 +252,13 @@ async def test_rotation_of_a_worker_that_is_not_there_is_refused(deployment: Wor
     ]
 
 
-async def test_shared_worker_is_asked_by_the_platform(deployment: World) -> None:
+async def test_shared_worker_is_asked_by_the_platform(deployment: WorkerHarness) -> None:
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
         key = await create_key(conn, NewKey("shared", None, [Scope.WORKER_JOIN]), pepper)
     async with joined_host(deployment, key.plaintext) as host:
         answer = await ask(deployment, host.joined.worker_id, Scope.PLATFORM_ADMIN)
-        token = await host.api.new_credential()
+        token = await host.api.rotate_token()
         host.api.use_token(token)
-        assert not (await host.api.heartbeat(NOTHING)).must_rotate
+        assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
     assert answer.status_code == 202

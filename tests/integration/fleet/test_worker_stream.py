@@ -12,15 +12,24 @@ from runlane.core.errors import Conflict
 from runlane.registry.runs.cancel import cancel_run
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.factories import insert_workspace
-from tests.support.scanner.worker_harness import World
-from tests.support.scanner.worker_host import NOTHING, column, has, joined_host, next_of, open_stream
+from tests.support.scanner.worker_harness import WorkerHarness
+from tests.support.scanner.worker_host import (
+    IDLE_HEARTBEAT,
+    column,
+    column_equals,
+    joined_host,
+    next_message,
+    open_stream,
+)
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
 
 
 class TestStream:
-    async def test_cancelled_run_is_told_to_workers_of_its_workspace_only(self, deployment: World) -> None:
+    async def test_cancelled_run_is_told_to_workers_of_its_workspace_only(
+        self, deployment: WorkerHarness
+    ) -> None:
         other = await insert_workspace(deployment.pool, "other")
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
@@ -34,11 +43,11 @@ class TestStream:
         ):
             async with deployment.pool.acquire() as conn, conn.transaction():
                 await cancel_run(conn, deployment.workspace_id, run_id)
-            assert await next_of(mine, "cancel_run") == str(run_id)
-            assert await next_of(theirs, "ping") == 1
+            assert await next_message(mine, "cancel_run") == str(run_id)
+            assert await next_message(theirs, "ping") == 1
             assert theirs.empty()
 
-    async def test_cancelled_jobs_are_told_to_their_worker(self, deployment: World) -> None:
+    async def test_cancelled_jobs_are_told_to_their_worker(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             notice = {"kind": "cancel_jobs", "worker": host.joined.worker_id, "jobs": [["j", 3], ["k", 1]]}
             await deployment.pool.execute(
@@ -47,7 +56,7 @@ class TestStream:
             async with asyncio.timeout(WAIT_S):
                 assert await messages.get() == {"cancel_jobs": [["j", 3], ["k", 1]]}
 
-    async def test_malformed_notices_are_survived(self, deployment: World) -> None:
+    async def test_malformed_notices_are_survived(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             for notice in (
                 "",
@@ -61,30 +70,32 @@ class TestStream:
             await deployment.pool.execute(
                 "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(drain).decode()
             )
-            assert await next_of(messages, "drain") is True
+            assert await next_message(messages, "drain") is True
 
-    async def test_broken_stream_takes_the_worker_off_line_after_the_grace(self, deployment: World) -> None:
+    async def test_broken_stream_takes_the_worker_off_line_after_the_grace(
+        self, deployment: WorkerHarness
+    ) -> None:
         async with joined_host(deployment) as host:
             async with open_stream(deployment, host):
                 assert await column(deployment, host, "status") == "online"
-            await until(lambda: has(deployment, host, "status", "offline"), 10)
+            await until(lambda: column_equals(deployment, host, "status", "offline"), 10)
         assert (
             await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 1
         )
 
-    async def test_stream_that_comes_back_in_time_keeps_the_worker(self, deployment: World) -> None:
+    async def test_stream_that_comes_back_in_time_keeps_the_worker(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             async with open_stream(deployment, host):
                 pass
             async with open_stream(deployment, host) as messages:
-                await next_of(messages, "ping")
-                await next_of(messages, "ping")
+                await next_message(messages, "ping")
+                await next_message(messages, "ping")
                 assert await column(deployment, host, "status") == "online"
         assert (
             await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 0
         )
 
-    async def test_stop_of_the_api_is_no_disconnect(self, deployment: World) -> None:
+    async def test_stop_of_the_api_is_no_disconnect(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host):
             await deployment.stop_api()
             seen = await column(deployment, host, "stream_seen_at")
@@ -94,7 +105,7 @@ class TestStream:
         assert status == "online"
 
     async def test_worker_whose_replica_died_with_it_is_found(
-        self, deployment: World, monkeypatch: pytest.MonkeyPatch
+        self, deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(control, "SILENT_S", 0.5)
         async with joined_host(deployment) as host:
@@ -103,11 +114,11 @@ class TestStream:
                 heartbeat_at = heartbeat_at - interval '1 minute',
                                       stream_seen_at = clock_timestamp() - interval '1 minute'"""
             )
-            await until(lambda: has(deployment, host, "status", "offline"), 15)
+            await until(lambda: column_equals(deployment, host, "status", "offline"), 15)
 
-    async def test_stream_of_a_replaced_life_is_closed(self, deployment: World) -> None:
+    async def test_stream_of_a_replaced_life_is_closed(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             await deployment.pool.execute("UPDATE workers SET incarnation = $1", uuid4())
-            assert await next_of(messages, "ended")
+            assert await next_message(messages, "ended")
             with pytest.raises(Conflict):
-                await host.api.heartbeat(NOTHING)
+                await host.api.heartbeat(IDLE_HEARTBEAT)

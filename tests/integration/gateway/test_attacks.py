@@ -19,25 +19,31 @@ from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import open_pool
 from runlane.gateway import rate_limiter, worker_cache
-from runlane.gateway.errors import Fault
-from runlane.gateway.server import MOST_MESSAGE_BYTES
-from runlane.gateway.worker_cache import MOST_POLLS, Roster
+from runlane.gateway.errors import GatewayError
+from runlane.gateway.server import MAX_MESSAGE_BYTES
+from runlane.gateway.worker_cache import MAX_POLLS, WorkerCache
 from runlane.registry.fleet.service import revoke_worker
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.factories import insert_workspace
-from tests.support.scanner.gateway_host import SERVICE, RawHost, present_host, raw_host, refused
-from tests.support.scanner.worker_harness import World, core_of
-from tests.support.scanner.worker_host import next_of, open_stream
+from tests.support.scanner.gateway_host import (
+    SERVICE,
+    RawGatewayClient,
+    present_host,
+    raises_status,
+    raw_host,
+)
+from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
+from tests.support.scanner.worker_host import next_message, open_stream
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
 
-SEAL_BYTES = 32
+SIGNATURE_BYTES = 32
 CONTROL = TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS
 EXECUTION = WorkflowExecution(workflow_id="run/x")
 
 
-async def stranger_key(deployment: World) -> str:
+async def other_workspace_key(deployment: WorkerHarness) -> str:
     """Create an enrollment key for another workspace."""
     other = await insert_workspace(deployment.pool, "other")
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
@@ -46,43 +52,48 @@ async def stranger_key(deployment: World) -> str:
 
 
 class TestCredentials:
-    async def test_call_requires_valid_token_and_incarnation(self, deployment: World) -> None:
+    async def test_call_requires_valid_token_and_incarnation(self, deployment: WorkerHarness) -> None:
         info = api.GetSystemInfoRequest()
         async with raw_host(deployment) as host:
             assert (await host.call("GetSystemInfo", info, api.GetSystemInfoResponse)).server_version
-            for stranger in (
+            for outsider in (
                 replace(host, token=""),
                 replace(host, token="rlw_x"),
                 replace(host, token=host.token[:-1] + ("A" if host.token[-1] != "A" else "B")),
-                replace(host, token=deployment.enrolment_key),
+                replace(host, token=deployment.enrollment_key),
                 replace(host, token=f"rlw_{uuid4().hex}_{'x' * 43}"),
                 replace(host, incarnation=""),
                 replace(host, incarnation="no uuid"),
                 replace(host, incarnation=str(uuid4())),
             ):
-                async with refused(StatusCode.UNAUTHENTICATED):
-                    await stranger.call("GetSystemInfo", info, api.GetSystemInfoResponse)
+                async with raises_status(StatusCode.UNAUTHENTICATED):
+                    await outsider.call("GetSystemInfo", info, api.GetSystemInfoResponse)
 
-    async def test_calls_are_rate_limited(self, deployment: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_calls_are_rate_limited(
+        self, deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(rate_limiter, "BURST", 2.0)
         monkeypatch.setattr(rate_limiter, "CALLS_PER_S", 0.0)
         async with raw_host(deployment) as host:
             for _ in range(2):
                 await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
-            async with refused(StatusCode.RESOURCE_EXHAUSTED):
+            async with raises_status(StatusCode.RESOURCE_EXHAUSTED):
                 await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
 
-    async def test_message_that_is_too_large_is_refused(self, deployment: World) -> None:
-        async with raw_host(deployment) as host, refused(StatusCode.RESOURCE_EXHAUSTED):
-            await host.complete(b"x" * (MOST_MESSAGE_BYTES + 1))
+    async def test_message_that_is_too_large_is_refused(self, deployment: WorkerHarness) -> None:
+        async with raw_host(deployment) as host, raises_status(StatusCode.RESOURCE_EXHAUSTED):
+            await host.complete(b"x" * (MAX_MESSAGE_BYTES + 1))
 
 
 def attacks(queue: str) -> list[tuple[str, Message]]:
     """Return requests that a scan worker must not be allowed to make."""
     sticky = TaskQueueKind.TASK_QUEUE_KIND_STICKY
-    mine = TaskQueue(name=queue)
+    own_queue = TaskQueue(name=queue)
     return [
-        ("PollWorkflowTaskQueue", api.PollWorkflowTaskQueueRequest(namespace="default", task_queue=mine)),
+        (
+            "PollWorkflowTaskQueue",
+            api.PollWorkflowTaskQueueRequest(namespace="default", task_queue=own_queue),
+        ),
         ("StartWorkflowExecution", api.StartWorkflowExecutionRequest(namespace="default", workflow_id="x")),
         ("ListWorkflowExecutions", api.ListWorkflowExecutionsRequest(namespace="default")),
         (
@@ -100,7 +111,7 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
             ),
         ),
         ("QueryWorkflow", api.QueryWorkflowRequest(namespace="default", execution=EXECUTION)),
-        ("DescribeTaskQueue", api.DescribeTaskQueueRequest(namespace="default", task_queue=mine)),
+        ("DescribeTaskQueue", api.DescribeTaskQueueRequest(namespace="default", task_queue=own_queue)),
         ("ListWorkers", api.ListWorkersRequest(namespace="default")),
         ("RegisterNamespace", api.RegisterNamespaceRequest(namespace="mine")),
         (
@@ -110,11 +121,14 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
         ("DescribeNamespace", api.DescribeNamespaceRequest(namespace="temporal-system")),
         (
             "PollActivityTaskQueue",
-            api.PollActivityTaskQueueRequest(namespace="other", task_queue=mine),
+            api.PollActivityTaskQueueRequest(namespace="other", task_queue=own_queue),
         ),
         *(
-            ("PollActivityTaskQueue", api.PollActivityTaskQueueRequest(namespace="default", task_queue=each))
-            for each in (
+            (
+                "PollActivityTaskQueue",
+                api.PollActivityTaskQueueRequest(namespace="default", task_queue=forbidden),
+            )
+            for forbidden in (
                 TaskQueue(name=names.CORE_QUEUE),
                 TaskQueue(name=names.RESULT_QUEUE),
                 TaskQueue(name=names.scan_queue(uuid4(), "probe")),
@@ -124,7 +138,7 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
                 TaskQueue(name=queue, kind=CONTROL),
             )
         ),
-        ("PollNexusTaskQueue", api.PollNexusTaskQueueRequest(namespace="default", task_queue=mine)),
+        ("PollNexusTaskQueue", api.PollNexusTaskQueueRequest(namespace="default", task_queue=own_queue)),
         (
             "ShutdownWorker",
             api.ShutdownWorkerRequest(namespace="default", sticky_task_queue=names.CORE_QUEUE),
@@ -134,10 +148,10 @@ def attacks(queue: str) -> list[tuple[str, Message]]:
 
 
 class TestAuthorization:
-    async def test_other_methods_and_queues_are_denied(self, deployment: World) -> None:
+    async def test_other_methods_and_queues_are_denied(self, deployment: WorkerHarness) -> None:
         async with present_host(deployment) as host:
             for method, request in attacks(host.queue):
-                async with refused(StatusCode.PERMISSION_DENIED):
+                async with raises_status(StatusCode.PERMISSION_DENIED):
                     await host.send(SERVICE + method, request.SerializeToString())
             for path in (
                 "/temporal.api.operatorservice.v1.OperatorService/ListSearchAttributes",
@@ -147,33 +161,33 @@ class TestAuthorization:
                 "/x/GetSystemInfo",
                 f"/{SERVICE}GetSystemInfo",
             ):
-                async with refused(StatusCode.PERMISSION_DENIED):
+                async with raises_status(StatusCode.PERMISSION_DENIED):
                     await host.send(path, b"")
 
-    async def test_malformed_message_is_rejected(self, deployment: World) -> None:
-        async with present_host(deployment) as host, refused(StatusCode.INVALID_ARGUMENT):
+    async def test_malformed_message_is_rejected(self, deployment: WorkerHarness) -> None:
+        async with present_host(deployment) as host, raises_status(StatusCode.INVALID_ARGUMENT):
             await host.send(f"{SERVICE}PollActivityTaskQueue", b"\xff\xff\xff")
 
-    async def test_namespace_owner_and_data_are_hidden(self, deployment: World) -> None:
+    async def test_namespace_owner_and_data_are_hidden(self, deployment: WorkerHarness) -> None:
         async with raw_host(deployment) as host:
             request = api.DescribeNamespaceRequest(namespace="default")
-            answer = await host.call("DescribeNamespace", request, api.DescribeNamespaceResponse)
-        assert {field.name for field, _ in answer.ListFields()} == {"namespace_info"}
-        shown = {field.name for field, _ in answer.namespace_info.ListFields()}
+            response = await host.call("DescribeNamespace", request, api.DescribeNamespaceResponse)
+        assert {field.name for field, _ in response.ListFields()} == {"namespace_info"}
+        shown = {field.name for field, _ in response.namespace_info.ListFields()}
         assert shown <= {"name", "state", "capabilities", "limits"}
 
-    async def test_guessed_command_queue_yields_no_commands(self, deployment: World) -> None:
+    async def test_guessed_command_queue_yields_no_commands(self, deployment: WorkerHarness) -> None:
         guessed = TaskQueue(name="temporal-sys/worker-commands/default/guessed", kind=CONTROL)
         request = api.PollNexusTaskQueueRequest(namespace="default", task_queue=guessed)
         async with present_host(deployment) as host:
-            answer = await host.call("PollNexusTaskQueue", request, api.PollNexusTaskQueueResponse, 4)
-        assert not answer.task_token
+            response = await host.call("PollNexusTaskQueue", request, api.PollNexusTaskQueueResponse, 4)
+        assert not response.task_token
 
-    async def test_polls_of_one_worker_are_limited(self, deployment: World) -> None:
+    async def test_polls_of_one_worker_are_limited(self, deployment: WorkerHarness) -> None:
         async with present_host(deployment) as host:
-            polls = [asyncio.create_task(host.poll()) for _ in range(MOST_POLLS + 1)]
+            polls = [asyncio.create_task(host.poll()) for _ in range(MAX_POLLS + 1)]
             (refusal,), _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
-            async with refused(StatusCode.RESOURCE_EXHAUSTED):
+            async with raises_status(StatusCode.RESOURCE_EXHAUSTED):
                 refusal.result()
             for poll in polls:
                 poll.cancel()
@@ -182,73 +196,73 @@ class TestAuthorization:
 
 class TestTasks:
     @pytest_asyncio.fixture
-    async def running(self, deployment: World) -> AsyncIterator[World]:
-        async with core_of(deployment.settings):
+    async def running(self, deployment: WorkerHarness) -> AsyncIterator[WorkerHarness]:
+        async with run_core_services(deployment.settings):
             yield deployment
 
-    async def test_only_owner_can_complete_task_once(self, running: World) -> None:
+    async def test_only_owner_can_complete_task_once(self, running: WorkerHarness) -> None:
         await running.start_run(1)
         async with (
             present_host(running) as host,
             present_host(running) as colleague,
-            present_host(running, await stranger_key(running)) as stranger,
+            present_host(running, await other_workspace_key(running)) as outsider,
         ):
             token = (await host.poll()).task_token
-            raw = token[SEAL_BYTES:]
+            raw = token[SIGNATURE_BYTES:]
             flipped = bytes([token[0] ^ 1]) + token[1:]
             forged = [
                 (colleague, token),
-                (stranger, token),
+                (outsider, token),
                 (host, raw),
-                (stranger, raw),
+                (outsider, raw),
                 (host, flipped),
                 (host, b""),
                 (host, b"x"),
-                (host, token[:SEAL_BYTES]),
+                (host, token[:SIGNATURE_BYTES]),
                 (host, token + b"x"),
             ]
             for thief, stolen in forged:
-                async with refused(StatusCode.NOT_FOUND):
-                    await thief.beat(stolen)
-                async with refused(StatusCode.NOT_FOUND):
+                async with raises_status(StatusCode.NOT_FOUND):
+                    await thief.heartbeat(stolen)
+                async with raises_status(StatusCode.NOT_FOUND):
                     await thief.complete(stolen)
 
-            await host.beat(token)
+            await host.heartbeat(token)
             await host.complete(token)
-            async with refused(StatusCode.NOT_FOUND):
+            async with raises_status(StatusCode.NOT_FOUND):
                 await host.complete(token)
 
-    async def test_task_of_stale_incarnation_is_not_found(self, running: World) -> None:
+    async def test_task_of_stale_incarnation_is_not_found(self, running: WorkerHarness) -> None:
         await running.start_run(1)
         async with present_host(running) as host:
             token = (await host.poll()).task_token
-            await host.beat(token)
+            await host.heartbeat(token)
             later = str(uuid4())
             await running.pool.execute("UPDATE workers SET incarnation = $1", later)
 
-            for life in (host, replace(host, incarnation=later)):
-                async with refused(StatusCode.NOT_FOUND):
-                    await self._until_noticed(life, token)
-            async with refused(StatusCode.UNAUTHENTICATED):
+            for client in (host, replace(host, incarnation=later)):
+                async with raises_status(StatusCode.NOT_FOUND):
+                    await self._heartbeat_until_rejected(client, token)
+            async with raises_status(StatusCode.UNAUTHENTICATED):
                 await host.poll()
 
-    async def _until_noticed(self, host: RawHost, token: bytes) -> None:
+    async def _heartbeat_until_rejected(self, host: RawGatewayClient, token: bytes) -> None:
         async with asyncio.timeout(WAIT_S):
             while True:
-                await host.beat(token)
+                await host.heartbeat(token)
 
     @pytest.mark.slow
-    async def test_forged_result_neither_completes_jobs_nor_blocks_run(self, running: World) -> None:
+    async def test_forged_result_neither_completes_jobs_nor_blocks_run(self, running: WorkerHarness) -> None:
         """The forged result has no payload, so the workflow could not decode it unsanitized."""
         run_id = await running.start_run(2)
         async with present_host(running) as host:
             await host.complete((await host.poll()).task_token)
 
         async with running.scan_worker("honest"):
-            assert await running.closed(run_id) == "completed"
+            assert await running.wait_for_run(run_id) == "completed"
         assert await running.attempts(run_id) == {"completed": 2}
 
-    async def test_task_survives_a_restart_of_the_gateway(self, running: World) -> None:
+    async def test_task_survives_a_restart_of_the_gateway(self, running: WorkerHarness) -> None:
         await running.start_run(1)
         async with present_host(running) as host:
             token = (await host.poll()).task_token
@@ -256,16 +270,16 @@ class TestTasks:
             await running.start_gateway()
 
             async def is_known() -> bool:
-                async with refused(StatusCode.NOT_FOUND):
-                    await host.beat(token[SEAL_BYTES:])
-                await host.beat(token)
+                async with raises_status(StatusCode.NOT_FOUND):
+                    await host.heartbeat(token[SIGNATURE_BYTES:])
+                await host.heartbeat(token)
                 return True
 
             assert await is_known()
 
 
 class TestPresence:
-    async def test_open_poll_of_a_revoked_worker_ends(self, deployment: World) -> None:
+    async def test_open_poll_of_a_revoked_worker_ends(self, deployment: WorkerHarness) -> None:
         async with raw_host(deployment) as host, open_stream(deployment, host.host) as messages:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
@@ -278,25 +292,25 @@ class TestPresence:
                     )
                 assert revoked is is_first
 
-            async with refused(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
+            async with raises_status(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
                 await poll
-            async with refused(StatusCode.UNAUTHENTICATED):
+            async with raises_status(StatusCode.UNAUTHENTICATED):
                 await host.poll()
-            assert await next_of(messages, "ended")
+            assert await next_message(messages, "ended")
         (event,) = await deployment.pool.fetch("SELECT data FROM outbox WHERE data ? 'action'")
         assert event["data"]["action"] == "worker.revoke"
 
-    async def test_revocation_aborts_poll_without_notification(self, deployment: World) -> None:
+    async def test_revocation_aborts_poll_without_notification(self, deployment: WorkerHarness) -> None:
         async with present_host(deployment) as host:
             poll = asyncio.create_task(host.poll())
             await until(lambda: is_polled(host))
 
             await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
 
-            async with refused(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
+            async with raises_status(StatusCode.UNAUTHENTICATED), asyncio.timeout(WAIT_S):
                 await poll
 
-    async def test_open_poll_of_a_frozen_worker_ends(self, deployment: World) -> None:
+    async def test_open_poll_of_a_frozen_worker_ends(self, deployment: WorkerHarness) -> None:
         """The worker stays connected but stops sending heartbeats."""
         async with raw_host(deployment) as host, open_stream(deployment, host.host):
             poll = asyncio.create_task(host.poll())
@@ -306,49 +320,49 @@ class TestPresence:
                 "UPDATE workers SET heartbeat_at = heartbeat_at - interval '1 minute'"
             )
 
-            async with refused(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
+            async with raises_status(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
                 await poll
 
-    async def test_polls_are_held_while_the_control_stream_is_broken(self, deployment: World) -> None:
+    async def test_polls_are_held_while_the_control_stream_is_broken(self, deployment: WorkerHarness) -> None:
         async with raw_host(deployment) as host:
             assert not (await host.poll(timeout_s=2)).task_token
             assert not await is_polled(host)
             async with open_stream(deployment, host.host):
                 open_poll = asyncio.create_task(host.poll())
                 await until(lambda: is_polled(host))
-            async with refused(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
+            async with raises_status(StatusCode.UNAVAILABLE), asyncio.timeout(WAIT_S):
                 await open_poll
             held = asyncio.create_task(host.poll())
-            async with open_stream(deployment, host.host), core_of(deployment.settings):
+            async with open_stream(deployment, host.host), run_core_services(deployment.settings):
                 await deployment.start_run(1)
                 assert (await held).task_token
 
     async def test_cache_serves_known_workers_during_database_outage(
-        self, deployment: World, monkeypatch: pytest.MonkeyPatch
+        self, deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         pool = await open_pool(deployment.settings.database_system_url, size=1)
-        known = Roster(pool, deployment.settings.key_pepper.get_secret_value().encode())
+        cache = WorkerCache(pool, deployment.settings.key_pepper.get_secret_value().encode())
         async with raw_host(deployment) as host, raw_host(deployment) as newcomer:
-            before = await known.find(host.token, UUID(host.incarnation))
+            before = await cache.authenticate(host.token, UUID(host.incarnation))
             await pool.close()
-            monkeypatch.setattr(worker_cache, "_FRESH_S", 0.0)
+            monkeypatch.setattr(worker_cache, "_CACHE_TTL_S", 0.0)
 
-            assert await known.find(host.token, UUID(host.incarnation)) == before
-            with pytest.raises(Fault) as unknown:
-                await known.find(newcomer.token, UUID(newcomer.incarnation))
+            assert await cache.authenticate(host.token, UUID(host.incarnation)) == before
+            with pytest.raises(GatewayError) as unknown:
+                await cache.authenticate(newcomer.token, UUID(newcomer.incarnation))
             assert unknown.value.code is StatusCode.UNAVAILABLE
-            monkeypatch.setattr(worker_cache, "_STALE_S", 0.0)
-            with pytest.raises(Fault):
-                await known.find(host.token, UUID(host.incarnation))
+            monkeypatch.setattr(worker_cache, "_MAX_STALE_S", 0.0)
+            with pytest.raises(GatewayError):
+                await cache.authenticate(host.token, UUID(host.incarnation))
 
 
-async def is_polled(host: RawHost) -> bool:
+async def is_polled(host: RawGatewayClient) -> bool:
     """Whether Temporal has seen a poll of the host's queue."""
     request = api.DescribeTaskQueueRequest(
         namespace="default",
         task_queue=TaskQueue(name=host.queue),
         task_queue_type=TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY,
     )
-    client = await Client.connect(host.world.settings.temporal_address)
-    answer = await client.workflow_service.describe_task_queue(request)
-    return any(host.host.joined.worker_id in poller.identity for poller in answer.pollers)
+    client = await Client.connect(host.harness.settings.temporal_address)
+    response = await client.workflow_service.describe_task_queue(request)
+    return any(host.host.joined.worker_id in poller.identity for poller in response.pollers)

@@ -4,7 +4,7 @@ import pytest
 
 from runlane.tools import Category
 from tests.support.registry.merge_harness import World, at, types
-from tests.support.scanner.scan_records import LOOKED, ORIGIN, finding
+from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
 
 pytestmark = pytest.mark.integration
 
@@ -87,7 +87,7 @@ async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harn
     told: list[list[str]] = []
     for minute in (1, 2):
         merged = await merge_harness.merge(
-            FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED)
+            FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE)
         )
         told.append(types(merged))
     row = await merge_harness.row(ROW)
@@ -105,7 +105,7 @@ async def test_every_event_of_a_finding_names_the_run_that_saw_it(merge_harness:
     """Whoever is told of many gets one digest of each run."""
     merges = [
         await merge_harness.merge(
-            FINDINGS, merge_harness.job(FINDINGS, *found, minute=minute, coverage=LOOKED)
+            FINDINGS, merge_harness.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
         )
         for minute, found in enumerate(((finding(),), (), (), (finding(),)))
     ]
@@ -122,7 +122,7 @@ async def test_every_event_of_a_finding_names_the_run_that_saw_it(merge_harness:
 async def test_late_sighting_from_before_the_misses_reopens_nothing(merge_harness: World) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.merge(
-        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED) for minute in (4, 5))
+        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE) for minute in (4, 5))
     )
 
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=2))
@@ -137,7 +137,7 @@ async def test_judgement_of_a_person_stays(merge_harness: World, status: str) ->
     await merge_harness.pool.execute("UPDATE vulnerabilities SET status = $1", status)
 
     await merge_harness.merge(
-        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=LOOKED) for minute in (1, 2, 3))
+        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE) for minute in (1, 2, 3))
     )
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=4))
 
@@ -161,7 +161,7 @@ async def test_check_that_did_not_look_there_resolves_nothing(
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
 
     for minute in (1, 2):
-        values = {"minute": minute, "coverage": LOOKED} | changes
+        values = {"minute": minute, "coverage": COVERAGE} | changes
         await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, **values))  # type: ignore[arg-type]
 
     assert (await merge_harness.row(ROW))["missed"] == 0

@@ -15,7 +15,7 @@ from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.bus.projections import hand, settle
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START, World
-from tests.support.scanner.scan_records import LOOKED, finding
+from tests.support.scanner.scan_records import COVERAGE, finding
 
 pytestmark = pytest.mark.integration
 
@@ -41,7 +41,7 @@ async def scene(caller: Caller, pool: Pool) -> World:
 async def see(scene: World, minute: float) -> list[str]:
     """Sees both findings; returns what it tells."""
     found = [finding(check, url=f"http://app.lab.test:8080/{check}") for check in CHECKS]
-    job = scene.job(FINDINGS, *found, minute=minute, coverage=LOOKED)
+    job = scene.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
     return [each.type for each in (await scene.merge(FINDINGS, job)).envelopes]
 
 
@@ -112,7 +112,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
     assert await pool.fetchval("SELECT findings_high FROM target_summaries") == 1
 
     for minute in (4, 5):
-        job = scene.job(FINDINGS, minute=minutes_from_now(minute), coverage=LOOKED)
+        job = scene.job(FINDINGS, minute=minutes_from_now(minute), coverage=COVERAGE)
         await scene.merge(FINDINGS, job)
 
     assert [(await shown(caller, each))["status"] for each in (one, other)] == ["resolved", "false_positive"]

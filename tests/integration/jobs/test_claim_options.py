@@ -8,7 +8,7 @@ from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimResult
 from runlane.tools import TOOLS
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -16,7 +16,7 @@ CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 1e9, "ports": "1-10"}
 SHARE = "UPDATE workers SET scope = 'shared', workspace_id = NULL WHERE id = $1"
 
 
-async def claimed(host: ScanHost) -> ClaimResult:
+async def claimed(host: FakeScanWorker) -> ClaimResult:
     """Starts a run of one job whose definition asks for more than it may have; the host claims it."""
     shape = Shape(config=CONFIG)
     (dispatch_id,) = (await dispatched_run(host.pool, host.workspace_id, shape)).dispatches
@@ -24,7 +24,7 @@ async def claimed(host: ScanHost) -> ClaimResult:
 
 
 async def test_a_definition_widens_neither_egress_nor_time(pool: Pool, workspace_id: UUID) -> None:
-    answer = await claimed(await enrol(pool, workspace_id))
+    answer = await claimed(await enroll(pool, workspace_id))
 
     assert answer.jobs
     assert dict(answer.options) == {
@@ -39,7 +39,7 @@ async def test_a_definition_widens_neither_egress_nor_time(pool: Pool, workspace
 async def test_shared_worker_reaches_no_network_that_a_workspace_allows_itself(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute(SHARE, host.worker_id)
     await pool.execute("UPDATE workspaces SET allow_shared = true")
 

@@ -11,7 +11,7 @@ from runlane.db.errors import is_unavailable
 from runlane.registry.runs.cancel import cancel_run
 from tests.support.databases import Database
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ FIRST = "SELECT id FROM jobs ORDER BY id LIMIT 1 FOR UPDATE"
 
 
 async def test_claim_of_a_part_waits_for_no_cancel_that_waits_for_it(pool: Pool, workspace_id: UUID) -> None:
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
     (dispatch_id,) = run.dispatches
 

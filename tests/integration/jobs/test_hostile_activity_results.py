@@ -16,7 +16,7 @@ from temporalio.worker import Worker
 from runlane.core import names
 from runlane.registry.lifecycle.step_graph import BatchInput
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -25,14 +25,14 @@ UNKNOWN = RawValue(Payload(metadata={"encoding": b"binary/odd"}, data=b"x"))
 
 
 @asynccontextmanager
-async def answering(host: ScanHost, client: Client, answer: object) -> AsyncIterator[None]:
+async def answering(host: FakeScanWorker, client: Client, answer: object) -> AsyncIterator[None]:
     """Serves the host's queue: does the work, stages it, and then answers this, or raises it."""
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(batch: BatchInput) -> object:
         dispatch_id = UUID(batch.dispatch_id)
         jobs = (await host.claim(dispatch_id, "key", batch.size)).jobs
-        await host.stage(await host.delivery(dispatch_id, [(job, Done()) for job in jobs]))
+        await host.stage(await host.delivery(dispatch_id, [(job, FakeResult()) for job in jobs]))
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -61,7 +61,7 @@ async def answering(host: ScanHost, client: Client, answer: object) -> AsyncIter
     ids=["outcome", "running", "fields", "nothing", "list", "unreadable", "unknown", "failure"],
 )
 async def test_run_ends_whatever_a_host_answers(deployed_harness: RunWorld, answer: object) -> None:
-    host = await enrol(deployed_harness.pool, deployed_harness.workspace_id)
+    host = await enroll(deployed_harness.pool, deployed_harness.workspace_id)
     async with answering(host, deployed_harness.temporal, answer):
         run_id = await deployed_harness.start(graph(a=[]))
         status = await deployed_harness.end_of(run_id)

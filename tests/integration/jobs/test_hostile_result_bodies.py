@@ -18,7 +18,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.tools import staged
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -30,7 +30,7 @@ NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE NOT is_primary
 class Batch:
     """A dispatch of one job, claimed by its host."""
 
-    host: ScanHost
+    host: FakeScanWorker
     dispatch_id: UUID
     job: ClaimedJob
 
@@ -77,7 +77,7 @@ class Settler:
 @pytest_asyncio.fixture
 async def settler(pool: Pool, workspace_id: UUID, settings: Settings) -> Settler:
     results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
-    hosts = [await enrol(pool, workspace_id) for _ in range(2)]
+    hosts = [await enroll(pool, workspace_id) for _ in range(2)]
     run = await dispatched_run(pool, workspace_id, Shape("dnsprobe", batches=2))
     claimed: list[Batch] = []
     for host, dispatch_id in zip(hosts, run.dispatches, strict=True):

@@ -20,7 +20,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.policies import pauses
 from runlane.registry.runs.start import resume_run
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
 
@@ -90,8 +90,8 @@ async def hold(run_harness: RunWorld) -> AsyncIterator[Hold]:
     await owner.close()
 
 
-async def completes(step_id: str, job: ClaimedJob) -> Done:
-    return Done()
+async def completes(step_id: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult()
 
 
 async def pause(run_harness: RunWorld, run_id: UUID) -> None:
@@ -132,8 +132,8 @@ async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
 async def test_step_whose_first_jobs_failed_fails_only_after_the_rest_was_admitted_and_tried(
     run_harness: RunWorld, hold: Hold
 ) -> None:
-    def fails(step_id: str, job: ClaimedJob) -> Done:
-        return Done(Outcome.FATAL, error="no such thing")
+    def fails(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(Outcome.FATAL, error="no such thing")
 
     async with run_harness.host(fails):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)

@@ -13,7 +13,7 @@ from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -27,7 +27,7 @@ WHERE datname = current_database() AND wait_event_type = 'Lock'
 async def test_job_claimed_while_its_batch_is_given_up_is_settled_again(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     (dispatch_id,) = (await dispatched_run(pool, workspace_id)).dispatches
     results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
     batch = EndedBatch(str(dispatch_id), BatchEnding.LOST)

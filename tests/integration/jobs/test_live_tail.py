@@ -14,7 +14,7 @@ from runlane.db.listener import listening
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, create_key
 from tests.support.factories import insert_workspace
-from tests.support.scanner.worker_harness import World, world_of
+from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness
 from tests.support.scanner.worker_host import claimed_host, joined_host
 from tests.support.waiting import until
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 Event = tuple[str, dict[str, object]]
 
 
-async def _client(full_deployment: World, workspace_id: UUID) -> httpx2.AsyncClient:
+async def _client(full_deployment: WorkerHarness, workspace_id: UUID) -> httpx2.AsyncClient:
     pepper = full_deployment.settings.key_pepper.get_secret_value().encode()
     async with full_deployment.pool.acquire() as conn:
         key = await create_key(conn, NewKey("looks", workspace_id, ["*"]), pepper)
@@ -44,7 +44,9 @@ async def _follow(client: httpx2.AsyncClient, job_id: UUID, seen: list[Event]) -
 
 
 @pytest.mark.slow
-async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(full_deployment: World) -> None:
+async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(
+    full_deployment: WorkerHarness,
+) -> None:
     async with (
         full_deployment.scan_worker(),
         await _client(full_deployment, full_deployment.workspace_id) as client,
@@ -69,7 +71,9 @@ async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(full_dep
             assert seen[-1] == ("end", {"status": "cancelled"})
 
 
-async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(full_deployment: World) -> None:
+async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(
+    full_deployment: WorkerHarness,
+) -> None:
     theirs = await insert_workspace(full_deployment.pool, "theirs")
     run_id = await full_deployment.start_run(1)
     job_id = await full_deployment.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
@@ -92,7 +96,9 @@ async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(full_depl
 async def test_workspace_that_looks_at_too_many_jobs_is_refused(
     settings: Settings, pool: Pool, tmp_path: Path
 ) -> None:
-    async with world_of(settings.model_copy(update={"max_tails_per_workspace": 1}), pool, tmp_path) as world:
+    async with open_worker_harness(
+        settings.model_copy(update={"max_tails_per_workspace": 1}), pool, tmp_path
+    ) as world:
         run_id = await world.start_run(1)
         job_id = await world.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         seen: list[Event] = []
@@ -107,7 +113,7 @@ async def test_workspace_that_looks_at_too_many_jobs_is_refused(
 
 
 async def test_lines_are_passed_on_without_credentials_and_from_the_jobs_worker_only(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     heard: list[dict[str, object]] = []
     token = "c2VjcmV0" * 8

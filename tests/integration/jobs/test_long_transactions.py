@@ -18,8 +18,8 @@ from lanes.consumer import base
 from lanes.relays.outbox import PLANNER
 from runlane.bus import outbox
 from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
-from runlane.doctor.results import Level
-from runlane.doctor.servers import LONG_S, judge_transactions
+from runlane.doctor.results import CheckLevel
+from runlane.doctor.servers import LONG_TRANSACTION_S, evaluate_transactions
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance.db_health import OpenTransaction, oldest_transaction, sees_all
 from runlane.registry.jobs import finalization, staging
@@ -163,11 +163,11 @@ async def test_doctor_names_whoever_keeps_a_transaction_open(stack: Stack, datab
 
     assert oldest is not None
     assert oldest.who.startswith("backup as postgres, pid ")
-    assert judge_transactions(oldest, is_blind=False).level is Level.OK
-    long = judge_transactions(OpenTransaction(oldest.who, LONG_S), is_blind=False)
-    assert long.level is Level.WARN
+    assert evaluate_transactions(oldest, has_hidden_sessions=False).level is CheckLevel.OK
+    long = evaluate_transactions(OpenTransaction(oldest.who, LONG_TRANSACTION_S), has_hidden_sessions=False)
+    assert long.level is CheckLevel.WARN
     assert "backup as postgres" in long.detail
-    assert judge_transactions(None, is_blind=True).level is Level.WARN
+    assert evaluate_transactions(None, has_hidden_sessions=True).level is CheckLevel.WARN
 
 
 async def test_server_ends_a_transaction_of_ours_that_nobody_continues(

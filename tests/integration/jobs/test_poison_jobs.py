@@ -11,12 +11,12 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.lost_jobs import LostJobs
-from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
 BATCH = Shape(jobs_each=5)
-DONE = Done()
+DONE = FakeResult()
 
 
 async def begin(pool: Pool, workspace_id: UUID, settings: Settings, shape: Shape) -> tuple[LostJobs, UUID]:
@@ -26,7 +26,7 @@ async def begin(pool: Pool, workspace_id: UUID, settings: Settings, shape: Shape
     return LostJobs(pool, storage, workspace_id, run.run_id), run.dispatches[0]
 
 
-async def lose_three_times(world: LostJobs, host: ScanHost, first: UUID) -> None:
+async def lose_three_times(world: LostJobs, host: FakeScanWorker, first: UUID) -> None:
     """Loses the only job of a run in three lives of its worker."""
     host = await world.lose(host, first)
     for _ in range(2):
@@ -38,7 +38,7 @@ async def test_job_that_ends_its_worker_three_times_is_quarantined_and_its_sibli
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     world, first = await begin(pool, workspace_id, settings, BATCH)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     jobs = await world.take(host, first)
     killer = jobs[2].job_id
     await world.settle([first], BatchEnding.LOST)
@@ -70,7 +70,7 @@ async def test_job_lost_three_times_in_one_life_of_its_worker_is_not_quarantined
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     for _ in range(4):
         await world.take(host, dispatch_id)
@@ -86,7 +86,7 @@ async def test_job_lost_with_a_third_of_the_fleet_is_not_blamed(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     world, first = await begin(pool, workspace_id, settings, Shape())
-    host, other, third = [await enrol(pool, workspace_id) for _ in range(3)]
+    host, other, third = [await enroll(pool, workspace_id) for _ in range(3)]
     async with pool.acquire() as conn:
         await record_losses(conn, [other.worker_id, third.worker_id])
 
@@ -100,7 +100,7 @@ async def test_job_that_ends_one_worker_after_the_other_does_not_hide_behind_the
 ) -> None:
     world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
 
-    for host in [await enrol(pool, workspace_id) for _ in range(3)]:
+    for host in [await enroll(pool, workspace_id) for _ in range(3)]:
         await world.lose(host, dispatch_id)
         dispatch_id = next((each.dispatch_id for each in await world.next()), dispatch_id)
 
@@ -111,7 +111,7 @@ async def test_job_lost_while_a_server_was_away_is_not_blamed(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     world, first = await begin(pool, workspace_id, settings, Shape())
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     async with pool.acquire() as conn:
         await begin_outage(conn, "temporal", 5.0)
         await end_outages(conn, "temporal")
@@ -125,7 +125,7 @@ async def test_job_whose_attempts_keep_ending_without_its_fault_fails_as_infrast
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE jobs SET free_attempts = 19")
 
     await world.take(host, dispatch_id)

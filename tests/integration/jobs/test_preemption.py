@@ -9,14 +9,14 @@ from lanes.tasks.backlogs import interrupt_all
 from runlane.bus.audit import AuditContext
 from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, delete_window
-from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 async def test_job_that_a_window_gave_back_leaves_its_worker_and_runs_again_after_it(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(2, {"sleep_ms": 600_000})

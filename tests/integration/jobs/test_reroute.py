@@ -16,7 +16,7 @@ from tests.support.factories import insert_network
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.lost_jobs import LostJobs
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import Done, ScanHost, enrol, serve
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll, serve
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration
@@ -27,7 +27,7 @@ HOLD = "SELECT id FROM job_histories WHERE id = $1 FOR NO KEY UPDATE"
 ALLOW = "UPDATE workspaces SET allow_shared = true WHERE id = $1"
 
 
-async def vanish(run_harness: RunWorld, host: ScanHost) -> None:
+async def vanish(run_harness: RunWorld, host: FakeScanWorker) -> None:
     """The worker's control stream breaks and does not come back."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("UPDATE workers SET stream_seen_at = NULL WHERE id = $1", host.worker_id)
@@ -35,7 +35,7 @@ async def vanish(run_harness: RunWorld, host: ScanHost) -> None:
     await run_harness.relay()
 
 
-async def come_back(run_harness: RunWorld, host: ScanHost) -> None:
+async def come_back(run_harness: RunWorld, host: FakeScanWorker) -> None:
     """The worker opens its control stream again."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         assert await open_stream(conn, host.worker_id, host.incarnation, "replica")
@@ -46,12 +46,12 @@ async def test_batch_that_waits_for_a_dead_worker_goes_to_a_shared_one_and_the_r
     run_harness: RunWorld,
 ) -> None:
     await run_harness.pool.execute(ALLOW, run_harness.workspace_id)
-    own = await enrol(run_harness.pool, run_harness.workspace_id)  # on line, but never polls
-    shared = await enrol(run_harness.pool, run_harness.workspace_id, is_shared=True)
+    own = await enroll(run_harness.pool, run_harness.workspace_id)  # on line, but never polls
+    shared = await enroll(run_harness.pool, run_harness.workspace_id, is_shared=True)
     run_id = await run_harness.start(graph(a=[]), count=3)
     await run_harness.until("SELECT count(*) > 0 FROM dispatches")
 
-    async with serve(shared, run_harness.temporal, lambda _step, _job: Done(), queue=SHARED):
+    async with serve(shared, run_harness.temporal, lambda _step, _job: FakeResult(), queue=SHARED):
         await vanish(run_harness, own)
         await run_harness.until(DONE)
         await run_harness.relay()  # the workflow asked itself to look at the batches that it took back
@@ -70,15 +70,15 @@ async def test_batch_that_waits_for_a_dead_shared_worker_goes_to_an_own_one_that
     run_harness: RunWorld,
 ) -> None:
     await run_harness.pool.execute(ALLOW, run_harness.workspace_id)
-    shared = await enrol(run_harness.pool, run_harness.workspace_id, is_shared=True)
-    own = await enrol(run_harness.pool, run_harness.workspace_id)
+    shared = await enroll(run_harness.pool, run_harness.workspace_id, is_shared=True)
+    own = await enroll(run_harness.pool, run_harness.workspace_id)
     await vanish(run_harness, own)
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until("SELECT count(*) = 1 FROM dispatches WHERE task_queue = $1", SHARED)
 
     await vanish(run_harness, shared)
     await run_harness.until("SELECT blocked_reason LIKE 'no live worker%' FROM job_histories")
-    async with serve(own, run_harness.temporal, lambda _step, _job: Done()):
+    async with serve(own, run_harness.temporal, lambda _step, _job: FakeResult()):
         await come_back(run_harness, own)
         await run_harness.until(DONE)
         await run_harness.relay()
@@ -91,8 +91,8 @@ async def test_batch_that_waits_for_a_dead_shared_worker_goes_to_an_own_one_that
 async def test_batch_is_never_moved_to_shared_workers_against_the_will_of_the_workspace(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    own = await enrol(pool, workspace_id)
-    await enrol(pool, workspace_id, is_shared=True)
+    own = await enroll(pool, workspace_id)
+    await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, Shape(batches=2))
     storage = Storage(StorageConfig(**settings.bucket))
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
@@ -110,8 +110,8 @@ async def test_job_that_a_worker_has_claimed_just_now_is_not_moved_with_its_batc
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await pool.execute(ALLOW, workspace_id)
-    own = await enrol(pool, workspace_id)
-    await enrol(pool, workspace_id, is_shared=True)
+    own = await enroll(pool, workspace_id)
+    await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=3))
     world = LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
     await pool.execute("UPDATE dispatches SET workflow_id = $1", names.run_workflow_id(run.run_id))
@@ -132,7 +132,7 @@ async def test_jobs_of_a_network_that_nobody_serves_do_not_stand_before_others(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     network_id = await insert_network(pool, workspace_id, "lab")
-    await enrol(pool, workspace_id)
+    await enroll(pool, workspace_id)
     run = await dispatched_run(pool, workspace_id, Shape(batches=4))
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     await pool.execute(
@@ -158,8 +158,8 @@ async def test_re_route_waits_for_no_cancel_that_waits_for_its_jobs(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await pool.execute(ALLOW, workspace_id)
-    own = await enrol(pool, workspace_id)
-    await enrol(pool, workspace_id, is_shared=True)
+    own = await enroll(pool, workspace_id)
+    await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, Shape(batches=2))
     world = LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)

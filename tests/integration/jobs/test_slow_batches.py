@@ -9,7 +9,7 @@ from runlane.maintenance.model import Part, Report
 from runlane.registry.lifecycle.states import Outcome
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.registry.sweep_harness import SweepWorld
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
 
@@ -32,7 +32,7 @@ async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
         run_id = await idle_harness.start(graph(a=[]), count=jobs)
         await until(lambda: len(host.jobs) == jobs)
         batch = UUID(host.batches[-1].dispatch_id)
-        await host.stage(await host.delivery(batch, [(host.jobs[-1], Done())]))
+        await host.stage(await host.delivery(batch, [(host.jobs[-1], FakeResult())]))
 
         young = await sweeps.sweep(Part.SLOW_BATCHES)
         await idle_harness.pool.execute(AGE_BATCHES)
@@ -62,7 +62,7 @@ async def test_job_that_failed_beside_one_that_lasts_is_tried_again_meanwhile(
     async with idle_harness.workers(), idle_harness.host(gate.tool) as host:
         run_id = await idle_harness.start(graph(a=[]), count=2)
         await until(lambda: len(host.jobs) == 2)
-        failed = Done(Outcome.TOOL_FAILED, error="no luck")
+        failed = FakeResult(Outcome.TOOL_FAILED, error="no luck")
         await host.stage(await host.delivery(UUID(host.batches[0].dispatch_id), [(host.jobs[1], failed)]))
         await idle_harness.pool.execute(AGE_BATCHES)
         await idle_harness.pool.execute(AGE_STAGED)

@@ -15,7 +15,7 @@ from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.tools.connectors import read_manifest
 from tests.support.registry.run_harness import RunWorld, graph
 from tests.support.scanner.manifests import ECHO
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +28,7 @@ WHERE status = 'pending' AND dispatch_id IS NULL AND due_at > clock_timestamp() 
 async def test_job_of_a_host_that_only_answers_rests_before_it_is_dispatched_again(
     run_harness: RunWorld,
 ) -> None:
-    host = await enrol(run_harness.pool, run_harness.workspace_id)
+    host = await enroll(run_harness.pool, run_harness.workspace_id)
     answered = asyncio.Event()
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
@@ -57,7 +57,7 @@ async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(ru
         step = {"name": "test", "jobs": {"a": {"run": "echo"}}}
         definition = await read_definition(conn, workspace_id, step)
 
-    async with run_harness.host(lambda _step, _job: Done(), toolset="container"):
+    async with run_harness.host(lambda _step, _job: FakeResult(), toolset="container"):
         run_id = await run_harness.start(definition)
         await run_harness.until(
             "SELECT blocked_reason = $2 FROM job_histories WHERE id = $1",

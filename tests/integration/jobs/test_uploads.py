@@ -16,8 +16,8 @@ from runlane.registry.jobs import staging
 from runlane.settings import Settings
 from runlane.storage import Signer, Storage, StorageConfig
 from tests.support.registry.sweep_harness import sweep_world
-from tests.support.scanner.worker_harness import World
-from tests.support.scanner.worker_host import Host, claimed_host, dispatch, joined_host, package, post
+from tests.support.scanner.worker_harness import WorkerHarness
+from tests.support.scanner.worker_host import JoinedWorker, claimed_host, dispatch, joined_host, package, post
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,9 @@ def storage(settings: Settings) -> Storage:
     return Storage(StorageConfig(**settings.bucket))
 
 
-async def place(deployment: World, host: Host, dispatch_id: str, body: bytes = BODY) -> dict[str, str]:
+async def place(
+    deployment: WorkerHarness, host: JoinedWorker, dispatch_id: str, body: bytes = BODY
+) -> dict[str, str]:
     """What the API answers to a worker that wants to upload a body."""
     wanted = {"dispatch_id": dispatch_id, "size": len(body), "sha256": hashlib.sha256(body).hexdigest()}
     headers = {"Authorization": f"Bearer {host.joined.token}", "X-Runlane-Incarnation": host.incarnation}
@@ -50,7 +52,7 @@ async def in_pieces(body: bytes) -> AsyncIterator[bytes]:
 
 @pytest.mark.parametrize("more", [-1, 1, 5_000_000])
 async def test_body_of_another_size_than_announced_is_refused_by_the_bucket(
-    deployment: World, storage: Storage, more: int
+    deployment: WorkerHarness, storage: Storage, more: int
 ) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, _):
         given = await place(deployment, host, dispatch_id)
@@ -64,7 +66,9 @@ async def test_body_of_another_size_than_announced_is_refused_by_the_bucket(
     await storage.discard([given["key"]])
 
 
-async def test_body_that_goes_on_behind_its_length_is_not_kept(deployment: World, storage: Storage) -> None:
+async def test_body_that_goes_on_behind_its_length_is_not_kept(
+    deployment: WorkerHarness, storage: Storage
+) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, _):
         given = await place(deployment, host, dispatch_id)
         await send_raw(given["url"], b"", b"x" * 5000)
@@ -90,21 +94,23 @@ async def send_raw(url: str, more: bytes, body: bytes) -> None:
         writer.close()
 
 
-async def test_other_body_than_announced_is_not_staged(deployment: World, storage: Storage) -> None:
+async def test_other_body_than_announced_is_not_staged(deployment: WorkerHarness, storage: Storage) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, claimed):
         given = await place(deployment, host, dispatch_id)
         assert await put(given["url"], BODY) == 200
         other = hashlib.sha256(b"other").hexdigest()
         located = {"key": given["key"], "size": len(BODY), "sha256": other}
         with pytest.raises(Invalid) as refused:
-            await host.api.results({**package(host, dispatch_id, claimed).fields, "object": located}, None)
+            await host.api.stage_results(
+                {**package(host, dispatch_id, claimed).fields, "object": located}, None
+            )
     assert refused.value.code == "result.object"
     assert await deployment.pool.fetchval("SELECT count(*) FROM job_results") == 0
     await storage.discard([given["key"]])
 
 
 async def test_object_that_is_larger_than_its_place_is_removed_at_once(
-    deployment: World, storage: Storage
+    deployment: WorkerHarness, storage: Storage
 ) -> None:
     """As if the bucket's server did not look at the length."""
     async with claimed_host(deployment) as (host, dispatch_id, claimed):
@@ -112,20 +118,24 @@ async def test_object_that_is_larger_than_its_place_is_removed_at_once(
         await storage.put(given["key"], BODY + b"more")
         located = {"key": given["key"], "size": len(BODY), "sha256": hashlib.sha256(BODY).hexdigest()}
         with pytest.raises(Invalid):
-            await host.api.results({**package(host, dispatch_id, claimed).fields, "object": located}, None)
+            await host.api.stage_results(
+                {**package(host, dispatch_id, claimed).fields, "object": located}, None
+            )
     assert await storage.size_of(given["key"]) is None
 
 
-async def test_object_that_is_not_there_is_asked_for_again(deployment: World) -> None:
+async def test_object_that_is_not_there_is_asked_for_again(deployment: WorkerHarness) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, claimed):
         given = await place(deployment, host, dispatch_id)
         located = {"key": given["key"], "size": len(BODY), "sha256": hashlib.sha256(BODY).hexdigest()}
         with pytest.raises(Unavailable) as missing:
-            await host.api.results({**package(host, dispatch_id, claimed).fields, "object": located}, None)
+            await host.api.stage_results(
+                {**package(host, dispatch_id, claimed).fields, "object": located}, None
+            )
     assert missing.value.code == "result.object_missing"
 
 
-async def test_same_body_asked_for_again_has_the_same_place(deployment: World) -> None:
+async def test_same_body_asked_for_again_has_the_same_place(deployment: WorkerHarness) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, _):
         first = await place(deployment, host, dispatch_id)
         again = await place(deployment, host, dispatch_id)
@@ -134,7 +144,7 @@ async def test_same_body_asked_for_again_has_the_same_place(deployment: World) -
 
 
 async def test_worker_that_uploads_and_never_stages_is_stopped(
-    deployment: World, monkeypatch: pytest.MonkeyPatch
+    deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "MAX_UNSTAGED_UPLOADS", 3)
     monkeypatch.setattr(staging, "MAX_UNSTAGED_BYTES", 2500)
@@ -147,7 +157,7 @@ async def test_worker_that_uploads_and_never_stages_is_stopped(
 
 
 async def test_object_that_nothing_was_staged_from_counts_until_it_is(
-    deployment: World, storage: Storage, monkeypatch: pytest.MonkeyPatch
+    deployment: WorkerHarness, storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "MAX_UNSTAGED_UPLOADS", 1)
     async with claimed_host(deployment) as (host, dispatch_id, claimed):
@@ -156,7 +166,7 @@ async def test_object_that_nothing_was_staged_from_counts_until_it_is(
         fields = package(host, dispatch_id, claimed).fields
         located = {"key": given["key"], "size": len(BODY), "sha256": hashlib.sha256(BODY).hexdigest()}
         strangers = [{**fields["members"][0], "job_id": str(uuid4())}]  # type: ignore[index]
-        stale = await host.api.results({**fields, "members": strangers, "object": located}, None)
+        stale = await host.api.stage_results({**fields, "members": strangers, "object": located}, None)
         full = await place(deployment, host, dispatch_id, BODY + b"y")
         await stage(host, dispatch_id, given, BODY, fields)
         free = await place(deployment, host, dispatch_id, BODY + b"y")
@@ -166,7 +176,7 @@ async def test_object_that_nothing_was_staged_from_counts_until_it_is(
 
 
 async def test_object_of_another_worker_is_neither_staged_nor_removed(
-    deployment: World, storage: Storage
+    deployment: WorkerHarness, storage: Storage
 ) -> None:
     async with claimed_host(deployment) as (host, dispatch_id, claimed), joined_host(deployment) as neighbour:
         given = await place(deployment, host, dispatch_id)
@@ -174,14 +184,14 @@ async def test_object_of_another_worker_is_neither_staged_nor_removed(
         located = {"key": given["key"], "size": 1, "sha256": hashlib.sha256(BODY).hexdigest()}
         fields = package(neighbour, dispatch_id, claimed).fields
         with pytest.raises(Invalid) as refused:
-            await neighbour.api.results({**fields, "object": located}, None)
+            await neighbour.api.stage_results({**fields, "object": located}, None)
     assert refused.value.code == "result.object"
     assert await storage.size_of(given["key"]) == len(BODY)
     await storage.discard([given["key"]])
 
 
 async def test_sweep_removes_what_was_never_staged_and_what_came_back_after_its_merge(
-    deployment: World, settings: Settings, storage: Storage
+    deployment: WorkerHarness, settings: Settings, storage: Storage
 ) -> None:
     async with (
         claimed_host(deployment) as (host, dispatch_id, claimed),
@@ -208,10 +218,10 @@ async def test_sweep_removes_what_was_never_staged_and_what_came_back_after_its_
 
 
 async def stage(
-    host: Host, dispatch_id: str, given: dict[str, str], body: bytes, fields: dict[str, object]
+    host: JoinedWorker, dispatch_id: str, given: dict[str, str], body: bytes, fields: dict[str, object]
 ) -> None:
     located = {"key": given["key"], "size": len(body), "sha256": hashlib.sha256(body).hexdigest()}
-    answer = await host.api.results({**fields, "object": located}, None)
+    answer = await host.api.stage_results({**fields, "object": located}, None)
     assert answer.accepted
     assert UUID(dispatch_id)
 

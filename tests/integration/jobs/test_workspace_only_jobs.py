@@ -19,7 +19,7 @@ from runlane.registry.runs.plan import build_plan, draft_run
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
 from tests.support.factories import insert_target
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -97,7 +97,7 @@ async def scene(pool: Pool) -> Scene:
 async def test_private_target_waits_for_an_own_worker_instead_of_failing_on_a_shared_one(
     scene: Scene,
 ) -> None:
-    await enrol(scene.pool, scene.workspace_id, is_shared=True)
+    await enroll(scene.pool, scene.workspace_id, is_shared=True)
     run_id = await scene.begin(("ip", INSIDE), ("ip", OUTSIDE))
 
     given = await scene.next(run_id)
@@ -110,7 +110,7 @@ async def test_private_target_waits_for_an_own_worker_instead_of_failing_on_a_sh
     assert why.text == f"{NO_OWN} (1 shared, which may not take it)"
     assert await scene.queues(run_id) == []
 
-    await enrol(scene.pool, scene.workspace_id)
+    await enroll(scene.pool, scene.workspace_id)
 
     assert await scene.queues(run_id) == [scene.own_queue]
     assert await scene.blocked_reason() is None
@@ -121,12 +121,12 @@ async def test_shared_worker_is_never_granted_a_private_job(scene: Scene) -> Non
     (given,) = (await scene.next(run_id)).dispatches
     assert given.task_queue == scene.own_queue
     assert await scene.blocked_reason() == "no live worker for the tool set probe"
-    shared = await enrol(scene.pool, scene.workspace_id, is_shared=True)
+    shared = await enroll(scene.pool, scene.workspace_id, is_shared=True)
 
     answer = await shared.claim(given.dispatch_id, "key", 1)
 
     assert answer.jobs == ()
-    own = await enrol(scene.pool, scene.workspace_id)
+    own = await enroll(scene.pool, scene.workspace_id)
     await scene.pool.execute("UPDATE jobs SET due_at = clock_timestamp()")
     (again,) = (await scene.next(run_id)).dispatches
     assert len((await own.claim(again.dispatch_id, "key", 1)).jobs) == 1
@@ -141,7 +141,7 @@ async def test_addresses_of_names_count_as_far_as_they_are_known_and_allowed(sce
 
 
 async def test_plan_sends_private_jobs_where_the_run_will(scene: Scene) -> None:
-    await enrol(scene.pool, scene.workspace_id, is_shared=True)
+    await enroll(scene.pool, scene.workspace_id, is_shared=True)
     await scene.begin(("ip", INSIDE), ("ip", OUTSIDE))
     targets = [row["id"] for row in await scene.pool.fetch("SELECT id FROM targets")]
     request = RunRequest(
@@ -160,7 +160,7 @@ async def test_plan_sends_private_jobs_where_the_run_will(scene: Scene) -> None:
 
 
 async def test_private_and_public_jobs_are_not_of_one_batch(scene: Scene) -> None:
-    await enrol(scene.pool, scene.workspace_id)
+    await enroll(scene.pool, scene.workspace_id)
     run_id = await scene.begin(*(("ip", f"10.1.2.{n}") for n in range(4)), ("ip", OUTSIDE), ("ip", "8.8.8.8"))
 
     given = (await scene.next(run_id)).dispatches

@@ -15,15 +15,15 @@ import pytest
 import pytest_asyncio
 
 from runlane.lab.server import Lab
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.batch import BatchSpec
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
-from runlane.scanner.program_batches import EachBatch
+from runlane.scanner.program_batches import PerJobBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
-from runlane.scanner.tool_detection import Toolbox, find_tools
+from runlane.scanner.tool_detection import DetectedTools, detect_tools
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
@@ -47,8 +47,8 @@ async def launcher() -> AsyncIterator[Launcher]:
 
 
 @pytest_asyncio.fixture(scope="module")
-async def toolbox(launcher: Launcher) -> Toolbox:
-    return await find_tools({"probe": 1, "nmap": 1, "browser": 1}, launcher)
+async def toolbox(launcher: Launcher) -> DetectedTools:
+    return await detect_tools({"probe": 1, "nmap": 1, "browser": 1}, launcher)
 
 
 @pytest_asyncio.fixture(scope="module")
@@ -58,20 +58,20 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 @pytest.fixture
-def nmap(toolbox: Toolbox, launcher: Launcher, tmp_path: Path) -> ProgramHost:
+def nmap(toolbox: DetectedTools, launcher: Launcher, tmp_path: Path) -> ProgramHost:
     return host_with("nmap", toolbox, launcher, tmp_path)
 
 
 @pytest.fixture(params=INSTALLED_BROWSERS or [CHROMIUM.name])
 def browser(
-    request: pytest.FixtureRequest, toolbox: Toolbox, launcher: Launcher, tmp_path: Path
+    request: pytest.FixtureRequest, toolbox: DetectedTools, launcher: Launcher, tmp_path: Path
 ) -> ProgramHost:
     """Run the test once with each installed browser."""
     host = host_with("browser", toolbox, launcher, tmp_path / ("longer-than-a-socket-path" * 5))
     return replace(host, paths={CHROMIUM.name: str(shutil.which(request.param))})
 
 
-def host_with(toolset: str, toolbox: Toolbox, launcher: Launcher, folder: Path) -> ProgramHost:
+def host_with(toolset: str, toolbox: DetectedTools, launcher: Launcher, folder: Path) -> ProgramHost:
     if toolset not in toolbox.slots:
         pytest.skip(f"the programs of the tool set {toolset} are not on PATH")
     return ProgramHost(launcher, folder / "work", toolbox.paths, toolbox.versions)
@@ -79,7 +79,7 @@ def host_with(toolset: str, toolbox: Toolbox, launcher: Launcher, folder: Path) 
 
 def batch_of(
     host: ProgramHost, tool: str, targets: Mapping[str, Mapping[str, object]], **options: object
-) -> EachBatch:
+) -> PerJobBatch:
     adapter = ADAPTERS[tool]
     assert isinstance(adapter.execution, PerJob)
     jobs = tuple(ClaimedJob(job_id, 1, target) for job_id, target in targets.items())
@@ -87,22 +87,22 @@ def batch_of(
         TOOLS[tool], jobs, {"allow": [BASE, "::1/128"], **options}, f"lab/{uuid4()}", ScanLimits()
     )
     runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
-    return EachBatch(runner, spec, adapter, adapter.execution, lambda: None)
+    return PerJobBatch(runner, spec, adapter, adapter.execution, lambda: None)
 
 
-async def run(batch: EachBatch) -> dict[str, Member]:
+async def run(batch: PerJobBatch) -> dict[str, AttemptResult]:
     async with asyncio.timeout(WAIT_S):
         await batch.run()
     return {member.job_id: member for member in batch.take_finished()}
 
 
-def ports_of(member: Member) -> dict[int, PortRecord]:
+def ports_of(member: AttemptResult) -> dict[int, PortRecord]:
     parsed = parse_records(Category.PORTS_SCANNER, [orjson.loads(text) for text in member.records])
     assert parsed.quarantined == 0
     return {record.port: record for record in parsed.records if isinstance(record, PortRecord)}
 
 
-def screenshots_of(member: Member) -> list[ScreenshotRecord]:
+def screenshots_of(member: AttemptResult) -> list[ScreenshotRecord]:
     parsed = parse_records(Category.SCREENSHOT, [orjson.loads(text) for text in member.records])
     assert parsed.quarantined == 0
     return [record for record in parsed.records if isinstance(record, ScreenshotRecord)]
@@ -311,6 +311,6 @@ async def test_tool_set_without_its_programs_is_left_out(
     other.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    toolbox = await find_tools({"probe": 3, "nmap": 1, "nuclei": 2, "browser": 1}, launcher)
+    toolbox = await detect_tools({"probe": 3, "nmap": 1, "nuclei": 2, "browser": 1}, launcher)
 
     assert (dict(toolbox.slots), dict(toolbox.versions)) == ({"probe": 3}, {})

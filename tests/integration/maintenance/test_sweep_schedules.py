@@ -16,7 +16,7 @@ from activities.sweeps import SweepActivities
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.doctor.results import Level
+from runlane.doctor.results import CheckLevel
 from runlane.doctor.temporal import check_sweeps
 from runlane.maintenance.model import SWEEPS, Part, Retention
 from runlane.maintenance.retention import rules
@@ -94,7 +94,7 @@ async def test_schedules_are_made_once_by_all_replicas_and_keep_an_operators_pau
     assert described.policy.overlap is ScheduleOverlapPolicy.SKIP
     assert described.policy.catchup_window == SWEEPS["jobs"].every
     (found,) = await check_sweeps(settings)
-    assert {each.level for each in missing} == {found.level} == {Level.WARN}
+    assert {each.level for each in missing} == {found.level} == {CheckLevel.WARN}
     assert "paused: jobs (maintenance)" in found.detail
 
 

@@ -12,7 +12,7 @@ from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.registry.sweep_harness import SweepWorld
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -32,7 +32,7 @@ async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due
     sweeps: SweepWorld, workspace_id: UUID
 ) -> None:
     """Nothing noticed it: it was pending, its run was open and had a live job."""
-    await enrol(sweeps.pool, workspace_id)
+    await enroll(sweeps.pool, workspace_id)
     run_id = await waiting(sweeps.pool, workspace_id)
     await sweeps.pool.execute(PUT_OFF, timedelta(days=365))
 
@@ -47,7 +47,7 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
     sweeps: SweepWorld, workspace_id: UUID
 ) -> None:
     pool, now = sweeps.pool, datetime.now(UTC)
-    await enrol(pool, workspace_id)
+    await enroll(pool, workspace_id)
     backing_off = await waiting(pool, workspace_id)
     await pool.execute(PUT_OFF, timedelta(seconds=144))
     held = await dispatched_run(pool, workspace_id)

@@ -18,19 +18,19 @@ from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatch
 from tests.support.registry.run_harness import RunWorld
 from tests.support.registry.sweep_harness import SweepWorld
 from tests.support.registry.sweep_jobs import claimed, completed, events_of
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
 
 async def merge_fails(sweeps: SweepWorld, idle_harness: RunWorld, hosts: int = 1) -> DispatchedRun:
     """A run whose jobs have failed because their results could not be merged."""
-    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     run = await dispatched_run(
         idle_harness.pool, idle_harness.workspace_id, Shape("dnsprobe", jobs_each=hosts)
     )
     jobs = await claimed(host, run)
-    said = [(job, Done(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
+    said = [(job, FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
     await host.stage(await host.delivery(run.dispatches[0], said))
     await idle_harness.pool.execute("UPDATE job_attempts SET merge_failures = $1", MAX_MERGE_FAILURES - 1)
     async with idle_harness.broken_merge():

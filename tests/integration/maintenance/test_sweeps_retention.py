@@ -22,7 +22,7 @@ from tests.support.api_harness import open_api
 from tests.support.databases import Database
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.sweep_harness import SweepWorld, sweep_world
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -141,10 +141,12 @@ async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
 async def test_staged_results_that_nobody_needs_are_removed_after_thirty_days(
     sweeps: SweepWorld, pool: Pool, workspace_id: UUID
 ) -> None:
-    host = await enrol(pool, workspace_id, storage=sweeps.buckets.results)
+    host = await enroll(pool, workspace_id, storage=sweeps.buckets.results)
     run = await dispatched_run(pool, workspace_id, Shape("dnsprobe"))
     jobs = (await host.claim(run.dispatches[0], "key", 1)).jobs
-    await host.stage(await host.delivery(run.dispatches[0], [(jobs[0], Done(records=[{"name": "a.test"}]))]))
+    await host.stage(
+        await host.delivery(run.dispatches[0], [(jobs[0], FakeResult(records=[{"name": "a.test"}]))])
+    )
     await pool.execute("UPDATE job_results SET created_at = clock_timestamp() - interval '40 days'")
     needed = await pool.fetchval("SELECT id FROM job_results")
     key = object_key(workspace_id, run.dispatches[0])

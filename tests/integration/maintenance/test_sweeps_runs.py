@@ -20,7 +20,7 @@ from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatch
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.registry.sweep_harness import SweepWorld
 from tests.support.registry.sweep_jobs import claimed, completed, events_of
-from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import WAIT_S, until
 from workflows.dispatcher import DispatchLimits
 
@@ -35,7 +35,7 @@ async def see_streams(pool: Pool, *, for_s: float = 120) -> None:
         await note_replica(conn, "replica", for_s)
 
 
-async def silence(pool: Pool, host: ScanHost) -> None:
+async def silence(pool: Pool, host: FakeScanWorker) -> None:
     """Nobody has heard of a worker for more than a minute."""
     await pool.execute(
         """UPDATE workers SET stream_seen_at = stream_seen_at - interval '70 s',
@@ -84,7 +84,7 @@ async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
 async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_them(
     sweeps: SweepWorld, idle_harness: RunWorld, steady_s: float | None
 ) -> None:
-    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await silence(idle_harness.pool, host)
     if steady_s is not None:
         await see_streams(idle_harness.pool, for_s=steady_s)
@@ -147,10 +147,10 @@ async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
 async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_released(
     sweeps: SweepWorld, idle_harness: RunWorld
 ) -> None:
-    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     run = await dispatched_run(idle_harness.pool, idle_harness.workspace_id, Shape(batches=3, jobs_each=1))
     first, *_ = await claimed(host, DispatchedRun(run.run_id, run.dispatches[:2]))
-    await host.stage(await host.delivery(run.dispatches[0], [(first, Done())]))
+    await host.stage(await host.delivery(run.dispatches[0], [(first, FakeResult())]))
     await idle_harness.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() - interval '3 min'")
 
     report = await sweeps.sweep(Part.ORPHANED_JOBS)
@@ -175,12 +175,12 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
     taken: list[UUID] = []
     entered = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         taken.append(job.job_id)
         if len(taken) == 2:
             entered.set()
             await asyncio.Event().wait()
-        return Done()
+        return FakeResult()
 
     async with small.workers(), small.host(tool):
         run_id = await small.start(graph(a=[]), count=3)
@@ -204,7 +204,7 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
 async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
     sweeps: SweepWorld, idle_harness: RunWorld
 ) -> None:
-    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await claimed(host, await dispatched_run(idle_harness.pool, idle_harness.workspace_id))
     owned = await sweeps.sweep(Part.ORPHANED_JOBS)
     await idle_harness.pool.execute("UPDATE workers SET status = 'offline'")

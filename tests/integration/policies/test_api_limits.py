@@ -15,7 +15,7 @@ from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -24,7 +24,7 @@ RUN = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}}
 
 async def claimed(pool: Pool, workspace_id: UUID, shape: Shape) -> None:
     """A run of which everything that may be is in progress."""
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     for dispatch_id in (await dispatched_run(pool, workspace_id, shape)).dispatches:
         async with pool.acquire() as conn, conn.transaction():
             await claim_jobs(

@@ -18,7 +18,7 @@ from runlane.registry.runs.explain import explain_job
 from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
 from tests.support.api_harness import ApiWorld, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, Shape, dispatched_run
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -54,7 +54,7 @@ async def look(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) 
 
 async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     window_id = await add(pool, workspace_id)
 
     assert (await host.claim(run.dispatches[0], "key", 10)).jobs == ()
@@ -84,7 +84,7 @@ async def test_window_of_one_target_or_of_another_time_lets_others_go_on(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await add(pool, workspace_id, await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'"))
     await add(pool, workspace_id, when=OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
 
@@ -99,7 +99,7 @@ async def test_window_of_a_group_or_tag_holds_what_is_in_it_and_frees_it(
     pool: Pool, workspace_id: UUID, about: str
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE targets SET tags = '{shop,eu}' WHERE value = 'a.test'")
     async with pool.acquire() as conn, conn.transaction():
         tags = ["shop", "eu"] if about == "rule" else []
@@ -204,16 +204,16 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
 ) -> None:
     await pool.execute("UPDATE tools SET shape = $1 WHERE id = 'noop'", shape)
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=3))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     jobs = {str(job.spec["host"]): job for job in (await host.claim(run.dispatches[0], "key", 10)).jobs}
-    await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], Done())]))
+    await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], FakeResult())]))
     await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
     async with pool.acquire() as conn, conn.transaction():
         wanted = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
         await create_window(conn, wanted, AuditContext(name="me"))
 
     given_back = [await interrupt_all(pool), await interrupt_all(pool)]
-    late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], Done())]))
+    late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], FakeResult())]))
 
     # one program for all would go on with all: what it does for others is given back too, and is due at once
     assert given_back == [1 if shape == "stream" else 2, 0]
@@ -243,7 +243,7 @@ async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_
     monkeypatch.setattr(preemption, "CHUNK_SIZE", 1)
     await pool.execute("UPDATE tools SET shape = 'many' WHERE id = 'noop'")
     run = await dispatched_run(pool, workspace_id, Shape(batches=2, jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     for dispatch in run.dispatches:
         await host.claim(dispatch, f"key-{dispatch}", 10)
     async with pool.acquire() as conn, conn.transaction():
@@ -262,7 +262,7 @@ async def test_only_an_open_window_that_cancels_interrupts(
     pool: Pool, workspace_id: UUID, policy: BlackoutPolicy
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await host.claim(run.dispatches[0], "key", 10)
     later = OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
     when = OPEN if policy is BlackoutPolicy.FINISH else later

@@ -17,7 +17,7 @@ from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +55,7 @@ async def test_exclusion_that_comes_after_the_dispatch_wins_over_the_claim(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute(  # as one that was committed while the jobs were being admitted
         "INSERT INTO exclusions (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test')", workspace_id
     )
@@ -72,7 +72,7 @@ async def test_exclusion_that_comes_after_the_dispatch_wins_over_the_claim(
 
 async def test_new_exclusion_ends_what_waits_and_what_runs(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(batches=3))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     running = (await host.claim(run.dispatches[0], "key", 10)).jobs[0].spec["host"]
 
     ended = await exclude(pool, NewExclusion(workspace_id, ExclusionKind.DOMAIN, "test"))
@@ -87,7 +87,7 @@ async def test_new_exclusion_ends_what_waits_and_what_runs(pool: Pool, workspace
 
 async def test_exclusions_of_one_target_reach_its_jobs_only(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     target_id = await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'")
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "22", target_id))
     await exclude(pool, NewExclusion(None, ExclusionKind.NETWORK, "192.0.2.0/24"))
@@ -123,7 +123,7 @@ async def test_exclusion_of_one_network_leaves_the_same_address_in_another_one_a
         )
     await pool.execute('UPDATE jobs SET spec = spec || \'{"host": "10.1.2.3"}\'')
     await pool.execute("UPDATE jobs j SET target_id = t.id FROM targets t WHERE t.network_id = j.network_id")
-    host = await enrol(pool, workspace_id, network_id=sites["there"])
+    host = await enroll(pool, workspace_id, network_id=sites["there"])
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "22", network="there"))
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "23"))
 

@@ -12,7 +12,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
 from tests.support.registry.lost_jobs import LostJobs
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +25,7 @@ class Tenant:
     run: DispatchedRun
     world: LostJobs
 
-    async def claim(self, host: ScanHost, number: int) -> int:
+    async def claim(self, host: FakeScanWorker, number: int) -> int:
         """Jobs that a claim of one of its batches is given."""
         return len((await host.claim(self.run.dispatches[number], str(uuid4()), 10)).jobs)
 
@@ -43,7 +43,7 @@ async def tenant(pool: Pool, settings: Settings, name: str, batches: int) -> Ten
 async def test_workspace_may_hold_every_shared_slot_until_another_one_waits(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    host = await enrol(pool, workspace_id, is_shared=True, slots=4)
+    host = await enroll(pool, workspace_id, is_shared=True, slots=4)
     greedy = await tenant(pool, settings, "greedy", 8)
     alone = [await greedy.claim(host, number) for number in range(3)]
     modest = await tenant(pool, settings, "modest", 1)
@@ -63,7 +63,7 @@ async def test_workspace_may_hold_every_shared_slot_until_another_one_waits(
 async def test_workspace_below_its_share_is_given_slots_while_others_wait(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    host = await enrol(pool, workspace_id, is_shared=True, slots=4)
+    host = await enroll(pool, workspace_id, is_shared=True, slots=4)
     first = await tenant(pool, settings, "first", 4)
     second = await tenant(pool, settings, "second", 4)
 
@@ -79,7 +79,7 @@ async def test_workspace_below_its_share_is_given_slots_while_others_wait(
 async def test_share_of_a_workspace_is_its_setting_and_one_slot_at_least(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    host = await enrol(pool, workspace_id, is_shared=True, slots=4)
+    host = await enroll(pool, workspace_id, is_shared=True, slots=4)
     small = await tenant(pool, settings, "small", 3)
     await tenant(pool, settings, "other", 1)
     await pool.execute("UPDATE workspaces SET shared_slot_share = 0.1")
@@ -90,7 +90,7 @@ async def test_share_of_a_workspace_is_its_setting_and_one_slot_at_least(
 async def test_batches_on_shared_queues_are_shared_out_among_workspaces(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    await enrol(pool, workspace_id, is_shared=True, slots=4)
+    await enroll(pool, workspace_id, is_shared=True, slots=4)
     one = await tenant(pool, settings, "one", 1)
     queue = await pool.fetchval("SELECT task_queue FROM dispatches WHERE workspace_id = $1", one.workspace_id)
 

@@ -17,7 +17,7 @@ from runlane.storage import Storage, StorageConfig
 from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import Shape, dispatched_run
 from tests.support.registry.lost_jobs import LostJobs
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -65,7 +65,7 @@ async def test_no_more_jobs_are_dispatched_than_a_cap_has_room_for_and_the_next_
     pool: Pool, workspace_id: UUID, settings: Settings, *, of_workspace: bool, toolset: str | None
 ) -> None:
     await Limit(workspace_id if of_workspace else None, toolset, cap=3).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     world = await begin(pool, workspace_id, settings, Shape(batches=10))
 
     first = await out(pool)
@@ -85,7 +85,7 @@ async def test_no_more_jobs_are_dispatched_than_a_cap_has_room_for_and_the_next_
 async def test_two_claims_at_once_never_take_more_than_the_cap_between_them(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    hosts = [await enrol(pool, workspace_id) for _ in range(6)]
+    hosts = [await enroll(pool, workspace_id) for _ in range(6)]
     world = await begin(pool, workspace_id, settings, Shape(batches=6, jobs_each=4))
     await Limit(workspace_id, cap=5).set(pool)  # once all of them are out already
 
@@ -102,7 +102,7 @@ async def test_claims_of_the_last_minute_count_against_a_rate_even_when_they_hav
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, rate=4).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     world = await begin(pool, workspace_id, settings, Shape(batches=8))
     first = await out(pool)
     for dispatch_id in first:
@@ -122,7 +122,7 @@ async def test_claim_that_is_repeated_is_counted_and_answered_once(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=4).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await begin(pool, workspace_id, settings, Shape(jobs_each=2))
     dispatch_id = (await out(pool))[0]
     key = str(uuid4())
@@ -139,7 +139,7 @@ async def test_jobs_on_a_queue_that_nobody_serves_keep_no_room_from_others(
     world = await begin(pool, workspace_id, settings, Shape(batches=2))  # out, and nobody there
     await Limit(toolset="probe", cap=2).set(pool)
     other_id = await insert_workspace(pool, "other")
-    await enrol(pool, other_id)
+    await enroll(pool, other_id)
 
     other = await dispatched_run(pool, other_id, Shape(batches=2))
 
@@ -151,7 +151,7 @@ async def test_run_that_waits_under_a_limit_has_its_turn_before_the_one_that_hel
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=1).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     greedy = await begin(pool, workspace_id, settings, Shape(batches=5))
     (held,) = await out(pool)
     await pool.execute("UPDATE targets SET value = 'x' || value")
@@ -174,7 +174,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_the_one_that_held_the
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=1).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     greedy = await begin(pool, workspace_id, settings, Shape())
     (held,) = await out(pool)
     await greedy.take(host, held)
@@ -196,7 +196,7 @@ async def test_run_that_waits_under_a_limit_is_called_when_a_cancel_has_yet_to_r
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 1)
     await Limit(workspace_id, cap=2).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     greedy = await begin(pool, workspace_id, settings, Shape(batches=2))
     held = await out(pool)
     for dispatch_id in held:
@@ -220,7 +220,7 @@ async def test_use_of_limits_is_told_in_the_words_of_why(
     await Limit(workspace_id, cap=3, rate=9).set(pool)
     await Limit(workspace_id, "probe", cap=2).set(pool)
     await Limit(workspace_id, "nmap", cap=1).set(pool)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     world = await begin(pool, workspace_id, settings, Shape(batches=3))
     for dispatch_id in await out(pool):
         await world.take(host, dispatch_id)

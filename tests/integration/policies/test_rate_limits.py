@@ -20,7 +20,7 @@ from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
 from tests.support.registry.rate_limits import ask, dispatched, set_rate, take
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -46,7 +46,7 @@ async def test_jobs_on_many_workers_are_never_given_more_than_the_rate_together(
         120,
         target_id if scope == "target" else None,
     )
-    hosts = [await enrol(pool, workspace_id) for _ in batches]
+    hosts = [await enroll(pool, workspace_id) for _ in batches]
 
     shares = [
         share
@@ -68,7 +68,7 @@ async def test_lowest_of_the_rates_that_cover_a_job_counts_and_the_platforms_is_
     await set_rate(pool, None, 7)
     await set_rate(pool, workspace_id, 1_000)
     await set_rate(pool, workspace_id, 500, target_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     assert await take(host, first) == [7]
     assert await take(host, first) == [7]  # the same task asks again
@@ -80,7 +80,7 @@ async def test_share_lets_a_job_end_within_its_limit_and_what_is_left_is_not_dis
 ) -> None:
     batches = await dispatched(pool, workspace_id, jobs=4, ports="1-65535")
     await set_rate(pool, workspace_id, 1_000)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     shares = [await take(host, batch) for batch in batches]
     run_id = await running(pool)
@@ -127,7 +127,7 @@ async def test_share_is_free_when_its_attempt_has_ended_and_a_lost_hosts_a_momen
 ) -> None:
     first, second, third, *_ = await dispatched(pool, workspace_id)
     await set_rate(pool, workspace_id, 5)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await take(host, first)
 
     async def left() -> int:
@@ -155,7 +155,7 @@ async def test_shares_of_what_has_ended_go_after_the_last_rate_was_removed(
 ) -> None:
     first, second, *_ = await dispatched(pool, workspace_id)
     await set_rate(pool, workspace_id, 100)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     for dispatch_id in (first, second):
         await take(host, dispatch_id)
     await pool.execute("DELETE FROM rates")
@@ -180,7 +180,7 @@ async def test_what_waits_for_a_rate_says_so(pool: Pool, workspace_id: UUID) -> 
     batches = await dispatched(pool, workspace_id)
     await pool.execute("UPDATE job_histories SET status = 'running'")
     await set_rate(pool, workspace_id, 5)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     for dispatch_id in batches:
         await take(host, dispatch_id)
 
@@ -200,7 +200,7 @@ async def test_tool_that_cannot_keep_to_a_rate_is_skipped_for_what_has_one_only(
     (free,) = await dispatched(pool, workspace_id, "screenshot", 1)
     target_id = await pool.fetchval("SELECT target_id FROM jobs WHERE dispatch_id = $1", rated)
     await set_rate(pool, workspace_id, 5, target_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE workers SET toolsets = '{browser}', slots = '{\"browser\": 1}'")
 
     refused, taken = await take(host, rated), await take(host, free)
@@ -217,7 +217,7 @@ async def test_tools_that_send_nothing_and_workspaces_without_rates_pay_nothing(
     await set_rate(pool, other, 1)
     (free,) = await dispatched(pool, workspace_id, jobs=1)
     (silent,) = await dispatched(pool, workspace_id, "noop", 1)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     taken = await take(host, free)
     await set_rate(pool, workspace_id, 1)
@@ -289,7 +289,7 @@ async def test_no_more_is_dispatched_than_there_are_shares_and_the_next_follow(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     run_id = await running(pool)
     await set_rate(pool, workspace_id, 110)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     first = await ask(pool, run_id, 101)
     asked = await ask(pool, run_id, 102)
@@ -318,7 +318,7 @@ async def test_jobs_of_a_program_that_takes_one_list_go_alone_under_a_rate(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     run_id = await running(pool)
     await set_rate(pool, workspace_id, 1_000)
-    await enrol(pool, workspace_id, toolset="naabu")
+    await enroll(pool, workspace_id, toolset="naabu")
 
     found = await ask(pool, run_id, 101)
 

@@ -11,7 +11,7 @@ from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.registry.policies import rate_limits
 from tests.support.registry.rate_limits import ask, dispatched, set_rate, take
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = [
     pytest.mark.integration,
@@ -29,7 +29,7 @@ class Scene:
     """A run of a large job, which needs 274 of 300 a second, and batches of small ones of 50 each."""
 
     pool: Pool
-    host: ScanHost
+    host: FakeScanWorker
     large: UUID
     small: deque[UUID]
     calls: int = 100
@@ -76,7 +76,7 @@ async def scene(pool: Pool, workspace_id: UUID) -> Scene:
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     await pool.execute("UPDATE dispatches SET closed_at = clock_timestamp()")
     small = await dispatched(pool, workspace_id, jobs=3 * rate_limits.MAX_BYPASSES)
-    made = Scene(pool, await enrol(pool, workspace_id), large, deque(small))
+    made = Scene(pool, await enroll(pool, workspace_id), large, deque(small))
     await made.next_small()
     await made.next_small()
     return made

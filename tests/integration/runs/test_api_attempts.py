@@ -12,16 +12,16 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 
 
-async def _staged(host: ScanHost, pool: Pool) -> list[UUID]:
+async def _staged(host: FakeScanWorker, pool: Pool) -> list[UUID]:
     """Two jobs of one batch, claimed and staged in one delivery; their ids."""
     run = await dispatched_run(pool, host.workspace_id, Shape(batches=1, jobs_each=2))
     answer = await host.claim(run.dispatches[0], "key", 10)
-    said = [(job, Done(records=[{"of": str(job.job_id)}])) for job in answer.jobs]
+    said = [(job, FakeResult(records=[{"of": str(job.job_id)}])) for job in answer.jobs]
     await host.stage(await host.delivery(run.dispatches[0], said))
     return [job.job_id for job in answer.jobs]
 
@@ -32,7 +32,7 @@ async def test_result_of_a_batch_is_given_member_by_member(
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
     await storage.ensure_bucket()
-    host = await enrol(pool, caller.workspace_id, storage=storage if in_bucket else None)
+    host = await enroll(pool, caller.workspace_id, storage=storage if in_bucket else None)
     for job_id in await _staged(host, pool):
         answer = await caller.http.get(f"/v1/jobs/{job_id}/result")
 
@@ -53,7 +53,7 @@ async def test_object_that_is_not_the_announced_one_is_not_given(
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
     await storage.ensure_bucket()
-    host = await enrol(pool, caller.workspace_id, storage=storage)
+    host = await enroll(pool, caller.workspace_id, storage=storage)
     job_id = (await _staged(host, pool))[0]
     await pool.execute("UPDATE job_results SET sha256 = $1", b"x" * 32)
 
@@ -63,7 +63,7 @@ async def test_object_that_is_not_the_announced_one_is_not_given(
 async def test_attempt_says_who_ran_what_without_credentials(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    host = await enrol(pool, caller.workspace_id)
+    host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id)
     answer = await host.claim(run.dispatches[0], "key", 10)
     job = answer.jobs[0]
@@ -94,7 +94,7 @@ async def test_attempt_says_who_ran_what_without_credentials(
 async def test_argument_lists_of_several_members_do_not_fall_into_one_another(
     caller: Caller, pool: Pool
 ) -> None:
-    host = await enrol(pool, caller.workspace_id)
+    host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id, Shape(batches=1, jobs_each=3))
     answer = await host.claim(run.dispatches[0], "key", 10)
     lists = (["a", "b"], ["c", "d"], None)
@@ -132,7 +132,7 @@ async def test_errors_come_with_what_was_found_until_then(api: ApiWorld, caller:
 
 
 async def test_evidence_of_another_workspace_is_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
-    job_id = (await _staged(await enrol(pool, caller.workspace_id), pool))[0]
+    job_id = (await _staged(await enroll(pool, caller.workspace_id), pool))[0]
 
     async with api.caller("theirs") as other:
         for view in ("attempts", "errors", "result"):

@@ -11,7 +11,7 @@ from runlane.registry.runs import explain
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 
@@ -80,7 +80,7 @@ async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: C
 async def test_limit_that_is_used_up_is_the_reason(caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
     run = await dispatched_run(pool, workspace_id, Shape(batches=2, jobs_each=1))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     limit_id = await pool.fetchval(
         "INSERT INTO limits (workspace_id, max_in_progress) VALUES ($1, 1) RETURNING id", workspace_id
     )

@@ -7,7 +7,7 @@ import pytest
 from runlane.core import names
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +31,7 @@ async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothin
 
     missing = await caller.http.post("/v1/runs?plan=true", json=body)
     after = await _rows(pool)
-    await enrol(pool, caller.workspace_id, slots=7)
+    await enroll(pool, caller.workspace_id, slots=7)
     served = (await caller.http.post("/v1/runs?plan=true", json=body)).json()
 
     assert missing.status_code == 200, missing.text

@@ -26,7 +26,7 @@ from tests.support.databases import Database
 from tests.support.factories import add_jobs, insert_workspace, run_of
 from tests.support.query_plans import plan
 from tests.support.registry.dispatched_run import dispatched_run
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -127,7 +127,7 @@ async def test_cancel_that_meets_a_verdict_waits_for_it_and_is_refused(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
     (attempt,) = await attempts_read(pool, run.dispatches)
 

@@ -27,7 +27,7 @@ from runlane.registry.runs.explain import explain_job
 from tests.support.factories import run_of
 from tests.support.registry.dispatched_run import OWNER, Shape, dispatched_run
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
@@ -111,7 +111,7 @@ async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(batches=3, jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     last = run.dispatches[-1]
     assert (await host.claim(last, "key", 1)).jobs
 
@@ -134,7 +134,7 @@ async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(batches=3, jobs_each=2))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE jobs SET dispatch_id = NULL WHERE dispatch_id = $1", run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
@@ -158,7 +158,7 @@ async def test_job_that_was_claimed_between_two_portions_is_cancelled_by_a_later
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(batches=4))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
 
     async with pool.acquire() as conn, conn.transaction(isolation="repeatable_read"):
         await conn.execute(
@@ -182,7 +182,7 @@ async def test_cancel_of_many_waits_for_no_merge_and_the_outcome_that_it_brings_
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, Shape(jobs_each=4))
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     await host.claim(run.dispatches[0], "key", 4)
 
     async with pool.acquire() as conn, conn.transaction():

@@ -10,7 +10,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.run_harness import RunWorld
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
@@ -49,10 +49,10 @@ async def start(run_harness: RunWorld, assets: int) -> UUID:
 async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(run_harness: RunWorld) -> None:
     over = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if step_id == "long":
             await over.wait()
-        return Done()
+        return FakeResult()
 
     async with run_harness.host(tool):
         run_id = await start(run_harness, assets=20)

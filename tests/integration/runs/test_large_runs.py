@@ -22,7 +22,7 @@ from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -55,10 +55,10 @@ async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_
 ) -> None:
     ended = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if job.spec["host"] == LASTING:
             await ended.wait()
-        return Done()
+        return FakeResult()
 
     async with run_harness.host(tool):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
@@ -76,8 +76,8 @@ async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_
 
 
 async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run_harness: RunWorld) -> None:
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done()
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult()
 
     async with run_harness.host(tool):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
@@ -100,7 +100,7 @@ async def test_batches_are_full_while_more_jobs_are_due_than_are_counted(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "MAX_DUE_COUNT", 20)
-    await enrol(pool, workspace_id, slots=1_000)
+    await enroll(pool, workspace_id, slots=1_000)
     async with pool.acquire() as conn, conn.transaction():
         rows = await conn.fetch(TARGETS, workspace_id, 60)
         started = await start_run(

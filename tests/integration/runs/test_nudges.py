@@ -17,7 +17,7 @@ from runlane.registry.fleet.routing import recover_jobs
 from runlane.registry.fleet.service import revoke_worker
 from runlane.registry.runs.service import RunState, resync_run
 from tests.support.registry.dispatched_run import dispatched_run
-from tests.support.scanner.scan_host import ScanHost, enrol
+from tests.support.scanner.scan_host import FakeScanWorker, enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -43,7 +43,7 @@ class Scene:
     run_id: UUID
     workflow_id: str
     dispatch_id: UUID
-    host: ScanHost
+    host: FakeScanWorker
 
     async def look(self) -> RunState:
         """What the run's workflow reads after a nudge."""
@@ -68,7 +68,7 @@ class Scene:
 
 @pytest_asyncio.fixture(params=["run", "shard"])
 async def scene(request: pytest.FixtureRequest, pool: Pool, workspace_id: UUID) -> Scene:
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     run = await dispatched_run(pool, workspace_id)
     (dispatch_id,) = run.dispatches
     workflow_id = names.run_workflow_id(run.run_id)
@@ -125,7 +125,7 @@ async def test_call_that_must_not_wait_for_a_held_row_is_told_all_the_same(scene
 async def test_nudges_of_the_same_workflows_in_any_order_do_not_lock_each_other_out(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    await enrol(pool, workspace_id)
+    await enroll(pool, workspace_id)
     ids = []
     for name in ("one", "two"):
         run_id = await pool.fetchval(
@@ -150,7 +150,7 @@ async def test_end_of_a_worker_locks_runs_in_one_order_whether_they_wait_for_it_
     pool: Pool, workspace_id: UUID, ends: str
 ) -> None:
     """It asked in two calls: another transaction that held the second run and wanted the first was stuck."""
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     waiting = await dispatched_run(pool, workspace_id)
     async with pool.acquire() as conn:
         await conn.execute("UPDATE targets SET value = 'x.test'")  # the next run has targets of its own

@@ -18,7 +18,7 @@ from runlane.registry.runs.bulk import CancelFilter, begin_cancel
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
 from tests.support.registry.run_harness import Gate, RunWorld, graph
-from tests.support.scanner.scan_host import Done, enrol
+from tests.support.scanner.scan_host import FakeResult, enroll
 from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
@@ -27,8 +27,8 @@ ACT = AuditContext(name="ops", reason="because")
 DISPATCHED = "SELECT count(*) = $2 FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL"
 
 
-def completed(step_id: str, job: ClaimedJob) -> Done:
-    return Done()
+def completed(step_id: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult()
 
 
 async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without_a_worker(
@@ -73,7 +73,7 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
 
 async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(run_harness: RunWorld) -> None:
     full = replace(run_harness, limits=DispatchLimits(window=1))
-    enrolled = await enrol(
+    enrolled = await enroll(
         run_harness.pool, run_harness.workspace_id, slots=1
     )  # nothing serves its queue yet
     run_id = await full.start(graph(a=[]), count=3)
@@ -96,11 +96,11 @@ async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(ru
 async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harness: RunWorld) -> None:
     gate = Gate()
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if step_id == "b" or job.spec["host"] != "h1.lab.test":
             return await gate.tool(step_id, job)
         is_first = await run_harness.value("SELECT generation = 0 FROM jobs WHERE id = $1", job.job_id)
-        return Done(Outcome.FATAL, error="no") if is_first else Done()
+        return FakeResult(Outcome.FATAL, error="no") if is_first else FakeResult()
 
     async with run_harness.host(tool):
         run_id = await run_harness.start(graph(a=[], b=["a"]), count=2)
@@ -170,7 +170,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
 async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunWorld, what: str) -> None:
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until(DISPATCHED, run_id, 1)
-    host = await enrol(run_harness.pool, run_harness.workspace_id)
+    host = await enroll(run_harness.pool, run_harness.workspace_id)
     workspace_id = None if what == "platform" else run_harness.workspace_id
     wanted = NewPause(workspace_id, toolset="probe" if what == "toolset" else None)
     dispatch_id = UUID(str(await run_harness.value("SELECT dispatch_id FROM jobs")))

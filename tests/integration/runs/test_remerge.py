@@ -11,7 +11,7 @@ from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.rerun import RerunResult, remerge_job
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import Gate, RunWorld, graph
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -28,8 +28,8 @@ async def remerge(run_harness: RunWorld, job_id: UUID, workspace_id: UUID | None
     return made
 
 
-def found(_step: str, job: ClaimedJob) -> Done:
-    return Done(records=[{"name": f"bad.{job.spec['host']}"}])
+def found(_step: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
 
 @pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "bucket"])
@@ -66,7 +66,7 @@ async def test_kept_result_is_merged_in_a_new_run_without_a_worker(
 async def test_kept_result_is_merged_in_its_run_while_the_step_is_open(run_harness: RunWorld) -> None:
     gate = Gate()
 
-    async def tool(step_id: str, job: ClaimedJob) -> Done:
+    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return found(step_id, job) if job.spec["host"] == "h1.lab.test" else await gate.tool(step_id, job)
 
     async with run_harness.host(tool):
@@ -104,7 +104,7 @@ async def test_kept_result_is_merged_whatever_the_rates_say_and_wherever_its_tar
 ) -> None:
     full = {"name": "t", "jobs": {"a": {"run": "portprobe", "config": {"ports": "1-65535"}}}}
     port = {"port": 22, "protocol": "tcp", "address": "127.7.0.4", "banner": None, "tls": False}
-    async with run_harness.host(lambda _step, _job: Done(records=[port])):
+    async with run_harness.host(lambda _step, _job: FakeResult(records=[port])):
         await run_harness.change(
             "ALTER TABLE port_observations ADD CONSTRAINT no_more CHECK (false) NOT VALID"
         )
@@ -151,7 +151,7 @@ async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_mo
 
 
 async def test_remerge_is_refused_where_it_makes_no_sense(run_harness: RunWorld) -> None:
-    async with run_harness.host(lambda _step, _job: Done()):
+    async with run_harness.host(lambda _step, _job: FakeResult()):
         await run_harness.end_of(await run_harness.start(graph(a=[])))
     job_id = await run_harness.pool.fetchval("SELECT id FROM jobs")
     other = await insert_workspace(run_harness.pool, "other")

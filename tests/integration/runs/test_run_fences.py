@@ -21,7 +21,7 @@ from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.priority import set_step_priority
 from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.registry.run_harness import RunWorld, graph
-from tests.support.scanner.scan_host import Done, ScanHost, enrol
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -59,10 +59,10 @@ async def ask(idle_harness: RunWorld, call: DispatchRequest) -> DispatchResult:
         return await next_batches(conn, call)
 
 
-async def claimed_pair(idle_harness: RunWorld) -> tuple[ScanHost, UUID]:
+async def claimed_pair(idle_harness: RunWorld) -> tuple[FakeScanWorker, UUID]:
     """A host with one batch of two jobs in progress, and the batch's dispatch."""
     run_id = await idle_harness.begin(graph("dnsprobe", a=[]), count=2)
-    host = await enrol(idle_harness.pool, idle_harness.workspace_id)
+    host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
     (dispatch,) = (await ask(idle_harness, call_of(idle_harness, run_id, FIRST, least=2))).dispatches
     answer = await host.claim(dispatch.dispatch_id, "first", slots=2)
@@ -173,7 +173,7 @@ async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_h
 
 async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_harness: RunWorld) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=5)
-    await enrol(idle_harness.pool, idle_harness.workspace_id)
+    await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
 
     first = await ask(idle_harness, call_of(idle_harness, run_id, FIRST, 1, room=2))
@@ -188,7 +188,7 @@ async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_h
 
 async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunWorld) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=40)
-    await enrol(idle_harness.pool, idle_harness.workspace_id)
+    await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
 
     calls = [call_of(idle_harness, run_id, FIRST, number) for number in range(1, 7)]
@@ -206,7 +206,7 @@ async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunWorld) 
 async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: RunWorld) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
     reborn = replace(host, incarnation=uuid4())
-    said = [(job, Done(records=[{"name": "ghost.h1.lab.test"}])) for job in host.jobs]
+    said = [(job, FakeResult(records=[{"name": "ghost.h1.lab.test"}])) for job in host.jobs]
 
     staged = await reborn.stage(await reborn.delivery(dispatch_id, said))
 
@@ -216,7 +216,7 @@ async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: Run
 
 async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness: RunWorld) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
-    delivery = await host.delivery(dispatch_id, [(job, Done(records=[{}])) for job in host.jobs])
+    delivery = await host.delivery(dispatch_id, [(job, FakeResult(records=[{}])) for job in host.jobs])
 
     first = await host.stage(delivery)
     again = await host.stage(delivery)
@@ -231,7 +231,7 @@ async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again
     host, dispatch_id = await claimed_pair(idle_harness)
     staged, silent = host.jobs
     delivery = await host.delivery(
-        dispatch_id, [(staged, Done(records=[{"name": f"app.{staged.spec['host']}"}]))]
+        dispatch_id, [(staged, FakeResult(records=[{"name": f"app.{staged.spec['host']}"}]))]
     )
     results = ResultActivities(idle_harness.pool, idle_harness.storage)
     batch = EndedBatch(str(dispatch_id), BatchEnding.LOST)

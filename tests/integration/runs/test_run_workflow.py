@@ -11,7 +11,7 @@ from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.staging import StagingResult
 from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
 from tests.support.registry.run_harness import BEGUN_ANEW, DISCONNECTED, Gate, RunWorld, graph
-from tests.support.scanner.scan_host import Done
+from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
 
@@ -20,14 +20,14 @@ pytestmark = pytest.mark.integration
 BOTH_FORMS = pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "object"])
 
 
-APP = Done(records=[{"name": "app.h1.lab.test"}])
+APP = FakeResult(records=[{"name": "app.h1.lab.test"}])
 
 
-def always_completed(step_id: str, job: ClaimedJob) -> Done:
-    return Done()
+def always_completed(step_id: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult()
 
 
-def app_found(step_id: str, job: ClaimedJob) -> Done:
+def app_found(step_id: str, job: ClaimedJob) -> FakeResult:
     return APP
 
 
@@ -43,8 +43,8 @@ async def test_run_completes_when_every_job_does(deployed_harness: RunWorld) -> 
 async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish(
     deployed_harness: RunWorld,
 ) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(Outcome.FATAL, error="no such thing") if step_id == "a" else Done()
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with deployed_harness.host(tool):
         run_id = await deployed_harness.start(graph(a=[], b=["a"], c=["b"], side=[]), count=3)
@@ -59,8 +59,8 @@ async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish
 
 
 async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: RunWorld) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(None) if job.attempt == 1 else Done()
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(None) if job.attempt == 1 else FakeResult()
 
     async with deployed_harness.host(tool):
         run_id = await deployed_harness.start(graph(a=[]), count=3)
@@ -130,8 +130,8 @@ async def test_workflow_reset_in_temporal_drives_the_run_again_from_its_rows(
 
 
 async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harness: RunWorld) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> Done:
-        return Done(Outcome.TOOL_FAILED, [{"seen": job.attempt}], error="exit status 1")
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+        return FakeResult(Outcome.TOOL_FAILED, [{"seen": job.attempt}], error="exit status 1")
 
     async with deployed_harness.host(tool):
         run_id = await deployed_harness.start(graph(a=[]))
@@ -170,9 +170,9 @@ async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
 ) -> None:
     together = replace(deployed_harness, limits=DispatchLimits(min_batch_size=3))
 
-    def tool(step_id: str, job: ClaimedJob) -> Done:
+    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         host = job.spec["host"]
-        return Done(records=[{"name": f"bad.{host}" if host == "h2.lab.test" else f"app.{host}"}])
+        return FakeResult(records=[{"name": f"bad.{host}" if host == "h2.lab.test" else f"app.{host}"}])
 
     async with deployed_harness.broken_merge(), deployed_harness.host(tool, in_bucket=in_bucket):
         run_id = await together.start(graph("dnsprobe", a=[]), count=3)
@@ -202,7 +202,7 @@ async def test_late_result_after_cancel_is_discarded(deployed_harness: RunWorld,
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
         await gate.entered()
-        late = await host.first(APP)
+        late = await host.first_delivery(APP)
         await deployed_harness.cancel(run_id)
         staged = await host.stage(late)
         status = await deployed_harness.end_of(run_id)
@@ -222,7 +222,7 @@ async def test_result_staged_just_before_cancel_is_discarded(
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
         await gate.entered()
-        await host.stage(await host.first(APP))
+        await host.stage(await host.first_delivery(APP))
         await deployed_harness.cancel(run_id)
         status = await deployed_harness.end_of(run_id)
 
@@ -288,7 +288,7 @@ async def test_result_of_a_lost_worker_is_refused_after_the_release(deployed_har
         await gate.entered()
         await deployed_harness.lose(lost)
         await deployed_harness.until("SELECT ended_at IS NOT NULL FROM job_attempts WHERE attempt = 1")
-        stale = await lost.first(Done(records=[{"name": "ghost.h1.lab.test"}]))
+        stale = await lost.first_delivery(FakeResult(records=[{"name": "ghost.h1.lab.test"}]))
         staged = await lost.stage(stale)
         async with deployed_harness.host(app_found):
             status = await deployed_harness.end_of(run_id)

@@ -9,60 +9,60 @@ import pytest
 import structlog.testing
 
 from runlane.core.errors import Conflict
-from runlane.scanner.credentials import Credential, load_credential, save_credential
+from runlane.scanner.credentials import SavedCredential, load_credential, save_credential
 from runlane.scanner.enrollment import JoinFailed
 from runlane.scanner.worker import run_scan_worker
-from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
 
 
-async def test_credential_is_saved_privately_and_reused(deployment: World) -> None:
+async def test_credential_is_saved_privately_and_reused(deployment: WorkerHarness) -> None:
     async with deployment.scan_worker():
         pass
     (file,) = (deployment.folder / "one").glob("worker.json")
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
-    deployment.enrolment_key = ""
+    deployment.enrollment_key = ""
     async with deployment.scan_worker():
         assert await deployment.pool.fetchval("SELECT count(*) FROM workers") == 1
 
 
-async def test_worker_without_any_secret_refuses_to_start(deployment: World) -> None:
-    settings = replace(deployment.scan_settings(), enrolment_key="")
+async def test_worker_without_any_secret_refuses_to_start(deployment: WorkerHarness) -> None:
+    settings = replace(deployment.scan_settings(), enrollment_key="")
 
     with pytest.raises(JoinFailed, match="no saved credential"):
         await run_scan_worker(settings, asyncio.Event())
 
 
-async def test_invalid_enrollment_key_is_reported(deployment: World) -> None:
-    settings = replace(deployment.scan_settings(), enrolment_key="rl_wrong")
+async def test_invalid_enrollment_key_is_reported(deployment: WorkerHarness) -> None:
+    settings = replace(deployment.scan_settings(), enrollment_key="rl_wrong")
 
     with pytest.raises(JoinFailed, match="key is not valid"):
         await run_scan_worker(settings, asyncio.Event())
 
 
-async def test_unknown_credential_triggers_reenrollment(deployment: World) -> None:
+async def test_unknown_credential_triggers_reenrollment(deployment: WorkerHarness) -> None:
     settings = deployment.scan_settings()
-    save_credential(settings.state_dir, Credential(str(uuid4()), f"rlw_{uuid4().hex}_{'x' * 43}"))
+    save_credential(settings.state_dir, SavedCredential(str(uuid4()), f"rlw_{uuid4().hex}_{'x' * 43}"))
 
     async with deployment.scan_worker():
         worker_id = await deployment.pool.fetchval("SELECT id FROM workers")
 
-    kept = load_credential(settings.state_dir)
-    assert kept is not None
-    assert kept.worker_id == str(worker_id)
+    saved = load_credential(settings.state_dir)
+    assert saved is not None
+    assert saved.worker_id == str(worker_id)
 
 
-async def test_second_worker_on_the_same_folder_is_refused(deployment: World) -> None:
+async def test_second_worker_on_the_same_folder_is_refused(deployment: WorkerHarness) -> None:
     async with deployment.scan_worker():
         with pytest.raises(Conflict) as refused:
             await run_scan_worker(deployment.scan_settings(), asyncio.Event())
     assert refused.value.code == "worker.state_in_use"
 
 
-async def test_replaced_worker_exits(deployment: World) -> None:
+async def test_replaced_worker_exits(deployment: WorkerHarness) -> None:
     running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
     await until(lambda: deployment.is_online("one"))
 
@@ -73,7 +73,7 @@ async def test_replaced_worker_exits(deployment: World) -> None:
             await running
 
 
-async def test_revoked_worker_exits(deployment: World) -> None:
+async def test_revoked_worker_exits(deployment: WorkerHarness) -> None:
     running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), asyncio.Event()))
     await until(lambda: deployment.is_online("one"))
 
@@ -84,24 +84,24 @@ async def test_revoked_worker_exits(deployment: World) -> None:
             await running
 
 
-async def test_worker_waits_for_api_at_startup(deployment: World) -> None:
+async def test_worker_waits_for_api_at_startup(deployment: WorkerHarness) -> None:
     await deployment.stop_api()
     async with asyncio.TaskGroup() as group:
         stop = asyncio.Event()
         with structlog.testing.capture_logs() as logs:
             group.create_task(run_scan_worker(deployment.scan_settings(), stop))
-            await until(lambda: "join_api_unavailable" in {each["event"] for each in logs})
+            await until(lambda: "join_api_unavailable" in {entry["event"] for entry in logs})
         await deployment.start_api()
         await until(lambda: deployment.is_online("one"))
         stop.set()
 
 
-async def test_worker_can_be_stopped_before_joining(deployment: World) -> None:
+async def test_worker_can_be_stopped_before_joining(deployment: WorkerHarness) -> None:
     await deployment.stop_api()
     stop = asyncio.Event()
     with structlog.testing.capture_logs() as logs:
         running = asyncio.create_task(run_scan_worker(deployment.scan_settings(), stop))
-        await until(lambda: "join_api_unavailable" in {each["event"] for each in logs})
+        await until(lambda: "join_api_unavailable" in {entry["event"] for entry in logs})
     stop.set()
 
     async with asyncio.timeout(WAIT_S):

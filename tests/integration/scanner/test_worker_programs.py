@@ -18,11 +18,11 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.children import Launcher
 from runlane.scanner.enrollment import JoinFailed
-from runlane.scanner.tool_detection import find_tools
+from runlane.scanner.tool_detection import detect_tools
 from runlane.scanner.worker import run_scan_worker
 from tests.support.factories import insert_target
 from tests.support.scanner.probe_servers import serve_dns
-from tests.support.scanner.worker_harness import World
+from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -62,7 +62,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @asynccontextmanager
-async def worker_with(full_deployment: World, **toolsets: int) -> AsyncIterator[None]:
+async def worker_with(full_deployment: WorkerHarness, **toolsets: int) -> AsyncIterator[None]:
     stop = asyncio.Event()
     settings = replace(full_deployment.scan_settings(), toolsets=toolsets)
     worker = asyncio.create_task(run_scan_worker(settings, stop))
@@ -74,7 +74,7 @@ async def worker_with(full_deployment: World, **toolsets: int) -> AsyncIterator[
         await worker
 
 
-async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
+async def scan_ports(full_deployment: WorkerHarness, *addresses: str) -> UUID:
     """Start a naabu run on the given addresses."""
     definition = parse_definition(
         {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": "8080"}}}}
@@ -89,11 +89,13 @@ async def scan_ports(full_deployment: World, *addresses: str) -> UUID:
 
 
 @pytest.mark.slow
-async def test_external_program_results_reach_inventory(full_deployment: World, programs: Path) -> None:
+async def test_external_program_results_reach_inventory(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
     async with worker_with(full_deployment, probe=1, naabu=1):
         run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
 
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
 
     ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
     assert [tuple(row) for row in ports] == [("127.0.0.5", 8080), ("127.0.0.6", 8080)]
@@ -104,7 +106,9 @@ async def test_external_program_results_reach_inventory(full_deployment: World, 
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
 
 
-async def test_worker_reports_detected_tools_and_versions(full_deployment: World, programs: Path) -> None:
+async def test_worker_reports_detected_tools_and_versions(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
     (programs / "nmap").write_text("#!/bin/sh\nexit 1\n")
     (programs / "nmap").chmod(0o755)
 
@@ -118,7 +122,7 @@ async def test_worker_reports_detected_tools_and_versions(full_deployment: World
 
 
 async def test_worker_without_usable_toolset_exits(
-    full_deployment: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    full_deployment: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
@@ -135,14 +139,14 @@ async def test_missing_program_disables_only_its_tool(
     monkeypatch.setenv("PATH", str(programs))
 
     async with Launcher() as launcher:
-        toolbox = await find_tools(SLOTS, launcher)
+        tools = await detect_tools(SLOTS, launcher)
 
-    assert set(toolbox.slots) == set(toolbox.versions) == SLOTS.keys() - {tool}
+    assert set(tools.slots) == set(tools.versions) == SLOTS.keys() - {tool}
 
 
 @pytest.mark.parametrize("tool", ["portprobe", "naabu"])
 async def test_run_continues_past_discovered_host_that_is_not_allowed(
-    full_deployment: World, programs: Path, tool: str
+    full_deployment: WorkerHarness, programs: Path, tool: str
 ) -> None:
     await full_deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/24}'")
     target_id = await full_deployment.pool.fetchval(
@@ -164,7 +168,7 @@ async def test_run_continues_past_discovered_host_that_is_not_allowed(
             )
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
 
-        assert await full_deployment.closed(started.run_id) == "completed"
+        assert await full_deployment.wait_for_run(started.run_id) == "completed"
 
     assert await full_deployment.statuses(started.run_id) == {"completed": 3, "skipped": 1}
     (skipped,) = await full_deployment.pool.fetch(

@@ -10,34 +10,34 @@ from runlane.embedded.supervisor import Stack
 from runlane.registry.runs.cancel import cancel_job, cancel_run
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
-from tests.support.scanner.worker_harness import World, is_false, is_true
+from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
-async def worker_id(full_deployment: World, name: str = "one") -> str:
+async def worker_id(full_deployment: WorkerHarness, name: str = "one") -> str:
     return str(await full_deployment.pool.fetchval("SELECT id FROM workers WHERE name = $1", name))
 
 
-async def tools_of(full_deployment: World, name: str = "one") -> list[int]:
+async def tool_pids(full_deployment: WorkerHarness, name: str = "one") -> list[int]:
     """Return the PIDs of a worker's tool processes."""
     prefix = f"{await worker_id(full_deployment, name)}/"
     return [pid for pid, mark in marked_processes() if mark.startswith(prefix)]
 
 
-async def has_all(full_deployment: World, worker: str, count: int) -> bool:
+async def has_jobs_in_progress(full_deployment: WorkerHarness, worker: str, count: int) -> bool:
     held: int = await full_deployment.pool.fetchval(
         "SELECT count(*) FROM jobs WHERE worker_id = $1 AND status = 'in_progress'", UUID(worker)
     )
     return held == count
 
 
-async def test_run_completes_through_the_worker(full_deployment: World) -> None:
+async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(30)
 
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
 
     assert await full_deployment.statuses(run_id) == {"completed": 30}
     assert await full_deployment.attempts(run_id) == {"completed": 30}
@@ -47,7 +47,7 @@ async def test_run_completes_through_the_worker(full_deployment: World) -> None:
 
 
 @pytest.mark.slow
-async def test_running_batch_sends_heartbeats(full_deployment: World, stack: Stack) -> None:
+async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
 
     async def has_heartbeat(run_id: UUID) -> bool:
@@ -60,25 +60,25 @@ async def test_running_batch_sends_heartbeats(full_deployment: World, stack: Sta
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 1))
         await until(lambda: has_heartbeat(run_id))
 
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
 
 
-async def test_cancelled_run_kills_its_tools_at_once(full_deployment: World) -> None:
+async def test_cancelled_run_kills_its_tools_at_once(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(3, {"sleep_ms": 600_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
-        await until(lambda: is_true(tools_of(full_deployment)))
+        await until(lambda: is_true(tool_pids(full_deployment)))
 
         async with full_deployment.pool.acquire() as conn, conn.transaction():
             await cancel_run(conn, full_deployment.workspace_id, run_id)
 
-        await until(lambda: is_false(tools_of(full_deployment)))
+        await until(lambda: is_false(tool_pids(full_deployment)))
         assert await full_deployment.statuses(run_id) == {"cancelled": 3}
 
 
 @pytest.mark.slow
 async def test_cancelling_job_does_not_restart_its_siblings(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     async with full_deployment.scan_worker(slots=1):
         run_id = await full_deployment.start_run(8, {"sleep_ms": 2_000})
@@ -90,13 +90,13 @@ async def test_cancelling_job_does_not_restart_its_siblings(
         async with full_deployment.pool.acquire() as conn, conn.transaction():
             await cancel_job(conn, full_deployment.workspace_id, job_id)
 
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
     assert await full_deployment.statuses(run_id) == {"cancelled": 1, "completed": 7}
     assert await full_deployment.attempts(run_id) == {"cancelled": 1, "completed": 7}
 
 
 @pytest.mark.slow
-async def test_drained_worker_releases_unfinished_jobs(full_deployment: World) -> None:
+async def test_drained_worker_releases_unfinished_jobs(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker() as stop:
         run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -104,13 +104,13 @@ async def test_drained_worker_releases_unfinished_jobs(full_deployment: World) -
         await until(lambda: full_deployment.has_status(run_id, "pending", 3))
 
     async with full_deployment.scan_worker("two"):
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
     assert await full_deployment.attempts(run_id) == {"released": 3, "completed": 3}
     assert await full_deployment.pool.fetchval("SELECT status FROM workers WHERE name = 'one'") == "offline"
 
 
 async def test_stopped_worker_releases_jobs_without_charging_attempts(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     full_deployment.limits = ScanLimits()
     async with full_deployment.scan_worker() as stop:
@@ -121,7 +121,7 @@ async def test_stopped_worker_releases_jobs_without_charging_attempts(
         async with full_deployment.scan_worker("two"):
             stop.set()
             two = await worker_id(full_deployment, "two")
-            await until(lambda: has_all(full_deployment, two, 3))
+            await until(lambda: has_jobs_in_progress(full_deployment, two, 3))
 
             rows = await full_deployment.pool.fetch(
                 "SELECT worker_id, outcome, charged FROM job_attempts ORDER BY attempt, job_id"
@@ -136,19 +136,19 @@ async def test_stopped_worker_releases_jobs_without_charging_attempts(
 
 @pytest.mark.slow
 async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
     await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
-    await until(lambda: is_true(tools_of(full_deployment)))
+    await until(lambda: is_true(tool_pids(full_deployment)))
 
     process.kill()
     await process.wait()
 
-    await until(lambda: is_false(tools_of(full_deployment)))
+    await until(lambda: is_false(tool_pids(full_deployment)))
     async with full_deployment.scan_worker("two"):
-        assert await full_deployment.closed(run_id) == "completed"
+        assert await full_deployment.wait_for_run(run_id) == "completed"
     outcomes = await full_deployment.attempts(run_id)
     assert outcomes.pop("completed") == 3
     assert sum(outcomes.values()) == 3
@@ -156,7 +156,7 @@ async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
 
 
 @pytest.mark.slow
-async def test_killed_worker_resumes_after_restart(full_deployment: World) -> None:
+async def test_killed_worker_resumes_after_restart(full_deployment: WorkerHarness) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
     await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
@@ -164,7 +164,7 @@ async def test_killed_worker_resumes_after_restart(full_deployment: World) -> No
     await process.wait()
 
     process = await full_deployment.spawn_scan_worker()
-    status = await full_deployment.closed(run_id)
+    status = await full_deployment.wait_for_run(run_id)
     process.terminate()
 
     assert status == "completed"
@@ -174,13 +174,13 @@ async def test_killed_worker_resumes_after_restart(full_deployment: World) -> No
 
 @pytest.mark.breaks_invariants  # The test increments the attempt without a claim.
 async def test_heartbeat_cancels_stale_attempts(
-    full_deployment: World,
+    full_deployment: WorkerHarness,
 ) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(2, {"sleep_ms": 600_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 2))
-        await until(lambda: is_true(tools_of(full_deployment)))
+        await until(lambda: is_true(tool_pids(full_deployment)))
 
         await full_deployment.pool.execute("UPDATE jobs SET attempt = attempt + 1 WHERE run_id = $1", run_id)
 
-        await until(lambda: is_false(tools_of(full_deployment)))
+        await until(lambda: is_false(tool_pids(full_deployment)))

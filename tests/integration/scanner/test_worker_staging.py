@@ -16,7 +16,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
 from tests.support.factories import insert_target
-from tests.support.scanner.worker_harness import World, world_of
+from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -53,14 +53,14 @@ async def listening() -> AsyncIterator[int]:
         yield server.sockets[0].getsockname()[1]
 
 
-async def scan(world: World, port: int) -> UUID:
+async def scan(harness: WorkerHarness, port: int) -> UUID:
     """Start a run that scans one loopback port."""
     definition = parse_definition(
         {"name": "test", "jobs": {"ports": {"run": "portprobe", "config": {"ports": str(port)}}}}
     )
-    async with world.pool.acquire() as conn, conn.transaction():
-        target_id = await insert_target(conn, world.workspace_id, "ip", "127.0.0.1")
-        started = await start_run(conn, StartRun(world.workspace_id, definition, [target_id], "test"))
+    async with harness.pool.acquire() as conn, conn.transaction():
+        target_id = await insert_target(conn, harness.workspace_id, "ip", "127.0.0.1")
+        started = await start_run(conn, StartRun(harness.workspace_id, definition, [target_id], "test"))
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return started.run_id
 
@@ -75,21 +75,21 @@ async def test_inline_limit_decides_where_result_is_staged(
     storage = Storage(StorageConfig(**settings.bucket))
     changed = settings.model_copy(update={"max_inline_result_bytes": inline_bytes})
     async with AsyncExitStack() as running:
-        world = await running.enter_async_context(world_of(changed, pool, tmp_path))
-        await running.enter_async_context(core_without_results(world.settings))
+        harness = await running.enter_async_context(open_worker_harness(changed, pool, tmp_path))
+        await running.enter_async_context(core_without_results(harness.settings))
         port = await running.enter_async_context(listening())
-        await running.enter_async_context(world.scan_worker())
-        run_id = await scan(world, port)
+        await running.enter_async_context(harness.scan_worker())
+        run_id = await scan(harness, port)
         await until(lambda: pool.fetchval("SELECT EXISTS (SELECT FROM job_results)"))
         staged = await pool.fetchrow("SELECT object_key IS NOT NULL, body IS NULL FROM job_results")
-        objects = await storage.keys(f"{world.workspace_id}/")
-        await running.enter_async_context(results(world.settings))
+        objects = await storage.keys(f"{harness.workspace_id}/")
+        await running.enter_async_context(results(harness.settings))
 
-        status = await world.closed(run_id)
+        status = await harness.wait_for_run(run_id)
 
     assert tuple(staged or ()) == (is_object, is_object)
     assert len(objects) == is_object
     assert status == "completed"
     assert await pool.fetchval("SELECT port FROM asset_services") == port
     assert await pool.fetchval("SELECT count(*) FROM job_results") == 0
-    assert await storage.keys(f"{world.workspace_id}/") == []
+    assert await storage.keys(f"{harness.workspace_id}/") == []

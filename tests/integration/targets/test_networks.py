@@ -14,7 +14,7 @@ from runlane.registry.jobs.admission import admit_chunk
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
-from tests.support.scanner.scan_host import enrol
+from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -108,7 +108,7 @@ async def test_network_is_not_deleted_while_something_refers_to_it(
     path = f"/v1/networks/{site}"
     pepper = api.app.state.resources.pepper
     targeted = (await target(caller, "10.1.2.3", "site")).json()["id"]
-    host = await enrol(pool, caller.workspace_id, network_id=UUID(site))
+    host = await enroll(pool, caller.workspace_id, network_id=UUID(site))
     async with pool.acquire() as conn, conn.transaction():
         new = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(site))
         key = await create_key(conn, new, pepper)
@@ -248,7 +248,7 @@ async def test_target_with_jobs_in_progress_is_not_moved(caller: Caller, pool: P
     await network(caller, "there")
     busy = (await target(caller, "10.1.2.3", "here")).json()["id"]
     await run_about(caller, busy)
-    host = await enrol(pool, caller.workspace_id, network_id=UUID(here))
+    host = await enroll(pool, caller.workspace_id, network_id=UUID(here))
     dispatch_id = await pool.fetchval(
         """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
                                    task_queue, priority, size)

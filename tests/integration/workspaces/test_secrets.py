@@ -23,8 +23,8 @@ from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target, insert_workspace
 from tests.support.scanner.probe_servers import Reply, Request, page, serve_http
-from tests.support.scanner.scan_host import enrol
-from tests.support.scanner.worker_harness import World, core_of, world_of
+from tests.support.scanner.scan_host import enroll
+from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 
 pytestmark = pytest.mark.integration
 
@@ -158,8 +158,8 @@ async def test_claim_gives_the_value_to_a_worker_of_the_workspace_and_rows_keep_
 ) -> None:
     await set_secret(pool, settings, workspace_id)
     await pool.execute("UPDATE workspaces SET allow_shared = true")
-    own = await enrol(pool, workspace_id)
-    shared = await enrol(pool, workspace_id, is_shared=True)
+    own = await enroll(pool, workspace_id)
+    shared = await enroll(pool, workspace_id, is_shared=True)
     dispatch_id = await dispatched(pool, workspace_id)
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
 
@@ -184,7 +184,7 @@ async def test_job_whose_secret_was_removed_fails_at_its_claim_and_nothing_runs(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_secret(pool, settings, workspace_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     dispatch_id = await dispatched(pool, workspace_id)
     async with pool.acquire() as conn, conn.transaction():
         await secrets.delete_secret(conn, workspace_id, "site", AuditContext())
@@ -203,7 +203,7 @@ async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_secret(pool, settings, workspace_id)
-    host = await enrol(pool, workspace_id)
+    host = await enroll(pool, workspace_id)
     dispatch_id = await dispatched(pool, workspace_id)
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
@@ -257,14 +257,14 @@ async def test_secrets_on_the_command_line_come_from_a_file_and_are_not_shown(
 
 
 @pytest_asyncio.fixture
-async def running(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[World]:
-    async with world_of(settings, pool, tmp_path) as opened, core_of(opened.settings):
+async def running(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
+    async with open_worker_harness(settings, pool, tmp_path) as opened, run_core_services(opened.settings):
         yield opened
 
 
 @pytest.mark.slow
 async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_afterwards(
-    running: World, settings: Settings
+    running: WorkerHarness, settings: Settings
 ) -> None:
     await set_secret(running.pool, settings, running.workspace_id)
 
@@ -285,7 +285,7 @@ async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_a
                 start = StartRun(running.workspace_id, definition, [target_id], "t")
                 run_id = (await start_run(conn, start)).run_id
                 await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
-            assert await running.closed(run_id) == "completed"
+            assert await running.wait_for_run(run_id) == "completed"
 
     seen = await running.pool.fetchval("SELECT r::text FROM http_responses r")
     assert seen is not None

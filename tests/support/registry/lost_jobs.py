@@ -15,7 +15,7 @@ from runlane.registry.jobs.dispatch import Dispatch, DispatchRequest, DispatchRe
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage
 from tests.support.registry.dispatched_run import OWNER
-from tests.support.scanner.scan_host import Done, ScanHost
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 
 _CALLS = count(10_000)
 _DUE = "UPDATE jobs SET due_at = clock_timestamp() WHERE run_id = $1 AND status = 'pending'"
@@ -50,23 +50,23 @@ class LostJobs:
         await self.pool.execute(_DUE, self.run_id)
         return (await self.ask(room)).dispatches
 
-    async def take(self, host: ScanHost, dispatch_id: UUID) -> Sequence[ClaimedJob]:
+    async def take(self, host: FakeScanWorker, dispatch_id: UUID) -> Sequence[ClaimedJob]:
         """Claims a batch."""
         return (await host.claim(dispatch_id, str(uuid4()), 100)).jobs
 
-    async def complete(self, host: ScanHost, dispatch_id: UUID) -> None:
+    async def complete(self, host: FakeScanWorker, dispatch_id: UUID) -> None:
         """Claims a batch, and completes all of it."""
-        said = [(job, Done()) for job in await self.take(host, dispatch_id)]
+        said = [(job, FakeResult()) for job in await self.take(host, dispatch_id)]
         await host.stage(await host.delivery(dispatch_id, said))
         await self.settle([dispatch_id], BatchEnding.ENDED)
 
-    async def lose(self, host: ScanHost, dispatch_id: UUID) -> ScanHost:
+    async def lose(self, host: FakeScanWorker, dispatch_id: UUID) -> FakeScanWorker:
         """Claims a batch and loses it with the worker, which then begins a new life."""
         await self.take(host, dispatch_id)
         await self.settle([dispatch_id], BatchEnding.LOST)
         return await self.reborn(host)
 
-    async def reborn(self, host: ScanHost) -> ScanHost:
+    async def reborn(self, host: FakeScanWorker) -> FakeScanWorker:
         """The host in a new life."""
         incarnation = uuid4()
         await self.pool.execute(

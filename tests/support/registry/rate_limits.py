@@ -8,7 +8,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.factories import insert_target
-from tests.support.scanner.scan_host import ScanHost
+from tests.support.scanner.scan_host import FakeScanWorker
 
 
 async def dispatched(
@@ -69,7 +69,7 @@ async def ask(pool: Pool, run_id: UUID, number: int) -> DispatchResult:
         return await next_batches(conn, call)
 
 
-async def take(host: ScanHost, dispatch_id: UUID, key: str = "key") -> list[object]:
+async def take(host: FakeScanWorker, dispatch_id: UUID, key: str = "key") -> list[object]:
     """The shares of what is claimed."""
     answer = await host.claim(dispatch_id, f"{key}/{dispatch_id}", 10)
     return [job.spec.get("rate_per_s") for job in answer.jobs]

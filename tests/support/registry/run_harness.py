@@ -28,7 +28,7 @@ from runlane.registry.runs.cancel import CancelResult, cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.storage import Storage
 from runlane.worker import RUNNER
-from tests.support.scanner.scan_host import Done, ScanHost, ToolFunction, enrol, serve
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, ToolFunction, enroll, serve
 from tests.support.waiting import WAIT_S, until
 from workflows.dispatcher import DispatchLimits
 from workflows.registration import WORKFLOWS
@@ -55,12 +55,12 @@ class Gate:
         self._entered = asyncio.Event()
         self._opened = asyncio.Event()
 
-    async def tool(self, step_id: str, job: ClaimedJob) -> Done:
+    async def tool(self, step_id: str, job: ClaimedJob) -> FakeResult:
         """The tool of a scan host."""
         if job.attempt == 1:
             self._entered.set()
             await self._opened.wait()
-        return Done()
+        return FakeResult()
 
     async def entered(self) -> None:
         """Waits until a first attempt is in progress."""
@@ -111,7 +111,7 @@ class RunWorld:
     @asynccontextmanager
     async def host(
         self, tool: ToolFunction, *, slots: int = 50, in_bucket: bool = False, toolset: str = "probe"
-    ) -> AsyncIterator[ScanHost]:
+    ) -> AsyncIterator[FakeScanWorker]:
         """A scan host of the workspace, on a connection of its own.
 
         `in_bucket` says that its results are staged as objects.
@@ -119,7 +119,7 @@ class RunWorld:
         config = self.temporal.service_client.config
         client = await Client.connect(config.target_host, identity=config.identity)
         storage = self.storage if in_bucket else None
-        host = await enrol(self.pool, self.workspace_id, slots=slots, storage=storage, toolset=toolset)
+        host = await enroll(self.pool, self.workspace_id, slots=slots, storage=storage, toolset=toolset)
         queue = names.scan_queue(self.workspace_id, toolset)
         async with serve(host, client, tool, slots=slots, queue=queue):
             yield host
@@ -192,7 +192,7 @@ class RunWorld:
             )
         )
 
-    async def lose(self, host: ScanHost, change: str = DISCONNECTED) -> None:
+    async def lose(self, host: FakeScanWorker, change: str = DISCONNECTED) -> None:
         """Changes a worker's row so that it is lost, and tells the workflows that this concerns."""
         async with self.pool.acquire() as conn, conn.transaction():
             await conn.execute(change, host.worker_id)

@@ -3,14 +3,14 @@
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimedJob
 from tests.support.registry.dispatched_run import DispatchedRun
-from tests.support.scanner.scan_host import Done, ScanHost
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 
 
-def completed(step_id: str, job: ClaimedJob) -> Done:
-    return Done()
+def completed(step_id: str, job: ClaimedJob) -> FakeResult:
+    return FakeResult()
 
 
-async def claimed(host: ScanHost, run: DispatchedRun) -> list[ClaimedJob]:
+async def claimed(host: FakeScanWorker, run: DispatchedRun) -> list[ClaimedJob]:
     """The jobs of all batches of a run, in the hands of one worker."""
     jobs: list[ClaimedJob] = []
     for dispatch_id in run.dispatches:

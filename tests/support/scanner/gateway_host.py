@@ -21,21 +21,21 @@ from temporalio.api.workflowservice.v1 import (
 
 from runlane.core import names
 from runlane.core.errors import Refused
-from tests.support.scanner.worker_harness import World
-from tests.support.scanner.worker_host import NOTHING, Host, joined_host, open_stream
+from tests.support.scanner.worker_harness import WorkerHarness
+from tests.support.scanner.worker_host import IDLE_HEARTBEAT, JoinedWorker, joined_host, open_stream
 
 SERVICE = "/temporal.api.workflowservice.v1.WorkflowService/"
-BEAT_S = 2.0
-AnswerT = TypeVar("AnswerT", bound=Message)
+HEARTBEAT_INTERVAL_S = 2.0
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
-class RawHost:
-    world: World
+class RawGatewayClient:
+    harness: WorkerHarness
     channel: aio.Channel
     token: str
     incarnation: str
-    host: Host
+    host: JoinedWorker
 
     @property
     def queue(self) -> str:
@@ -49,10 +49,12 @@ class RawHost:
         return await method(request, timeout=timeout_s, metadata=tuple(metadata))
 
     async def call(
-        self, method: str, request: Message, answer: type[AnswerT], timeout_s: float = 20
-    ) -> AnswerT:
+        self, method: str, request: Message, response_type: type[ResponseT], timeout_s: float = 20
+    ) -> ResponseT:
         """Call a method of the workflow service."""
-        return answer.FromString(await self.send(SERVICE + method, request.SerializeToString(), timeout_s))
+        return response_type.FromString(
+            await self.send(SERVICE + method, request.SerializeToString(), timeout_s)
+        )
 
     async def poll(self, queue: str | None = None, timeout_s: float = 20) -> PollActivityTaskQueueResponse:
         """Poll a queue, by default the worker's own."""
@@ -61,7 +63,7 @@ class RawHost:
         )
         return await self.call("PollActivityTaskQueue", request, PollActivityTaskQueueResponse, timeout_s)
 
-    async def beat(self, task_token: bytes) -> None:
+    async def heartbeat(self, task_token: bytes) -> None:
         request = RecordActivityTaskHeartbeatRequest(namespace="default", task_token=task_token)
         await self.call("RecordActivityTaskHeartbeat", request, RecordActivityTaskHeartbeatResponse)
 
@@ -72,34 +74,34 @@ class RawHost:
 
 
 @asynccontextmanager
-async def raw_host(world: World, secret: str | None = None) -> AsyncIterator[RawHost]:
+async def raw_host(harness: WorkerHarness, secret: str | None = None) -> AsyncIterator[RawGatewayClient]:
     """Enroll a worker without opening its control stream."""
-    address = f"127.0.0.1:{world.settings.gateway_port}"
-    async with joined_host(world, secret) as host, aio.insecure_channel(address) as channel:
-        yield RawHost(world, channel, host.joined.token or "", host.incarnation, host)
+    address = f"127.0.0.1:{harness.settings.gateway_port}"
+    async with joined_host(harness, secret) as host, aio.insecure_channel(address) as channel:
+        yield RawGatewayClient(harness, channel, host.joined.token or "", host.incarnation, host)
 
 
 @asynccontextmanager
-async def present_host(world: World, secret: str | None = None) -> AsyncIterator[RawHost]:
+async def present_host(harness: WorkerHarness, secret: str | None = None) -> AsyncIterator[RawGatewayClient]:
     """Enroll a worker and keep it present with a control stream and heartbeats."""
-    async with raw_host(world, secret) as host, open_stream(world, host.host):
-        beating = asyncio.create_task(_beat(host.host))
+    async with raw_host(harness, secret) as host, open_stream(harness, host.host):
+        heartbeats = asyncio.create_task(_heartbeat_forever(host.host))
         try:
             yield host
         finally:
-            beating.cancel()
-            await asyncio.wait([beating])
+            heartbeats.cancel()
+            await asyncio.wait([heartbeats])
 
 
-async def _beat(host: Host) -> None:
+async def _heartbeat_forever(host: JoinedWorker) -> None:
     with suppress(Refused):  # The test has replaced or revoked the worker.
         while True:
-            await host.api.heartbeat(NOTHING)
-            await asyncio.sleep(BEAT_S)
+            await host.api.heartbeat(IDLE_HEARTBEAT)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
 
 @asynccontextmanager
-async def refused(code: StatusCode) -> AsyncIterator[None]:
+async def raises_status(code: StatusCode) -> AsyncIterator[None]:
     """Assert that the block fails with the given gRPC status."""
     with pytest.raises(aio.AioRpcError) as error:
         yield

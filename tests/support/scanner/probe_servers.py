@@ -83,7 +83,7 @@ async def serve_http(
     if tls is not None:
         tls.sni_callback = lambda _, name, __: web.server_names.append(name)
 
-    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         web.connections += 1
         while head := (await reader.readuntil(b"\r\n\r\n")).decode():
             first, *rest = head.strip().split("\r\n")
@@ -96,29 +96,29 @@ async def serve_http(
             if isinstance(reply, bytes):
                 return
 
-    async with serve_tcp(converse, host=host, tls=tls) as port:
+    async with serve_tcp(handler, host=host, tls=tls) as port:
         web.port = port
         yield web
 
 
 @asynccontextmanager
 async def serve_tcp(
-    converse: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any],
+    handler: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any],
     *,
     host: str = "127.0.0.1",
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[int]:
     """Serve TCP on a free port, ignoring broken connections."""
     writers: set[asyncio.StreamWriter] = set()
-    conversations: set[asyncio.Task[Any]] = set()
+    tasks: set[asyncio.Task[Any]] = set()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        conversations.add(task)
+        tasks.add(task)
         writers.add(writer)
         try:
-            await converse(reader, writer)
+            await handler(reader, writer)
         except (EOFError, OSError, asyncio.CancelledError):
             pass
         finally:
@@ -129,9 +129,9 @@ async def serve_tcp(
         yield server.sockets[0].getsockname()[1]
     finally:
         server.close()
-        for task in conversations:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*conversations, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         for writer in writers:
             writer.transport.abort()
         await server.wait_closed()
@@ -153,9 +153,9 @@ class DnsServer(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         assert self.transport is not None
-        self.transport.sendto(self.answer(dns.message.from_wire(data)).to_wire(), addr)
+        self.transport.sendto(self.respond(dns.message.from_wire(data)).to_wire(), addr)
 
-    def answer(self, query: dns.message.Message) -> dns.message.Message:
+    def respond(self, query: dns.message.Message) -> dns.message.Message:
         response = dns.message.make_response(query)
         response.flags |= dns.flags.AA | dns.flags.RA
         question = query.question[0]
@@ -176,7 +176,7 @@ class DnsServer(asyncio.DatagramProtocol):
                     )
         return response
 
-    async def converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while size := int.from_bytes(await reader.readexactly(2)):
             query = dns.message.from_wire(await reader.readexactly(size))
             if query.question[0].rdtype == dns.rdatatype.AXFR:
@@ -184,7 +184,7 @@ class DnsServer(asyncio.DatagramProtocol):
                 refusal.set_rcode(dns.rcode.REFUSED)
                 wires = self.transfer(query) if self.transfer else [refusal.to_wire()]
             else:
-                wires = [self.answer(query).to_wire()]
+                wires = [self.respond(query).to_wire()]
             for wire in wires:
                 writer.write(len(wire).to_bytes(2) + wire)
                 await writer.drain()
@@ -194,7 +194,7 @@ class DnsServer(asyncio.DatagramProtocol):
 async def serve_dns(zone: Zone) -> AsyncIterator[DnsServer]:
     """Serve DNS over UDP and TCP on a free port. Pass its `address` as the `resolver` option."""
     server = DnsServer(zone)
-    async with serve_tcp(server.converse) as port:
+    async with serve_tcp(server.handle_tcp) as port:
         transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
             lambda: server, local_addr=("127.0.0.1", port)
         )

@@ -7,12 +7,12 @@ from uuid import uuid4
 
 import orjson
 
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.batch import Batch, BatchSpec
+from runlane.scanner.batch import BatchSpec, ToolBatch
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
-from runlane.scanner.program_batches import EachBatch, ManyBatch
+from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
 from runlane.tools import TOOLS
 from runlane.tools.adapters.adapter import (
@@ -33,7 +33,7 @@ from runlane.tools.adapters.projectdiscovery import read_object
 from tests.support.waiting import WAIT_S
 
 
-class Lines:
+class JsonLinesReader:
     def feed(self, line: bytes) -> Sequence[RawRecord]:
         return [dict(read_object(line).values)]
 
@@ -44,26 +44,26 @@ class Lines:
         return ToolOutcome(complete=True, reachable=True, coverage={"all": True}, records=records)
 
 
-def argv_of(script: str) -> tuple[str, ...]:
+def script_argv(script: str) -> tuple[str, ...]:
     """Run a script with Python, or with the faster-starting shell if it begins with `#!sh`."""
     return ("sh" if script.startswith("#!sh") else "tool", "-c", script)
 
 
-def each(*scripts: str, output: str | None = None, silence_s: float = 60) -> Adapter:
+def per_job_adapter(*scripts: str, output: str | None = None, silence_s: float = 60) -> Adapter:
     def stage(script: str) -> Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]:
-        def build(job: ToolJob, _options: ToolOptions, place: ToolContext) -> tuple[Command, OutputReader]:
-            text = "".join(f"{record['host']}+\n" for record in place.previous_records) or f"{job.host}\n"
-            return Command(argv_of(script), text.encode(), output), Lines()
+        def build(job: ToolJob, _options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
+            text = "".join(f"{record['host']}+\n" for record in context.previous_records) or f"{job.host}\n"
+            return Command(script_argv(script), text.encode(), output), JsonLinesReader()
 
         return build
 
-    way = PerJob(tuple(stage(script) for script in scripts))
-    return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
+    mode = PerJob(tuple(stage(script) for script in scripts))
+    return Adapter((), {"level": integer(1, 5)}, mode, silence_s=silence_s, needs_address=False)
 
 
-def many(script: str, *, silence_s: float = 60) -> Adapter:
-    def command(jobs: Sequence[ToolJob], _options: ToolOptions, _place: ToolContext) -> Command:
-        return Command(argv_of(script), "".join(f"{job.host}\n" for job in jobs).encode())
+def shared_adapter(script: str, *, silence_s: float = 60) -> Adapter:
+    def command(jobs: Sequence[ToolJob], _options: ToolOptions, _context: ToolContext) -> Command:
+        return Command(script_argv(script), "".join(f"{job.host}\n" for job in jobs).encode())
 
     def read(line: bytes) -> KeyedRecord:
         fields = read_object(line)
@@ -72,11 +72,11 @@ def many(script: str, *, silence_s: float = 60) -> Adapter:
     def conclude(_job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
         return ToolOutcome(complete=True, reachable=bool(records), coverage={"all": True})
 
-    way = PerBatch(command, lambda job: job.host, read, conclude)
-    return Adapter((), {"level": integer(1, 5)}, way, silence_s=silence_s, needs_address=False)
+    mode = PerBatch(command, lambda job: job.host, read, conclude)
+    return Adapter((), {"level": integer(1, 5)}, mode, silence_s=silence_s, needs_address=False)
 
 
-def batch_of(
+def make_batch(
     host: ProgramHost,
     adapter: Adapter,
     *names: str,
@@ -84,32 +84,32 @@ def batch_of(
     parallelism: int = 2,
     on_finished: Callable[[], None] = lambda: None,
     **limits: int,
-) -> EachBatch | ManyBatch:
+) -> PerJobBatch | SharedProcessBatch:
     jobs = tuple(ClaimedJob(name, 1, {"host": f"{name}.test", "kind": "host"}) for name in names)
     tool = replace(TOOLS["nmap"], parallelism=parallelism)
     spec = BatchSpec(tool, jobs, options or {}, f"test/{uuid4()}", ScanLimits(**limits))
     match adapter.execution:
-        case PerJob() as way:
+        case PerJob() as mode:
             runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)
-            return EachBatch(runner, spec, adapter, way, on_finished)
-        case PerBatch() as way:
-            return ManyBatch(host, spec, adapter, way, on_finished)
+            return PerJobBatch(runner, spec, adapter, mode, on_finished)
+        case PerBatch() as mode:
+            return SharedProcessBatch(host, spec, adapter, mode, on_finished)
 
 
-async def run(batch: Batch) -> dict[str, Member]:
+async def run(batch: ToolBatch) -> dict[str, AttemptResult]:
     async with asyncio.timeout(WAIT_S):
         await batch.run()
-    return {member.job_id: member for member in batch.take_finished()}
+    return {result.job_id: result for result in batch.take_finished()}
 
 
-def outcomes(members: Mapping[str, Member]) -> dict[str, Outcome]:
-    return {job_id: member.outcome for job_id, member in members.items()}
+def outcomes(results: Mapping[str, AttemptResult]) -> dict[str, Outcome]:
+    return {job_id: result.outcome for job_id, result in results.items()}
 
 
-def records(member: Member) -> list[object]:
-    return [orjson.loads(text) for text in member.records]
+def records(result: AttemptResult) -> list[object]:
+    return [orjson.loads(text) for text in result.records]
 
 
-def processes_of(batch: EachBatch | ManyBatch) -> list[int]:
+def batch_pids(batch: PerJobBatch | SharedProcessBatch) -> list[int]:
     mark = batch._spec.mark
-    return [pid for pid, found in marked_processes() if found.startswith(mark)]
+    return [pid for pid, value in marked_processes() if value.startswith(mark)]

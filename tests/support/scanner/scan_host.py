@@ -33,7 +33,7 @@ from runlane.storage import Storage, object_key
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class FakeResult:
     """The result of an attempt. With an `outcome` of None, nothing is staged and the attempt is lost."""
 
     outcome: Outcome | None = Outcome.COMPLETED
@@ -41,12 +41,12 @@ class Done:
     error: str | None = None
 
 
-ToolFunction = Callable[[str, ClaimedJob], Done | Awaitable[Done]]
+ToolFunction = Callable[[str, ClaimedJob], FakeResult | Awaitable[FakeResult]]
 """Called with the step ID and the job. While it waits, its whole batch stays in progress."""
 
 
 @dataclass(frozen=True, slots=True)
-class ScanHost:
+class FakeScanWorker:
     """An enrolled worker and the batches that it has run."""
 
     pool: Pool
@@ -63,19 +63,27 @@ class ScanHost:
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_jobs(conn, request)
 
-    async def delivery(self, dispatch_id: UUID, said: Sequence[tuple[ClaimedJob, Done]]) -> ResultSubmission:
+    async def delivery(
+        self, dispatch_id: UUID, results: Sequence[tuple[ClaimedJob, FakeResult]]
+    ) -> ResultSubmission:
         """Build a delivery from job results, uploading the records if storage is configured."""
         members = [
             JobOutcome(
-                job.job_id, job.attempt, done.outcome, done.error, complete=True, reachable=True, coverage={}
+                job.job_id,
+                job.attempt,
+                result.outcome,
+                result.error,
+                complete=True,
+                reachable=True,
+                coverage={},
             )
-            for job, done in said
-            if done.outcome is not None
+            for job, result in results
+            if result.outcome is not None
         ]
         lines = [
-            orjson.dumps({"job": str(job.job_id), "attempt": job.attempt, "records": done.records})
-            for job, done in said
-            if done.records
+            orjson.dumps({"job": str(job.job_id), "attempt": job.attempt, "records": result.records})
+            for job, result in results
+            if result.records
         ]
         body = b"\n".join(lines) or None
         ref = await self._upload(self.storage, dispatch_id, body) if self.storage and body else None
@@ -90,16 +98,16 @@ class ScanHost:
         response.raise_for_status()
         return ObjectRef(key, len(body), hashlib.sha256(body).digest())
 
-    async def first(self, done: Done) -> ResultSubmission:
+    async def first_delivery(self, result: FakeResult) -> ResultSubmission:
         """Build a delivery for the first claimed job."""
-        return await self.delivery(UUID(self.batches[0].dispatch_id), [(self.jobs[0], done)])
+        return await self.delivery(UUID(self.batches[0].dispatch_id), [(self.jobs[0], result)])
 
     async def stage(self, delivery: ResultSubmission) -> StagingResult:
         async with self.pool.acquire() as conn, conn.transaction():
             return await stage_results(conn, delivery)
 
 
-async def enrol(
+async def enroll(
     pool: Pool,
     workspace_id: UUID,
     *,
@@ -108,7 +116,7 @@ async def enrol(
     is_shared: bool = False,
     network_id: UUID | None = None,
     toolset: str = "probe",
-) -> ScanHost:
+) -> FakeScanWorker:
     """Insert an online worker without starting to poll its queue."""
     incarnation = uuid4()
     worker_id = await pool.fetchval(
@@ -125,12 +133,12 @@ async def enrol(
         network_id,
         toolset,
     )
-    return ScanHost(pool, workspace_id, worker_id, incarnation, storage)
+    return FakeScanWorker(pool, workspace_id, worker_id, incarnation, storage)
 
 
 @asynccontextmanager
 async def serve(
-    host: ScanHost, client: Client, tool: ToolFunction, *, slots: int = 50, queue: str | None = None
+    host: FakeScanWorker, client: Client, tool: ToolFunction, *, slots: int = 50, queue: str | None = None
 ) -> AsyncIterator[None]:
     """Poll a queue, by default the workspace's probe queue, with `slots` concurrent batches."""
 
@@ -139,10 +147,10 @@ async def serve(
         host.batches.append(batch)
         info = activity.info()
         claim_key = f"{info.workflow_run_id}/{info.activity_id}/{info.attempt}"
-        answer = await host.claim(UUID(batch.dispatch_id), claim_key, batch.size)
-        host.jobs.extend(answer.jobs)
-        said = [(job, await _said(tool(batch.step_id, job))) for job in answer.jobs]
-        delivery = await host.delivery(answer.dispatch_id, said)
+        claimed = await host.claim(UUID(batch.dispatch_id), claim_key, batch.size)
+        host.jobs.extend(claimed.jobs)
+        results = [(job, await _resolve(tool(batch.step_id, job))) for job in claimed.jobs]
+        delivery = await host.delivery(claimed.dispatch_id, results)
         staged = await host.stage(delivery) if delivery.members else StagingResult([], [])
         return BatchResult(batch.dispatch_id, staged=len(staged.accepted))
 
@@ -156,5 +164,5 @@ async def serve(
         yield
 
 
-async def _said(said: Done | Awaitable[Done]) -> Done:
-    return await said if isawaitable(said) else said
+async def _resolve(result: FakeResult | Awaitable[FakeResult]) -> FakeResult:
+    return await result if isawaitable(result) else result

@@ -6,7 +6,7 @@ SCREENSHOT, PORTS = Category.SCREENSHOT, Category.PORTS_SCANNER
 URL = "http://app.lab.test:8080/"
 
 ORIGIN = "http://app.lab.test:8080/"
-LOOKED = {"url": ORIGIN, "checks": ["exposed-git", "exposed-env"]}
+COVERAGE = {"url": ORIGIN, "checks": ["exposed-git", "exposed-env"]}
 
 
 def finding(check: str = "exposed-git", url: str = ORIGIN + ".git/HEAD", **fields: object) -> object:

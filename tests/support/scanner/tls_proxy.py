@@ -17,7 +17,7 @@ from tests.support.tcp_proxy import forward
 
 
 @dataclass(frozen=True, slots=True)
-class Front:
+class TlsProxy:
     """The proxy's address and the CA certificate that clients must trust."""
 
     address: str
@@ -25,9 +25,9 @@ class Front:
 
 
 @asynccontextmanager
-async def tls_in_front_of(port: int, folder: Path) -> AsyncIterator[Front]:
+async def serve_tls_proxy(port: int, folder: Path) -> AsyncIterator[TlsProxy]:
     """Accept HTTP/2 over TLS on `localhost` and forward it to a loopback port."""
-    authority, chain = certificates(folder)
+    authority, chain = write_certificates(folder)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(chain)
     context.set_alpn_protocols(["h2"])
@@ -37,12 +37,12 @@ async def tls_in_front_of(port: int, folder: Path) -> AsyncIterator[Front]:
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context)
     try:
-        yield Front(f"https://localhost:{server.sockets[0].getsockname()[1]}", authority)
+        yield TlsProxy(f"https://localhost:{server.sockets[0].getsockname()[1]}", authority)
     finally:
         server.close()
 
 
-def certificates(folder: Path) -> tuple[Path, Path]:
+def write_certificates(folder: Path) -> tuple[Path, Path]:
     """Write a CA certificate and a server certificate with its key, and return both paths."""
     authority_key, server_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     authority = _builder("Test Authority", "Test Authority", authority_key)

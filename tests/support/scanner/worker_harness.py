@@ -28,12 +28,12 @@ from tests.support.factories import insert_workspace
 from tests.support.waiting import WAIT_S, until
 
 
-async def is_true(found: Awaitable[object]) -> bool:
-    return bool(await found)
+async def is_true(value: Awaitable[object]) -> bool:
+    return bool(await value)
 
 
-async def is_false(found: Awaitable[object]) -> bool:
-    return not await found
+async def is_false(value: Awaitable[object]) -> bool:
+    return not await value
 
 
 def free_port() -> int:
@@ -44,13 +44,13 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def api_on(settings: Settings) -> AsyncIterator[None]:
+async def serve_api(settings: Settings) -> AsyncIterator[None]:
     async with open_app(settings) as app, served(app, settings.api_port):
         yield
 
 
 @asynccontextmanager
-async def gateway_on(settings: Settings) -> AsyncIterator[None]:
+async def serve_gateway(settings: Settings) -> AsyncIterator[None]:
     stop = asyncio.Event()
     serving = asyncio.create_task(run_gateway(settings, stop))
     try:
@@ -67,7 +67,7 @@ def is_listening(port: int) -> bool:
 
 
 @asynccontextmanager
-async def core_of(settings: Settings) -> AsyncIterator[None]:
+async def run_core_services(settings: Settings) -> AsyncIterator[None]:
     """Run the core worker, result worker and command relay."""
     stop = asyncio.Event()
     tasks = [
@@ -83,26 +83,26 @@ async def core_of(settings: Settings) -> AsyncIterator[None]:
 
 
 @dataclass(slots=True)
-class World:
+class WorkerHarness:
     """A workspace with an enrollment key, a restartable API and gateway, and query helpers."""
 
     settings: Settings
     pool: Pool
     workspace_id: UUID
-    enrolment_key: str
+    enrollment_key: str
     folder: Path
     limits: ScanLimits = field(default_factory=lambda: ScanLimits(drain_s=0.5))
     api: AsyncExitStack = field(default_factory=AsyncExitStack)
     gateway: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     async def start_api(self) -> None:
-        await self.api.enter_async_context(api_on(self.settings))
+        await self.api.enter_async_context(serve_api(self.settings))
 
     async def stop_api(self) -> None:
         await self.api.aclose()
 
     async def start_gateway(self) -> None:
-        await self.gateway.enter_async_context(gateway_on(self.settings))
+        await self.gateway.enter_async_context(serve_gateway(self.settings))
 
     async def stop_gateway(self) -> None:
         await self.gateway.aclose()
@@ -113,7 +113,7 @@ class World:
             state_dir=self.folder / name,
             name=name,
             toolsets={"probe": slots},
-            enrolment_key=self.enrolment_key,
+            enrollment_key=self.enrollment_key,
             limits=self.limits,
         )
 
@@ -129,16 +129,16 @@ class World:
             stop.set()
             await worker
 
-    async def spawn_scan_worker(self, name: str = "one", **more: str) -> asyncio.subprocess.Process:
+    async def spawn_scan_worker(self, name: str = "one", **extra_env: str) -> asyncio.subprocess.Process:
         """Start a scan worker process with extra environment variables and wait until it is online."""
         env = {
             "PATH": os.environ["PATH"],
             "RUNLANE_API_URL": self.settings.api_url,
             "RUNLANE_STATE_DIR": str(self.folder / name),
-            "RUNLANE_WORKER_ENROLMENT_KEY": self.enrolment_key,
+            "RUNLANE_WORKER_ENROLMENT_KEY": self.enrollment_key,
             "RUNLANE_WORKER_NAME": name,
             "RUNLANE_WORKER_TOOLSETS": "probe=4",
-            **more,
+            **extra_env,
         }
         argv = (sys.executable, "-m", "runlane.cli", "worker", "scan")
         log = (self.folder / f"{name}.log").open("ab")
@@ -205,7 +205,7 @@ class World:
     async def run_status(self, run_id: UUID) -> str:
         return str(await self.pool.fetchval("SELECT status FROM job_histories WHERE id = $1", run_id))
 
-    async def closed(self, run_id: UUID, wait_s: float = WAIT_S) -> str:
+    async def wait_for_run(self, run_id: UUID, wait_s: float = WAIT_S) -> str:
         """Wait for a run to finish and return its status."""
 
         async def is_closed() -> bool:
@@ -219,7 +219,7 @@ class World:
 
 
 @asynccontextmanager
-async def world_of(settings: Settings, pool: Pool, folder: Path) -> AsyncIterator[World]:
+async def open_worker_harness(settings: Settings, pool: Pool, folder: Path) -> AsyncIterator[WorkerHarness]:
     """Create a workspace and serve the API and gateway on free ports."""
     port = free_port()
     served = settings.model_copy(
@@ -229,11 +229,11 @@ async def world_of(settings: Settings, pool: Pool, folder: Path) -> AsyncIterato
     async with pool.acquire() as conn:
         pepper = settings.key_pepper.get_secret_value().encode()
         key = await create_key(conn, NewKey("enrol", workspace_id, [Scope.WORKER_JOIN]), pepper)
-    world = World(served, pool, workspace_id, key.plaintext, folder)
-    await world.start_api()
-    await world.start_gateway()
+    harness = WorkerHarness(served, pool, workspace_id, key.plaintext, folder)
+    await harness.start_api()
+    await harness.start_gateway()
     try:
-        yield world
+        yield harness
     finally:
-        await world.stop_gateway()
-        await world.stop_api()
+        await harness.stop_gateway()
+        await harness.stop_api()

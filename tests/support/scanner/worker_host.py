@@ -10,40 +10,42 @@ import httpx2
 import orjson
 
 from runlane.core import names
-from runlane.protocol import Beat, Claimed, Joined, JoinRequest, Member
+from runlane.protocol import AttemptResult, ClaimedBatch, HeartbeatRequest, JoinRequest, JoinResponse
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.client import WorkerApi
-from runlane.scanner.delivery import Deliverer
-from runlane.scanner.spool import BatchIdentity, Package, Spool, pack
-from tests.support.scanner.worker_harness import World
+from runlane.scanner.delivery import ResultSender
+from runlane.scanner.spool import BatchIdentity, ResultPackage, Spool, pack_results
+from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S
 
-NOTHING = Beat(slots_free=1, is_draining=False, running=())
+IDLE_HEARTBEAT = HeartbeatRequest(slots_free=1, is_draining=False, running=())
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class JoinedWorker:
     api: WorkerApi
-    joined: Joined
+    joined: JoinResponse
     incarnation: str
 
 
-def life(incarnation: str, protocol: int = names.WORKER_PROTOCOL) -> JoinRequest:
+def join_request(incarnation: str, protocol: int = names.WORKER_PROTOCOL) -> JoinRequest:
     return JoinRequest("host", ("probe",), {"probe": 2}, "1", protocol, incarnation)
 
 
 @asynccontextmanager
 async def joined_host(
-    world: World, secret: str | None = None, incarnation: str | None = None
-) -> AsyncIterator[Host]:
+    harness: WorkerHarness, secret: str | None = None, incarnation: str | None = None
+) -> AsyncIterator[JoinedWorker]:
     incarnation = incarnation or str(uuid4())
-    async with WorkerApi(world.settings.api_url) as api:
-        joined = await api.join(life(incarnation), secret or world.enrolment_key)
-        yield Host(api, joined, incarnation)
+    async with WorkerApi(harness.settings.api_url) as api:
+        joined = await api.join(join_request(incarnation), secret or harness.enrollment_key)
+        yield JoinedWorker(api, joined, incarnation)
 
 
 @asynccontextmanager
-async def open_stream(world: World, host: Host) -> AsyncIterator["asyncio.Queue[Mapping[str, object]]"]:
+async def open_stream(
+    harness: WorkerHarness, host: JoinedWorker
+) -> AsyncIterator["asyncio.Queue[Mapping[str, object]]"]:
     """Open a worker's control stream and yield a queue of its messages."""
     messages: asyncio.Queue[Mapping[str, object]] = asyncio.Queue()
 
@@ -64,22 +66,22 @@ async def open_stream(world: World, host: Host) -> AsyncIterator["asyncio.Queue[
         await asyncio.wait([reading])
 
 
-async def next_of(messages: "asyncio.Queue[Mapping[str, object]]", key: str) -> object:
+async def next_message(messages: "asyncio.Queue[Mapping[str, object]]", key: str) -> object:
     async with asyncio.timeout(WAIT_S):
         while key not in (message := await messages.get()):
             pass
         return message[key]
 
 
-async def column(world: World, host: Host, name: str) -> object:
-    row = await world.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
+async def column(harness: WorkerHarness, host: JoinedWorker, name: str) -> object:
+    row = await harness.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
     assert row is not None
     return row[name]
 
 
-async def dispatch(world: World, run_id: UUID, queue: str | None = None) -> str:
+async def dispatch(harness: WorkerHarness, run_id: UUID, queue: str | None = None) -> str:
     """Dispatch all jobs of a run as one batch, as its workflow would."""
-    async with world.pool.acquire() as conn, conn.transaction():
+    async with harness.pool.acquire() as conn, conn.transaction():
         dispatch_id = await conn.fetchval(
             """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
                                        call_number, task_queue, priority, size)
@@ -87,42 +89,44 @@ async def dispatch(world: World, run_id: UUID, queue: str | None = None) -> str:
                FROM job_histories WHERE id = $1
                RETURNING id""",
             run_id,
-            queue or names.scan_queue(world.workspace_id, "probe"),
+            queue or names.scan_queue(harness.workspace_id, "probe"),
         )
         await conn.execute("UPDATE jobs SET dispatch_id = $2 WHERE run_id = $1", run_id, dispatch_id)
     return str(dispatch_id)
 
 
 @asynccontextmanager
-async def claimed_host(world: World, count: int = 2) -> AsyncIterator[tuple[Host, str, Claimed]]:
+async def claimed_host(
+    harness: WorkerHarness, count: int = 2
+) -> AsyncIterator[tuple[JoinedWorker, str, ClaimedBatch]]:
     """Join a worker and claim the jobs of a new run."""
-    async with joined_host(world) as host:
-        dispatch_id = await dispatch(world, await world.start_run(count))
+    async with joined_host(harness) as host:
+        dispatch_id = await dispatch(harness, await harness.start_run(count))
         yield host, dispatch_id, await host.api.claim(dispatch_id, "key", count)
 
 
-def package(host: Host, dispatch_id: str, claimed: Claimed, *records: bytes) -> Package:
+def package(host: JoinedWorker, dispatch_id: str, claimed: ClaimedBatch, *records: bytes) -> ResultPackage:
     members = [
-        Member(job.job_id, job.attempt, Outcome.COMPLETED, None, True, True, {}, records)
+        AttemptResult(job.job_id, job.attempt, Outcome.COMPLETED, None, True, True, {}, records)
         for job in claimed.jobs
     ]
-    (only,) = pack(BatchIdentity(dispatch_id, host.incarnation, claimed.category, "1.0.0"), members)
+    (only,) = pack_results(BatchIdentity(dispatch_id, host.incarnation, claimed.category, "1.0.0"), members)
     return only
 
 
-def deliverer(world: World, host: Host, inline_bytes: int | None = None) -> Deliverer:
-    spool = Spool(world.folder / "spool", 10_000_000)
-    return Deliverer(host.api, spool, host.joined.inline_bytes if inline_bytes is None else inline_bytes)
+def deliverer(harness: WorkerHarness, host: JoinedWorker, inline_bytes: int | None = None) -> ResultSender:
+    spool = Spool(harness.folder / "spool", 10_000_000)
+    return ResultSender(host.api, spool, host.joined.inline_bytes if inline_bytes is None else inline_bytes)
 
 
-async def post(world: World, path: str, body: object, **headers: str) -> httpx2.Response:
-    async with httpx2.AsyncClient(base_url=world.settings.api_url, trust_env=False) as http:
+async def post(harness: WorkerHarness, path: str, body: object, **headers: str) -> httpx2.Response:
+    async with httpx2.AsyncClient(base_url=harness.settings.api_url, trust_env=False) as http:
         return await http.post(f"/v1/worker{path}", content=orjson.dumps(body), headers=headers)
 
 
-async def has(world: World, host: Host, name: str, value: object) -> bool:
-    return await column(world, host, name) == value
+async def column_equals(harness: WorkerHarness, host: JoinedWorker, name: str, value: object) -> bool:
+    return await column(harness, host, name) == value
 
 
-async def has_no(world: World, host: Host, name: str) -> bool:
-    return await column(world, host, name) is None
+async def column_is_null(harness: WorkerHarness, host: JoinedWorker, name: str) -> bool:
+    return await column(harness, host, name) is None

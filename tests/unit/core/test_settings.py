@@ -11,7 +11,7 @@ import pytest
 from pydantic import ValidationError
 
 from runlane.doctor.host import check_machine
-from runlane.doctor.results import Level
+from runlane.doctor.results import CheckLevel
 from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
 from runlane.work.kinds import MAX_ATTEMPTS, Limits
 
@@ -56,7 +56,9 @@ def test_conflicting_alias_is_ignored_with_a_doctor_warning(load: Load) -> None:
     warning = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
     assert settings.work_limits.timeout == timedelta(minutes=1)
     assert alias_conflicts(settings) == [warning]
-    assert [check.detail for check in check_machine(settings) if check.level is Level.WARN][-1] == warning
+    assert [check.detail for check in check_machine(settings) if check.level is CheckLevel.WARN][
+        -1
+    ] == warning
 
 
 def test_secret_file_takes_precedence_over_alias(load: Load) -> None:

@@ -18,7 +18,7 @@ from runlane.settings import Settings
 from tests.support.paths import ROOT
 
 OUR_IMAGE = "runlane:"
-STARTS_WITHOUT_BEING_ASKED = {
+DEFAULT_COMMANDS = {
     "migrate",
     "api",
     "gateway",
@@ -65,24 +65,26 @@ def compose() -> Compose:
     return Compose.model_validate(yaml.safe_load((ROOT / "docker-compose.yml").read_text()))
 
 
-def _ours(compose: Compose) -> Iterator[tuple[str, Service]]:
-    return ((name, each) for name, each in compose.services.items() if each.image.startswith(OUR_IMAGE))
+def _runlane_services(compose: Compose) -> Iterator[tuple[str, Service]]:
+    return ((name, entry) for name, entry in compose.services.items() if entry.image.startswith(OUR_IMAGE))
 
 
 def test_every_service_command_exists_in_cli(compose: Compose) -> None:
-    for name, service in _ours(compose):
-        commands = _commands_of(get_command(app))
+    for name, service in _runlane_services(compose):
+        commands = _subcommands(get_command(app))
         for word in service.command:
             assert word in commands, f"{name}: runlane {' '.join(service.command)}"
-            commands = _commands_of(commands[word])
+            commands = _subcommands(commands[word])
         assert not commands, f"{name} is a group of commands"
 
 
 def test_all_services_but_scan_worker_start_by_default(compose: Compose) -> None:
-    started = {" ".join(each.command) for _, each in _ours(compose) if not each.profiles}
+    started = {" ".join(entry.command) for _, entry in _runlane_services(compose) if not entry.profiles}
 
-    assert started == STARTS_WITHOUT_BEING_ASKED
-    assert [each.command for _, each in _ours(compose) if each.profiles] == [["worker", "scan"]]
+    assert started == DEFAULT_COMMANDS
+    assert [entry.command for _, entry in _runlane_services(compose) if entry.profiles] == [
+        ["worker", "scan"]
+    ]
 
 
 def test_every_image_is_pinned_to_a_version(compose: Compose) -> None:
@@ -120,7 +122,7 @@ def test_every_secret_is_declared_used_and_a_file(compose: Compose) -> None:
     used = {secret for service in compose.services.values() for secret in service.secrets}
 
     assert used == set(compose.secrets)
-    assert all(each.file.startswith("./deploy/secrets/") for each in compose.secrets.values())
+    assert all(entry.file.startswith("./deploy/secrets/") for entry in compose.secrets.values())
 
 
 def test_no_environment_holds_a_password(compose: Compose) -> None:
@@ -133,13 +135,13 @@ def test_no_environment_holds_a_password(compose: Compose) -> None:
 
 def test_services_use_only_known_settings(compose: Compose) -> None:
     known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
-    for name, service in _ours(compose):
+    for name, service in _runlane_services(compose):
         secrets = {secret.upper() for secret in service.secrets}
         assert (set(service.environment) | secrets) <= known, name
 
 
 def test_ports_are_published_only_on_loopback(compose: Compose) -> None:
-    published = {name: each.ports for name, each in compose.services.items() if each.ports}
+    published = {name: entry.ports for name, entry in compose.services.items() if entry.ports}
 
     assert set(published) == {"api", "temporal-ui"}
     assert all(port.startswith("127.0.0.1:") for ports in published.values() for port in ports)
@@ -192,13 +194,13 @@ def test_mounted_files_exist(compose: Compose) -> None:
 
 def test_secret_generation_is_complete_and_idempotent(compose: Compose, tmp_path: Path) -> None:
     folder = tmp_path / "a folder"
-    draw = ["sh", str(ROOT / "deploy" / "make-secrets.sh"), str(folder)]
-    subprocess.run(draw, check=True, capture_output=True)
+    generate = ["sh", str(ROOT / "deploy" / "make-secrets.sh"), str(folder)]
+    subprocess.run(generate, check=True, capture_output=True)
     first = {path.name: path.read_text() for path in folder.iterdir()}
-    subprocess.run(draw, check=True, capture_output=True)
+    subprocess.run(generate, check=True, capture_output=True)
 
     assert {path.name: path.read_text() for path in folder.iterdir()} == first
-    assert set(first) == {Path(each.file).name for each in compose.secrets.values()}
+    assert set(first) == {Path(entry.file).name for entry in compose.secrets.values()}
     assert first["postgres_api_password"] in first["runlane_database_api_url"]
     assert first["redis_password"] in first["valkey.conf"]
     assert {first[f"runlane_s3_{kind}_key"] in first["s3.json"] for kind in ("access", "secret")} == {True}
@@ -237,7 +239,7 @@ def test_lock_files_have_hashes_and_no_urls(name: str) -> None:
     assert len(_pins(ROOT / name)) == len(re.findall(r"^\S+==.*\\\n {4}--hash=sha256:", text, re.MULTILINE))
 
 
-def _commands_of(command: object) -> Mapping[str, object]:
+def _subcommands(command: object) -> Mapping[str, object]:
     return command.commands if isinstance(command, TyperGroup) else {}
 
 

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, LaneStatus
-from runlane.doctor.results import Level
-from runlane.doctor.servers import judge
+from runlane.doctor.results import CheckLevel
+from runlane.doctor.servers import evaluate_bus
 
 LANE = LaneStatus(
     lane="notifications", last_seq=10, read_seq=10, lost=0, heartbeat_at=None, lag_events=90_000, lag_s=600,
@@ -17,17 +17,19 @@ BUS = BusStatus([LANE], last_seq=90_010, published_seq=90_010, epoch=1, unpublis
 
 
 def test_lagging_lane_is_reported_with_its_lag() -> None:
-    check = judge(BUS)
+    check = evaluate_bus(BUS)
 
-    assert check.level is Level.WARN
+    assert check.level is CheckLevel.WARN
     assert "lane notifications is lagging, 90000 events behind" in check.detail
 
 
 def test_unpublished_events_are_reported_without_lane_lag() -> None:
-    well = replace(LANE, health="ok")
+    healthy = replace(LANE, health="ok")
 
-    check = judge(replace(BUS, lanes=[well], unpublished=7, oldest_unpublished_s=LAGGING_AFTER_S + 1))
+    check = evaluate_bus(
+        replace(BUS, lanes=[healthy], unpublished=7, oldest_unpublished_s=LAGGING_AFTER_S + 1)
+    )
 
-    assert check.level is Level.WARN
+    assert check.level is CheckLevel.WARN
     assert "7 events are unpublished, the oldest for 61 s" in check.detail
-    assert judge(replace(BUS, lanes=[well])).level is Level.OK
+    assert evaluate_bus(replace(BUS, lanes=[healthy])).level is CheckLevel.OK

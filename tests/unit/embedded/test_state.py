@@ -12,7 +12,7 @@ from runlane.embedded.state import (
     LOOPBACK,
     PORT_RANGE,
     ProcessRecord,
-    State,
+    StackState,
     hold_lock,
     is_port_free,
     lock_holder,
@@ -26,11 +26,11 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_ports_and_secrets_are_the_same_after_reload(folder: Path) -> None:
-    first = State.load(folder)
+    first = StackState.load(folder)
     port, secret = first.port("redis"), first.secret("redis")
     first.save()
 
-    second = State.load(folder)
+    second = StackState.load(folder)
 
     assert (second.port("redis"), second.secret("redis")) == (port, secret)
     assert port in PORT_RANGE
@@ -38,7 +38,7 @@ def test_ports_and_secrets_are_the_same_after_reload(folder: Path) -> None:
 
 def test_secrets_differ_from_each_other_and_between_folders(tmp_path: Path) -> None:
     folders = [prepare_folder(tmp_path / name) for name in ("a", "b")]
-    states = [State.load(each) for each in folders]
+    states = [StackState.load(path) for path in folders]
 
     secrets = {state.secret(name) for state in states for name in ("redis", "postgres", "key_pepper")}
 
@@ -47,7 +47,7 @@ def test_secrets_differ_from_each_other_and_between_folders(tmp_path: Path) -> N
 
 
 def test_files_with_secrets_are_readable_by_their_owner_only(folder: Path) -> None:
-    State.load(folder).save()
+    StackState.load(folder).save()
 
     assert (folder / "state.json").stat().st_mode & 0o777 == 0o600
     assert (folder / "logs").stat().st_mode & 0o777 == 0o700
@@ -56,7 +56,7 @@ def test_files_with_secrets_are_readable_by_their_owner_only(folder: Path) -> No
 def test_missing_secret_is_generated(folder: Path) -> None:
     (folder / "state.json").write_text('{"ports": {}, "secrets": {"redis": "kept"}, "processes": {}}')
 
-    state = State.load(folder)
+    state = StackState.load(folder)
 
     assert state.secret("redis") == "kept"
     assert state.secret("key_pepper")
@@ -67,29 +67,29 @@ def test_an_unreadable_state_file_is_refused_and_left_alone(folder: Path, conten
     (folder / "state.json").write_text(content)
 
     with pytest.raises(StackError, match=r"state\.json cannot be read"):
-        State.load(folder)
+        StackState.load(folder)
 
     assert (folder / "state.json").read_text() == content
 
 
 def test_released_port_is_reallocated(folder: Path) -> None:
-    state = State.load(folder)
+    state = StackState.load(folder)
     port = state.port("s3")
     with socket.create_server((LOOPBACK, port)):
         assert not is_port_free(port)
-        state.forget_port("s3")
+        state.release_port("s3")
 
         assert state.port("s3") != port
 
 
 def test_processes_are_recorded_in_start_order(folder: Path) -> None:
-    state = State.load(folder)
-    me = ProcessRecord.of(os.getpid())
+    state = StackState.load(folder)
+    me = ProcessRecord.from_pid(os.getpid())
     assert me is not None
     for name in ("a", "b", "a"):
         state.record(name, me)
 
-    assert list(State.load(folder).processes) == ["b", "a"]
+    assert list(StackState.load(folder).processes) == ["b", "a"]
 
 
 def test_lock_conflict_reports_holder_pid(folder: Path) -> None:
@@ -101,7 +101,7 @@ def test_lock_conflict_reports_holder_pid(folder: Path) -> None:
 
 
 def test_reused_pid_is_not_the_recorded_process() -> None:
-    me = ProcessRecord.of(os.getpid())
+    me = ProcessRecord.from_pid(os.getpid())
     assert me is not None
 
     assert me.is_alive()

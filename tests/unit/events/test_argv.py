@@ -48,7 +48,7 @@ def test_every_name_of_a_credential_is_masked(word: str) -> None:
 def test_long_option_of_a_probe_is_told_by_its_size() -> None:
     options = {"ports": "80", "wordlist": ["word"] * 1_000}
 
-    module, line = ProbeArgv("dnsprobe", options).of(ClaimedJob("j", 2, {"host": "lab.test"}))
+    module, line = ProbeArgv("dnsprobe", options).build(ClaimedJob("j", 2, {"host": "lab.test"}))
 
     assert module == "runlane.probes.dnsprobe"
     assert line == (

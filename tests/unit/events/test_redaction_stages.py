@@ -73,10 +73,10 @@ def test_what_a_scan_host_answers_is_clean() -> None:
     said = orjson.dumps({"error": SAID.rpartition(" ")[0], "password": "hunter2", "done": 3})
     payload = Payload(metadata={"encoding": b"json/plain"}, data=said)
 
-    failure = activity_results.failure(Failure(message=SAID, stack_trace=SAID))
+    failure = activity_results.sanitize_failure(Failure(message=SAID, stack_trace=SAID))
     beat, result = (
-        activity_results.details(Payloads(payloads=[payload])),
-        activity_results.result(Payloads(payloads=[payload])),
+        activity_results.sanitize_details(Payloads(payloads=[payload])),
+        activity_results.sanitize_result(Payloads(payloads=[payload])),
     )
 
     assert is_clean(failure.message)
@@ -91,7 +91,7 @@ def test_what_a_scan_host_answers_is_clean() -> None:
 def test_what_a_scan_host_answers_without_a_secret_can_be_read_as_before(payload: bytes) -> None:
     said = Payload(metadata={"encoding": b"json/plain"}, data=payload)
 
-    (answer,) = activity_results.result(Payloads(payloads=[said])).payloads
+    (answer,) = activity_results.sanitize_result(Payloads(payloads=[said])).payloads
 
     assert answer.data == (payload if payload == b"no json" else orjson.dumps(orjson.loads(payload)))
 

@@ -11,9 +11,9 @@ from uuid import uuid4
 import pytest
 import structlog.testing
 
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.batch import BatchSpec, StreamBatch
+from runlane.scanner.batch import BatchSpec, ProbeBatch
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
@@ -41,34 +41,34 @@ def spec(
     return BatchSpec(kind or tool(), jobs(count), options or {}, f"test/{uuid4()}", ScanLimits(**limits))
 
 
-def outcomes(members: list[Member]) -> dict[str, Outcome]:
-    return {member.job_id: member.outcome for member in members}
+def outcomes(results: list[AttemptResult]) -> dict[str, Outcome]:
+    return {result.job_id: result.outcome for result in results}
 
 
-def processes_of(batch: BatchSpec) -> list[int]:
+def batch_pids(batch: BatchSpec) -> list[int]:
     return [pid for pid, mark in marked_processes() if mark == batch.mark]
 
 
-async def run(launcher: Launcher, batch_spec: BatchSpec) -> list[Member]:
-    batch = StreamBatch(launcher, batch_spec, lambda: None)
+async def run(launcher: Launcher, batch_spec: BatchSpec) -> list[AttemptResult]:
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     async with asyncio.timeout(WAIT_S):
         await batch.run()
     return batch.take_finished()
 
 
 async def test_batch_completes_every_job_with_its_records(launcher: Launcher) -> None:
-    members = await run(launcher, spec(25, {"records": 3}))
+    results = await run(launcher, spec(25, {"records": 3}))
 
-    assert outcomes(members) == {f"j{number}": Outcome.COMPLETED for number in range(25)}
-    assert all(member.records == (b'{"number":0}', b'{"number":1}', b'{"number":2}') for member in members)
-    assert all(member.complete and member.reachable for member in members)
+    assert outcomes(results) == {f"j{number}": Outcome.COMPLETED for number in range(25)}
+    assert all(result.records == (b'{"number":0}', b'{"number":1}', b'{"number":2}') for result in results)
+    assert all(result.complete and result.reachable for result in results)
 
 
 async def test_result_records_command_line(launcher: Launcher) -> None:
-    (member,) = await run(launcher, spec(1, {"sleep_ms": 1}))
+    (result,) = await run(launcher, spec(1, {"sleep_ms": 1}))
 
     line = '{"job":"j0","target":{"host":"h","kind":"host"},"options":{"attempt":1,"sleep_ms":1}}'
-    assert member.argv == ("runlane.probes.noop", line)
+    assert result.argv == ("runlane.probes.noop", line)
 
 
 async def test_no_process_is_left_when_the_batch_ends(launcher: Launcher) -> None:
@@ -76,15 +76,15 @@ async def test_no_process_is_left_when_the_batch_ends(launcher: Launcher) -> Non
 
     await run(launcher, batch_spec)
 
-    assert processes_of(batch_spec) == []
+    assert batch_pids(batch_spec) == []
 
 
 async def test_retryable_and_fatal_failures_have_different_outcomes(launcher: Launcher) -> None:
     failed = await run(launcher, spec(1, {"fail_first": 1}))
     fatal = await run(launcher, spec(1, {"fatal": "no such thing"}))
 
-    assert [(member.outcome, member.error) for member in failed] == [(Outcome.TOOL_FAILED, "failed as asked")]
-    assert [(member.outcome, member.error) for member in fatal] == [(Outcome.FATAL, "no such thing")]
+    assert [(result.outcome, result.error) for result in failed] == [(Outcome.TOOL_FAILED, "failed as asked")]
+    assert [(result.outcome, result.error) for result in fatal] == [(Outcome.FATAL, "no such thing")]
 
 
 async def test_tool_receives_attempt_number(launcher: Launcher) -> None:
@@ -96,19 +96,19 @@ async def test_tool_receives_attempt_number(launcher: Launcher) -> None:
 
 
 async def test_crashing_tool_fails_each_job_with_its_stderr(launcher: Launcher) -> None:
-    members = await run(launcher, spec(3, {"exit": 3, "stderr_bytes": 30}, kind=tool(parallelism=1)))
+    results = await run(launcher, spec(3, {"exit": 3, "stderr_bytes": 30}, kind=tool(parallelism=1)))
 
-    assert outcomes(members) == {f"j{number}": Outcome.TOOL_FAILED for number in range(3)}
-    assert members[0].error == "The tool exited unexpectedly with code 3: " + "x" * 30
+    assert outcomes(results) == {f"j{number}": Outcome.TOOL_FAILED for number in range(3)}
+    assert results[0].error == "The tool exited unexpectedly with code 3: " + "x" * 30
 
 
 async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
     batch_spec = spec(4, {"sleep_ms": 300}, kind=tool(parallelism=2))
-    batch = StreamBatch(launcher, batch_spec, lambda: None)
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
-    await until(lambda: bool(processes_of(batch_spec)))
+    await until(lambda: bool(batch_pids(batch_spec)))
 
-    os.kill(processes_of(batch_spec)[0], signal.SIGKILL)
+    os.kill(batch_pids(batch_spec)[0], signal.SIGKILL)
     await running
 
     assert outcomes(batch.take_finished()) == {
@@ -120,18 +120,18 @@ async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
 
 
 async def test_frozen_child_is_killed_after_half_the_heartbeat(launcher: Launcher) -> None:
-    members = await run(launcher, spec(2, {"freeze_ms": 600_000}, kind=tool(heartbeat_s=4.0)))
+    results = await run(launcher, spec(2, {"freeze_ms": 600_000}, kind=tool(heartbeat_s=4.0)))
 
-    assert outcomes(members) == {"j0": Outcome.TIMED_OUT, "j1": Outcome.TIMED_OUT}
-    assert members[0].error == "The tool stopped producing output."
+    assert outcomes(results) == {"j0": Outcome.TIMED_OUT, "j1": Outcome.TIMED_OUT}
+    assert results[0].error == "The tool stopped producing output."
 
 
 @pytest.mark.slow
 async def test_stalled_worker_does_not_time_out_its_child(launcher: Launcher) -> None:
     batch_spec = spec(1, {"sleep_ms": 7_000}, kind=tool(heartbeat_s=8.0))
-    batch = StreamBatch(launcher, batch_spec, lambda: None)
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
-    await until(lambda: bool(processes_of(batch_spec)))
+    await until(lambda: bool(batch_pids(batch_spec)))
 
     time.sleep(4.5)  # noqa: ASYNC251  # Deliberately stall the event loop.
 
@@ -141,20 +141,20 @@ async def test_stalled_worker_does_not_time_out_its_child(launcher: Launcher) ->
 
 
 async def test_slow_job_does_not_hit_idle_timeout(launcher: Launcher) -> None:
-    members = await run(launcher, spec(1, {"sleep_ms": 6_000}, kind=tool(heartbeat_s=8.0)))
+    results = await run(launcher, spec(1, {"sleep_ms": 6_000}, kind=tool(heartbeat_s=8.0)))
 
-    assert outcomes(members) == {"j0": Outcome.COMPLETED}
+    assert outcomes(results) == {"j0": Outcome.COMPLETED}
 
 
 async def test_job_timeout_does_not_block_next_job(launcher: Launcher) -> None:
-    members = await run(launcher, spec(2, {"sleep_ms": 60_000, "timeout_s": 0.3}, kind=tool(parallelism=1)))
+    results = await run(launcher, spec(2, {"sleep_ms": 60_000, "timeout_s": 0.3}, kind=tool(parallelism=1)))
 
-    assert outcomes(members) == {"j0": Outcome.TOOL_FAILED, "j1": Outcome.TOOL_FAILED}
-    assert members[0].error == "timed out after 0.3 s"
+    assert outcomes(results) == {"j0": Outcome.TOOL_FAILED, "j1": Outcome.TOOL_FAILED}
+    assert results[0].error == "timed out after 0.3 s"
 
 
 async def test_cancelled_job_is_dropped_and_its_siblings_complete(launcher: Launcher) -> None:
-    batch = StreamBatch(launcher, spec(3, {"sleep_ms": 500, "records": 1}), lambda: None)
+    batch = ProbeBatch(launcher, spec(3, {"sleep_ms": 500, "records": 1}), lambda: None)
     running = asyncio.create_task(batch.run())
     await asyncio.sleep(0)
 
@@ -166,11 +166,13 @@ async def test_cancelled_job_is_dropped_and_its_siblings_complete(launcher: Laun
 
 
 async def test_child_confirms_cancellation(launcher: Launcher) -> None:
-    heard: set[str] = set()
-    at_work = replace(spec(2, {"records": 1, "linger_ms": 600_000}), hear=lambda job, _: heard.add(job))
-    batch = StreamBatch(launcher, at_work, lambda: None)
+    started: set[str] = set()
+    batch_spec = replace(
+        spec(2, {"records": 1, "linger_ms": 600_000}), on_output=lambda job, _: started.add(job)
+    )
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
-    await until(lambda: heard == {"j0", "j1"})
+    await until(lambda: started == {"j0", "j1"})
 
     with structlog.testing.capture_logs() as lines:
         assert batch.cancel("j1", 1)
@@ -182,7 +184,7 @@ async def test_child_confirms_cancellation(launcher: Launcher) -> None:
 
 
 async def test_cancel_of_another_attempt_changes_nothing(launcher: Launcher) -> None:
-    batch = StreamBatch(launcher, spec(1, {"sleep_ms": 100}), lambda: None)
+    batch = ProbeBatch(launcher, spec(1, {"sleep_ms": 100}), lambda: None)
     running = asyncio.create_task(batch.run())
 
     assert not batch.cancel("j0", 2)
@@ -193,23 +195,23 @@ async def test_cancel_of_another_attempt_changes_nothing(launcher: Launcher) -> 
 
 async def test_cancelling_last_job_kills_child(launcher: Launcher) -> None:
     batch_spec = spec(2, {"sleep_ms": 600_000})
-    batch = StreamBatch(launcher, batch_spec, lambda: None)
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
-    await until(lambda: bool(processes_of(batch_spec)))
+    await until(lambda: bool(batch_pids(batch_spec)))
 
     batch.cancel("j0", 1)
     batch.cancel("j1", 1)
 
     async with asyncio.timeout(WAIT_S):
         await running
-    assert processes_of(batch_spec) == []
+    assert batch_pids(batch_spec) == []
     assert batch.take_finished() == []
 
 
 async def test_stop_keeps_finished_jobs_and_abandons_the_rest(launcher: Launcher) -> None:
     finished = asyncio.Event()
-    at_once = TOOLS["noop"].parallelism
-    batch = StreamBatch(launcher, spec(at_once + 5, {"sleep_ms": 1_000}), finished.set)
+    parallelism = TOOLS["noop"].parallelism
+    batch = ProbeBatch(launcher, spec(parallelism + 5, {"sleep_ms": 1_000}), finished.set)
     running = asyncio.create_task(batch.run())
     async with asyncio.timeout(WAIT_S):
         await finished.wait()
@@ -218,23 +220,23 @@ async def test_stop_keeps_finished_jobs_and_abandons_the_rest(launcher: Launcher
     async with asyncio.timeout(WAIT_S):
         await running
 
-    ended, given_up = batch.take_finished(), batch.open_jobs()
-    assert 1 <= len(ended) <= at_once
-    assert len(ended) + len(given_up) == at_once + 5
+    ended, abandoned = batch.take_finished(), batch.open_jobs()
+    assert 1 <= len(ended) <= parallelism
+    assert len(ended) + len(abandoned) == parallelism + 5
 
 
 async def test_output_limit_applies_per_job(launcher: Launcher) -> None:
-    members = await run(launcher, spec(2, {"records": 500}, kind=tool(parallelism=1), job_output_bytes=2_000))
+    results = await run(launcher, spec(2, {"records": 500}, kind=tool(parallelism=1), job_output_bytes=2_000))
 
-    assert outcomes(members) == {"j0": Outcome.COMPLETED, "j1": Outcome.COMPLETED}
-    assert all(not member.complete and 1_900 < sum(map(len, member.records)) <= 2_000 for member in members)
+    assert outcomes(results) == {"j0": Outcome.COMPLETED, "j1": Outcome.COMPLETED}
+    assert all(not result.complete and 1_900 < sum(map(len, result.records)) <= 2_000 for result in results)
 
 
 async def test_jobs_survive_launcher_crash(launcher: Launcher) -> None:
     batch_spec = spec(2, {"sleep_ms": 400})
-    batch = StreamBatch(launcher, batch_spec, lambda: None)
+    batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
-    await until(lambda: bool(processes_of(batch_spec)))
+    await until(lambda: bool(batch_pids(batch_spec)))
 
     assert launcher.pid is not None
     os.kill(launcher.pid, signal.SIGKILL)
@@ -245,6 +247,6 @@ async def test_jobs_survive_launcher_crash(launcher: Launcher) -> None:
 
 
 async def test_jobs_are_rejected_if_tool_cannot_start(launcher: Launcher) -> None:
-    members = await run(launcher, spec(2, kind=tool(name="unheard-of")))
+    results = await run(launcher, spec(2, kind=tool(name="unheard-of")))
 
-    assert outcomes(members) == {"j0": Outcome.REJECTED, "j1": Outcome.REJECTED}
+    assert outcomes(results) == {"j0": Outcome.REJECTED, "j1": Outcome.REJECTED}

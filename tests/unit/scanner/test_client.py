@@ -11,19 +11,19 @@ import pytest
 
 from runlane import protocol
 from runlane.core.errors import Defect, Refused, Unavailable
-from runlane.scanner.client import WorkerApi, until_answered
+from runlane.scanner.client import WorkerApi, retry_while_unavailable
 
 TOKEN = "rlw_the-token"
 SIGNED = "/bucket/a%2Fb.ndjson?X-Amz-Signature=c%2Fd%7E+e~f"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-LIFE = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", 1, "life")
+JOIN_REQUEST = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", 1, "life")
 
 
 @dataclass
 class Server:
     """A scripted loopback server that closes the connection if the handler yields nothing."""
 
-    answer: Callable[["Server", str], AsyncIterator[bytes]]
+    handler: Callable[["Server", str], AsyncIterator[bytes]]
     url: str = ""
     heads: list[str] = field(default_factory=list)
     open: list[asyncio.StreamWriter] = field(default_factory=list)
@@ -42,17 +42,17 @@ class Server:
         lengths = [line[15:] for line in head.lower().split("\r\n") if line.startswith("content-length:")]
         await reader.readexactly(int(lengths[0]) if lengths else 0)
         self.heads.append(head)
-        is_answered = False
-        async for part in self.answer(self, head):
-            is_answered = True
+        responded = False
+        async for part in self.handler(self, head):
+            responded = True
             writer.write(part)
             await writer.drain()
-        return is_answered
+        return responded
 
 
 @asynccontextmanager
-async def served(answer: Callable[[Server, str], AsyncIterator[bytes]]) -> AsyncIterator[Server]:
-    server = Server(answer)
+async def served(handler: Callable[[Server, str], AsyncIterator[bytes]]) -> AsyncIterator[Server]:
+    server = Server(handler)
     listener = await asyncio.start_server(server.serve, "127.0.0.1", 0)
     server.url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     try:
@@ -69,7 +69,7 @@ def reply(body: object, status: int = 200, more: str = "") -> bytes:
     return f"HTTP/1.1 {status} Said\r\nContent-Length: {len(text)}\r\n{more}\r\n".encode() + text
 
 
-async def nothing_new(server: Server, head: str) -> AsyncIterator[bytes]:
+async def empty_response(server: Server, head: str) -> AsyncIterator[bytes]:
     yield reply({})
 
 
@@ -79,15 +79,15 @@ async def hang_up(server: Server, head: str) -> AsyncIterator[bytes]:
         yield part
 
 
-async def elsewhere(server: Server, head: str) -> AsyncIterator[bytes]:
+async def redirect(server: Server, head: str) -> AsyncIterator[bytes]:
     yield reply({}, 307, "Location: /v1/worker/elsewhere\r\n")
 
 
-async def nonsense(server: Server, head: str) -> AsyncIterator[bytes]:
+async def malformed_response(server: Server, head: str) -> AsyncIterator[bytes]:
     yield b"what?\r\n\r\n"
 
 
-async def no_end(server: Server, head: str) -> AsyncIterator[bytes]:
+async def endless_response(server: Server, head: str) -> AsyncIterator[bytes]:
     yield CHUNKED
     while True:
         yield b"100000\r\n" + b" " * 0x100000 + b"\r\n"
@@ -99,18 +99,18 @@ async def bucket(server: Server, head: str) -> AsyncIterator[bytes]:
 
 
 async def broken_bucket(server: Server, head: str) -> AsyncIterator[bytes]:
-    async for part in nonsense(server, head) if head.startswith("PUT ") else bucket(server, head):
+    async for part in malformed_response(server, head) if head.startswith("PUT ") else bucket(server, head):
         yield part
 
 
 class TestConnection:
     @pytest.mark.parametrize("kind", ["close", "abort"])
     async def test_client_reconnects_after_idle_connection_is_closed(self, kind: str) -> None:
-        async with served(nothing_new) as server, WorkerApi(server.url) as api:
+        async with served(empty_response) as server, WorkerApi(server.url) as api:
             await api.leave()
             getattr(server.open[0].transport, kind)()
 
-            await until_answered(api.leave, 10.0)
+            await retry_while_unavailable(api.leave, 10.0)
 
         assert len(server.open) == 2
 
@@ -120,14 +120,14 @@ class TestConnection:
                 await api.leave()
 
     async def test_connection_is_reused(self) -> None:
-        async with served(nothing_new) as server, WorkerApi(server.url) as api:
+        async with served(empty_response) as server, WorkerApi(server.url) as api:
             for _ in range(3):
                 await api.leave()
 
         assert (len(server.open), len(server.heads)) == (1, 3)
 
     async def test_unreachable_server_is_retryable(self) -> None:
-        async with served(nothing_new) as server:
+        async with served(empty_response) as server:
             pass
         async with WorkerApi(server.url) as api:
             with pytest.raises(Unavailable, match="The API is unreachable"):
@@ -135,7 +135,7 @@ class TestConnection:
 
     async def test_proxy_variables_are_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
-        async with served(nothing_new) as server, WorkerApi(server.url) as api:
+        async with served(empty_response) as server, WorkerApi(server.url) as api:
             await api.leave()
 
         assert len(server.heads) == 1
@@ -144,13 +144,13 @@ class TestConnection:
 class TestRequest:
     @pytest.mark.parametrize("path", ["", "/", "/behind/a%2Fb", "/behind/a%2Fb/"])
     async def test_base_url_path_prefixes_requests(self, path: str) -> None:
-        async with served(nothing_new) as server, WorkerApi(server.url + path) as api:
+        async with served(empty_response) as server, WorkerApi(server.url + path) as api:
             await api.leave()
 
         assert server.heads[0].startswith(f"POST {path.rstrip('/')}/v1/worker/leave HTTP/1.1\r\n")
 
     async def test_redirect_is_not_followed(self) -> None:
-        async with served(elsewhere) as server, WorkerApi(server.url) as api:
+        async with served(redirect) as server, WorkerApi(server.url) as api:
             with pytest.raises(Refused):
                 await api.leave()
 
@@ -170,14 +170,14 @@ class TestRequest:
 
 class TestResponse:
     async def test_response_size_is_limited(self) -> None:
-        async with served(no_end) as server, WorkerApi(server.url) as api:
+        async with served(endless_response) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable, match="more than 67108864 bytes"):
                 await api.leave()
 
     async def test_error_shows_neither_the_token_nor_the_signed_address(self) -> None:
-        async with served(nonsense) as server, WorkerApi(server.url) as api:
+        async with served(malformed_response) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable) as joining:
-                await api.join(LIFE, TOKEN)
+                await api.join(JOIN_REQUEST, TOKEN)
         async with served(broken_bucket) as server, WorkerApi(server.url) as api:
             with pytest.raises(Unavailable) as uploading:
                 await api.upload("d", b"x")
@@ -186,17 +186,17 @@ class TestResponse:
         assert "Signature" not in uploading.value.detail
 
     async def test_malformed_control_stream_is_retryable(self) -> None:
-        was_heard = asyncio.Event()
+        received = asyncio.Event()
 
         async def break_off(server: Server, head: str) -> AsyncIterator[bytes]:
             yield CHUNKED + b'd\r\n{"hello": 1}\n\r\n'
-            await was_heard.wait()
+            await received.wait()
             yield b"what?\r\n"
 
         async with served(break_off) as server, WorkerApi(server.url) as api:
             messages = api.stream()
             assert await anext(messages) == {"hello": 1}
-            was_heard.set()
+            received.set()
             with pytest.raises(Unavailable, match="The control stream failed"):
                 await anext(messages)
 
@@ -204,13 +204,13 @@ class TestResponse:
 def test_response_may_contain_fields_of_a_newer_protocol() -> None:
     raw = {"cancel": [{"job_id": "j", "attempt": 1, "new": 1}], "new": 1}
 
-    assert protocol.parse_response(protocol.BeatAnswer, raw) == protocol.BeatAnswer(
+    assert protocol.parse_response(protocol.HeartbeatResponse, raw) == protocol.HeartbeatResponse(
         (protocol.JobAttempt("j", 1),)
     )
 
 
 def test_invalid_response_does_not_leak_the_token() -> None:
     with pytest.raises(Defect, match="worker_id") as caught:
-        protocol.parse_response(protocol.Joined, {"token": TOKEN})
+        protocol.parse_response(protocol.JoinResponse, {"token": TOKEN})
 
     assert TOKEN not in "".join(traceback.format_exception(caught.value))

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Refused, Unavailable
-from runlane.scanner.containers.engine import Engine
-from runlane.scanner.containers.watchdog import guarded
-from tests.support.scanner.tls_proxy import certificates
+from runlane.scanner.containers.engine import ContainerEngine
+from runlane.scanner.containers.watchdog import run_watchdog
+from tests.support.scanner.tls_proxy import write_certificates
 from tests.support.waiting import until
 
 
 @dataclass(slots=True)
-class Asked:
+class FakeEngine:
     """State of a fake engine with one container."""
 
     status: str | None = "running"
@@ -30,8 +30,8 @@ class Asked:
 
 
 @contextmanager
-def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
-    asked = Asked()
+def serve_fake_engine(context: ssl.SSLContext | None = None) -> Iterator[FakeEngine]:
+    fake = FakeEngine()
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -41,16 +41,16 @@ def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
                 self._respond(200, {"ApiVersion": "1.41"})
             elif "/containers/json" in self.path:
                 self._respond(200, [{"Id": "one"}])
-            elif asked.status is None:
+            elif fake.status is None:
                 self._respond(404, {"message": "No such container"})
             else:
-                self._respond(200, {"State": {"Status": asked.status}})
+                self._respond(200, {"State": {"Status": fake.status}})
 
         def do_DELETE(self) -> None:
-            if asked.has_conflict:
+            if fake.has_conflict:
                 self._respond(409, {"message": "conflict"})
             else:
-                asked.removed.append(self.path.partition("/containers/")[2].partition("?")[0])
+                fake.removed.append(self.path.partition("/containers/")[2].partition("?")[0])
                 self._respond(204, None)
 
         def log_message(self, *_: object) -> None:
@@ -67,11 +67,11 @@ def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     if context is not None:
         server.socket = context.wrap_socket(server.socket, server_side=True)
-    asked.url = f"tcp://localhost:{server.server_address[1]}"
+    fake.url = f"tcp://localhost:{server.server_address[1]}"
     serving = threading.Thread(target=server.serve_forever)
     serving.start()
     try:
-        yield asked
+        yield fake
     finally:
         server.shutdown()
         serving.join()
@@ -79,8 +79,8 @@ def engine_on(context: ssl.SSLContext | None = None) -> Iterator[Asked]:
 
 
 @asynccontextmanager
-async def opened(url: str) -> AsyncIterator[Engine]:
-    engine = await Engine.open(url, 1)
+async def open_engine(url: str) -> AsyncIterator[ContainerEngine]:
+    engine = await ContainerEngine.open(url, 1)
     try:
         yield engine
     finally:
@@ -89,17 +89,17 @@ async def opened(url: str) -> AsyncIterator[Engine]:
 
 @pytest.mark.parametrize("status", ["removing", None])
 async def test_concurrent_removal_is_not_an_error(status: str | None) -> None:
-    with engine_on() as asked:
-        asked.status = status
-        async with opened(asked.url) as engine:
+    with serve_fake_engine() as fake:
+        fake.status = status
+        async with open_engine(fake.url) as engine:
             await engine.remove("one")
 
 
 @pytest.mark.parametrize("status", ["running", "dead"])
 async def test_conflict_is_an_error_if_container_remains(status: str) -> None:
-    with engine_on() as asked:
-        asked.status = status
-        async with opened(asked.url) as engine:
+    with serve_fake_engine() as fake:
+        fake.status = status
+        async with open_engine(fake.url) as engine:
             with pytest.raises(Refused):
                 await engine.remove("one")
 
@@ -107,7 +107,7 @@ async def test_conflict_is_an_error_if_container_remains(status: str) -> None:
 @pytest.fixture
 def mutual_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
     """Return a server context that requires client certificates, and configure the client to match."""
-    authority, chain = certificates(tmp_path)
+    authority, chain = write_certificates(tmp_path)
     for name, source in (("ca.pem", authority), ("cert.pem", chain), ("key.pem", chain)):
         (tmp_path / name).write_bytes(source.read_bytes())
     monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(tmp_path / "of the machine.pem"))
@@ -123,24 +123,24 @@ def mutual_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContex
 async def test_client_uses_tls_certificates_from_environment(
     mutual_tls: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with engine_on(mutual_tls) as asked:
-        async with opened(asked.url) as engine:
-            found = await engine.labelled({"a": "b"})
+    with serve_fake_engine(mutual_tls) as fake:
+        async with open_engine(fake.url) as engine:
+            container_ids = await engine.list_by_labels({"a": "b"})
         monkeypatch.delenv("DOCKER_TLS_VERIFY")
         monkeypatch.delenv("DOCKER_CERT_PATH")
         with pytest.raises(Unavailable):
-            await Engine.open(asked.url, 1)
+            await ContainerEngine.open(fake.url, 1)
 
-    assert found == ["one"]
+    assert container_ids == ["one"]
 
 
 async def test_watchdog_removes_containers_over_tls(mutual_tls: ssl.SSLContext) -> None:
-    with engine_on(mutual_tls) as asked:
-        asked.has_conflict = False
-        async with guarded(asked.url, "incarnation"):
+    with serve_fake_engine(mutual_tls) as fake:
+        fake.has_conflict = False
+        async with run_watchdog(fake.url, "incarnation"):
             pass  # Exit without reporting a clean shutdown, like a killed worker.
-        await until(lambda: asked.removed)
+        await until(lambda: fake.removed)
         # The second pass catches containers that were created late.
-        await until(lambda: len(asked.removed) > 1)
+        await until(lambda: len(fake.removed) > 1)
 
-    assert set(asked.removed) == {"one"}
+    assert set(fake.removed) == {"one"}

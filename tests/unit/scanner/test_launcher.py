@@ -14,8 +14,8 @@ import pytest
 import uvloop
 
 from runlane.core.errors import Unavailable
-from runlane.scanner.children import Child, ChildSpec, ExitInfo, Launcher
-from runlane.scanner.confinement import Limits, mark_of, marked_processes
+from runlane.scanner.children import ChildProcess, ChildSpec, ExitInfo, Launcher
+from runlane.scanner.confinement import ResourceLimits, marked_processes, read_mark
 from tests.support.waiting import until
 
 LEAVE_A_DAEMON = """
@@ -52,7 +52,7 @@ async def launcher() -> AsyncIterator[Launcher]:
         yield launcher
 
 
-def environment_of(pid: int) -> bytes:
+def read_environment(pid: int) -> bytes:
     return Path(f"/proc/{pid}/environ").read_bytes()
 
 
@@ -80,15 +80,17 @@ def job(job_id: str, **options: Any) -> bytes:
     return json.dumps({"job": job_id, "target": {"host": "x"}, "options": options}).encode() + b"\n"
 
 
-async def output_of(child: Child) -> list[bytes]:
+async def read_output(child: ChildProcess) -> list[bytes]:
     return [line async for line in child.lines()]
 
 
-async def run(launcher: Launcher, spec: ChildSpec, data: bytes = b"") -> tuple[list[bytes], ExitInfo, Child]:
+async def run(
+    launcher: Launcher, spec: ChildSpec, data: bytes = b""
+) -> tuple[list[bytes], ExitInfo, ChildProcess]:
     async with await launcher.launch(spec) as child:
         child.stdin.write(data)
         child.stdin.close()
-        lines = await output_of(child)
+        lines = await read_output(child)
         return lines, await child.wait(), child
 
 
@@ -154,9 +156,9 @@ async def test_a_forked_probe_shows_its_mark_and_no_secret(
 ) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
     async with Launcher() as fresh, await fresh.launch(probe(attempt="attempt-é")) as child:
-        await until(lambda: mark_of(child.pid) == "attempt-é")
+        await until(lambda: read_mark(child.pid) == "attempt-é")
 
-        assert b"secret" not in environment_of(child.pid)
+        assert b"secret" not in read_environment(child.pid)
         assert (child.pid, "attempt-é") in set(marked_processes())
 
 
@@ -182,7 +184,7 @@ async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(launcher: 
 
 
 async def test_resource_limits_are_applied(launcher: Launcher) -> None:
-    limits = Limits(address_space_bytes=512 * 1024**2, file_size_bytes=1024**2, open_files=64)
+    limits = ResourceLimits(address_space_bytes=512 * 1024**2, file_size_bytes=1024**2, open_files=64)
     lines, _, _ = await run(
         launcher, program("sh", "-c", "ulimit -v; ulimit -f; ulimit -n; ulimit -c", limits=limits)
     )
@@ -191,7 +193,7 @@ async def test_resource_limits_are_applied(launcher: Launcher) -> None:
 
 
 async def test_out_of_memory_child_does_not_affect_siblings(launcher: Launcher) -> None:
-    limits = Limits(address_space_bytes=400 * 1024**2)
+    limits = ResourceLimits(address_space_bytes=400 * 1024**2)
     async with await launcher.launch(probe()) as sibling:
         big = program(sys.executable, "-c", "x = bytearray(10**9)", limits=limits)
         _, info, child = await run(launcher, big)
@@ -259,7 +261,7 @@ async def test_output_is_readable_after_exit(launcher: Launcher) -> None:
     async with await launcher.launch(program("seq", "1", "5000")) as child:
         await child.wait()
 
-        assert len(await output_of(child)) == 5000
+        assert len(await read_output(child)) == 5000
 
 
 async def test_leaving_the_context_kills_the_child(launcher: Launcher) -> None:
@@ -328,7 +330,7 @@ async def test_a_launch_that_is_cancelled_leaves_no_child(launcher: Launcher) ->
 
 
 def test_launcher_works_on_uvloop() -> None:
-    async def scenario() -> tuple[list[bytes], ExitInfo, Child]:
+    async def scenario() -> tuple[list[bytes], ExitInfo, ChildProcess]:
         async with Launcher() as launcher:
             return await run(launcher, program("cat"), b"x" * 200_000 + b"\n")
 

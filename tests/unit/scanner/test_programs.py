@@ -17,7 +17,15 @@ from runlane.tools.adapters.adapter import (
     Adapter,
     PerJob,
 )
-from tests.support.scanner.program_batches import batch_of, each, many, outcomes, processes_of, records, run
+from tests.support.scanner.program_batches import (
+    batch_pids,
+    make_batch,
+    outcomes,
+    per_job_adapter,
+    records,
+    run,
+    shared_adapter,
+)
 from tests.support.waiting import WAIT_S, until
 
 SLEEP = "import time; time.sleep(600)"
@@ -25,7 +33,7 @@ FOUND_THEN_SLEEP = """#!sh
 while read -r name; do printf '{"host":"%s","n":1}\\n' "$name"; done
 exec sleep 600
 """
-LIFE_SIGNS = "#!sh\nfor n in 1 2 3 4 5 6 7 8 9 10 11 12 13; do sleep 0.5; printf . >&2; done"
+WRITES_PROGRESS = "#!sh\nfor n in 1 2 3 4 5 6 7 8 9 10 11 12 13; do sleep 0.5; printf . >&2; done"
 ECHO = """
 import json, sys
 for line in sys.stdin:
@@ -62,16 +70,16 @@ def host(launcher: Launcher, tmp_path: Path) -> ProgramHost:
     return ProgramHost(launcher, tmp_path / "work", {"tool": sys.executable}, {})
 
 
-@pytest.mark.parametrize("adapter", [each(ECHO), many(ECHO)], ids=["each", "many"])
+@pytest.mark.parametrize("adapter", [per_job_adapter(ECHO), shared_adapter(ECHO)], ids=["per_job", "shared"])
 async def test_every_job_has_its_own_records(host: ProgramHost, adapter: Adapter) -> None:
-    members = await run(batch_of(host, adapter, "a", "b", "c"))
+    results = await run(make_batch(host, adapter, "a", "b", "c"))
 
-    assert outcomes(members) == dict.fromkeys("abc", Outcome.COMPLETED)
-    assert {name: records(member) for name, member in members.items()} == {
+    assert outcomes(results) == dict.fromkeys("abc", Outcome.COMPLETED)
+    assert {name: records(result) for name, result in results.items()} == {
         name: [{"host": f"{name}.test", "n": 1}] for name in "abc"
     }
-    assert all(m.complete and m.reachable and m.coverage == {"all": True} for m in members.values())
-    assert all(member.argv[:2] == ("tool", "-c") for member in members.values())
+    assert all(m.complete and m.reachable and m.coverage == {"all": True} for m in results.values())
+    assert all(result.argv[:2] == ("tool", "-c") for result in results.values())
     assert list(host.folder.iterdir()) == []
 
 
@@ -80,152 +88,154 @@ async def test_only_shared_batch_reuses_one_process(host: ProgramHost) -> None:
         'import os, sys\nfor l in sys.stdin: print(\'{"host": "%s", "n": %d}\' % (l.strip(), os.getpid()))'
     )
 
-    shared = await run(batch_of(host, many(script), "a", "b"))
-    apart = await run(batch_of(host, each(script), "a", "b"))
+    shared = await run(make_batch(host, shared_adapter(script), "a", "b"))
+    apart = await run(make_batch(host, per_job_adapter(script), "a", "b"))
 
-    assert len({str(records(member)[0]["n"]) for member in shared.values()}) == 1  # type: ignore[index]
-    assert len({str(records(member)[0]["n"]) for member in apart.values()}) == 2  # type: ignore[index]
+    assert len({str(records(result)[0]["n"]) for result in shared.values()}) == 1  # type: ignore[index]
+    assert len({str(records(result)[0]["n"]) for result in apart.values()}) == 2  # type: ignore[index]
 
 
-@pytest.mark.parametrize("adapter", [each("pass"), many("pass")], ids=["each", "many"])
+@pytest.mark.parametrize(
+    "adapter", [per_job_adapter("pass"), shared_adapter("pass")], ids=["per_job", "shared"]
+)
 async def test_clean_exit_without_output_completes_job(host: ProgramHost, adapter: Adapter) -> None:
-    members = await run(batch_of(host, adapter, "a"))
+    results = await run(make_batch(host, adapter, "a"))
 
-    assert outcomes(members) == {"a": Outcome.COMPLETED}
-    assert members["a"].records == ()
+    assert outcomes(results) == {"a": Outcome.COMPLETED}
+    assert results["a"].records == ()
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 async def test_missing_program_rejects_jobs(host: ProgramHost, make: Callable[[str], Adapter]) -> None:
-    members = await run(batch_of(replace(host, paths={"tool": "/nowhere/tool"}), make(ECHO), "a", "b"))
+    results = await run(make_batch(replace(host, paths={"tool": "/nowhere/tool"}), make(ECHO), "a", "b"))
 
-    assert outcomes(members) == {"a": Outcome.REJECTED, "b": Outcome.REJECTED}
-    assert "No such file" in (members["a"].error or "")
+    assert outcomes(results) == {"a": Outcome.REJECTED, "b": Outcome.REJECTED}
+    assert "No such file" in (results["a"].error or "")
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 async def test_unreadable_line_is_skipped_and_marks_result_incomplete(
     host: ProgramHost, make: Callable[[str], Adapter]
 ) -> None:
     script = 'import sys; h = sys.stdin.readline().strip(); print(\'{"host":"%s"}\\n{"host":\\n[]\' % h)'
 
-    member = (await run(batch_of(host, make(script), "a")))["a"]
+    result = (await run(make_batch(host, make(script), "a")))["a"]
 
-    assert (member.outcome, member.complete, records(member)) == (
+    assert (result.outcome, result.complete, records(result)) == (
         Outcome.COMPLETED,
         False,
         [{"host": "a.test"}],
     )
-    assert member.error == "2 part(s) of the output could not be read: a line of output is no JSON"
+    assert result.error == "2 part(s) of the output could not be read: a line of output is no JSON"
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 async def test_timed_out_job_keeps_its_records(host: ProgramHost, make: Callable[[str], Adapter]) -> None:
-    members = await run(
-        batch_of(host, make(FOUND_THEN_SLEEP), "a", "b", options={"timeout_s": 6}, parallelism=2)
+    results = await run(
+        make_batch(host, make(FOUND_THEN_SLEEP), "a", "b", options={"timeout_s": 6}, parallelism=2)
     )
 
-    assert outcomes(members) == {"a": Outcome.TIMED_OUT, "b": Outcome.TIMED_OUT}
-    assert {name: records(member) for name, member in members.items()} == {
+    assert outcomes(results) == {"a": Outcome.TIMED_OUT, "b": Outcome.TIMED_OUT}
+    assert {name: records(result) for name, result in results.items()} == {
         name: [{"host": f"{name}.test", "n": 1}] for name in "ab"
     }
-    assert (members["a"].error or "").startswith("The job timed out after")
+    assert (results["a"].error or "").startswith("The job timed out after")
 
 
 async def test_silent_program_is_killed(host: ProgramHost) -> None:
-    for adapter in (each(SLEEP, silence_s=1), many(SLEEP, silence_s=1)):
-        members = await run(batch_of(host, adapter, "a"))
+    for adapter in (per_job_adapter(SLEEP, silence_s=1), shared_adapter(SLEEP, silence_s=1)):
+        results = await run(make_batch(host, adapter, "a"))
 
-        assert outcomes(members) == {"a": Outcome.TIMED_OUT}
-        assert members["a"].error == "The tool stopped producing output."
+        assert outcomes(results) == {"a": Outcome.TIMED_OUT}
+        assert results["a"].error == "The tool stopped producing output."
 
 
 async def test_stderr_output_resets_idle_timeout(host: ProgramHost) -> None:
-    batch = batch_of(host, each(LIFE_SIGNS, silence_s=5), "a")
+    batch = make_batch(host, per_job_adapter(WRITES_PROGRESS, silence_s=5), "a")
 
     assert outcomes(await run(batch)) == {"a": Outcome.COMPLETED}
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 async def test_program_exceeding_output_limit_is_killed(
     host: ProgramHost, make: Callable[[str], Adapter]
 ) -> None:
     script = "while True: print('{\"host\": \"%s\"}' % ('x' * 60))"
 
-    members = await run(batch_of(host, make(script), "a", batch_output_bytes=50_000))
+    results = await run(make_batch(host, make(script), "a", batch_output_bytes=50_000))
 
-    assert outcomes(members) == {"a": Outcome.TOOL_FAILED}
-    assert members["a"].error == "The tool exceeded its output limit."
+    assert outcomes(results) == {"a": Outcome.TOOL_FAILED}
+    assert results["a"].error == "The tool exceeded its output limit."
 
 
 async def test_truncated_records_are_reported(host: ProgramHost) -> None:
     script = 'import sys\nh = sys.stdin.readline().strip()\nfor n in range(99): print(\'{"host": "%s"}\' % h)'
 
-    member = (await run(batch_of(host, many(script), "a", job_output_bytes=100)))["a"]
+    result = (await run(make_batch(host, shared_adapter(script), "a", job_output_bytes=100)))["a"]
 
-    assert (member.outcome, member.complete) == (Outcome.COMPLETED, False)
-    assert sum(map(len, member.records)) <= 100
-    assert (member.error or "").startswith("The output was truncated after")
+    assert (result.outcome, result.complete) == (Outcome.COMPLETED, False)
+    assert sum(map(len, result.records)) <= 100
+    assert (result.error or "").startswith("The output was truncated after")
 
 
 async def test_nonzero_exit_fails_job_with_stderr(host: ProgramHost) -> None:
     script = "import sys; sys.stderr.write('no route'); sys.exit(3)"
 
-    members = await run(batch_of(host, each(script), "a"))
+    results = await run(make_batch(host, per_job_adapter(script), "a"))
 
-    assert (members["a"].outcome, members["a"].error) == (Outcome.TOOL_FAILED, "exit code 3: no route")
+    assert (results["a"].outcome, results["a"].error) == (Outcome.TOOL_FAILED, "exit code 3: no route")
 
 
 async def test_one_bad_job_does_not_fail_shared_batch(host: ProgramHost) -> None:
     script = FAILS_WITH_BAD
 
-    members = await run(batch_of(host, many(script), "a", "b", "bad", "c", "d"))
+    results = await run(make_batch(host, shared_adapter(script), "a", "b", "bad", "c", "d"))
 
-    assert outcomes(members) == {
+    assert outcomes(results) == {
         **dict.fromkeys("abcd", Outcome.COMPLETED),
         "bad": Outcome.TOOL_FAILED,
     }
-    assert all(len(members[name].records) == 1 for name in "abcd")
+    assert all(len(results[name].records) == 1 for name in "abcd")
 
 
 async def test_stage_receives_records_of_previous_stage(host: ProgramHost) -> None:
-    members = await run(batch_of(host, each(ECHO, ECHO), "a"))
+    results = await run(make_batch(host, per_job_adapter(ECHO, ECHO), "a"))
 
-    assert records(members["a"]) == [{"host": "a.test+", "n": 1}]
+    assert records(results["a"]) == [{"host": "a.test+", "n": 1}]
 
 
 async def test_result_file_is_read_from_the_private_folder_only(host: ProgramHost) -> None:
     write = "open('out', 'w').write('picture')"
     link = "import os; os.symlink('/etc/hostname', 'out')"
 
-    written = await run(batch_of(host, each(write, output="out"), "a"))
-    linked = await run(batch_of(host, each(link, output="out"), "a"))
+    written = await run(make_batch(host, per_job_adapter(write, output="out"), "a"))
+    linked = await run(make_batch(host, per_job_adapter(link, output="out"), "a"))
 
     assert records(written["a"]) == [{"file": "picture"}]
     assert linked["a"].records == ()
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 @pytest.mark.parametrize("options", [{"unheard-of": 1}, {"level": 9}, {"level": "-oX"}])
 async def test_option_outside_the_schema_is_fatal_and_starts_nothing(
     host: ProgramHost, make: Callable[[str], Adapter], options: Mapping[str, object]
 ) -> None:
-    members = await run(batch_of(host, make(ECHO), "a", options=options))
+    results = await run(make_batch(host, make(ECHO), "a", options=options))
 
-    assert outcomes(members) == {"a": Outcome.FATAL}
-    assert (members["a"].error or "").startswith(f"option {next(iter(options))}: ")
+    assert outcomes(results) == {"a": Outcome.FATAL}
+    assert (results["a"].error or "").startswith(f"option {next(iter(options))}: ")
     assert not host.folder.exists()
 
 
 async def test_cancel_kills_only_that_job(host: ProgramHost) -> None:
-    batch = batch_of(host, each(FOUND_THEN_SLEEP), "a", "b", parallelism=2)
+    batch = make_batch(host, per_job_adapter(FOUND_THEN_SLEEP), "a", "b", parallelism=2)
     running = asyncio.create_task(batch.run())
-    await until(lambda: len(processes_of(batch)) == 2)
+    await until(lambda: len(batch_pids(batch)) == 2)
 
     assert batch.cancel("a", 1)
     assert not batch.cancel("a", 1)
     assert not batch.cancel("b", 2)
-    await until(lambda: len(processes_of(batch)) == 1)
+    await until(lambda: len(batch_pids(batch)) == 1)
     batch.stop()
 
     async with asyncio.timeout(WAIT_S):
@@ -234,15 +244,15 @@ async def test_cancel_kills_only_that_job(host: ProgramHost) -> None:
     assert [job.job_id for job in batch.open_jobs()] == ["b"]
 
 
-@pytest.mark.parametrize("make", [each, many], ids=["each", "many"])
+@pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])
 @pytest.mark.parametrize("is_stop", [False, True], ids=["cancel", "stop"])
 async def test_cancel_during_startup_leaves_no_process(
     host: ProgramHost, make: Callable[[str], Adapter], is_stop: bool
 ) -> None:
-    for turns in range(12):
-        batch = batch_of(host, make(SLEEP), "a")
+    for iterations in range(12):
+        batch = make_batch(host, make(SLEEP), "a")
         running = asyncio.create_task(batch.run())
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
 
         if is_stop:
@@ -252,13 +262,13 @@ async def test_cancel_during_startup_leaves_no_process(
 
         async with asyncio.timeout(WAIT_S):
             await running
-        assert processes_of(batch) == []
+        assert batch_pids(batch) == []
 
 
 async def test_stop_keeps_finished_jobs_and_abandons_the_rest(host: ProgramHost) -> None:
     finished = asyncio.Event()
     script = "#!sh\nread -r name; case $name in a.*) exit 0;; esac; exec sleep 600"
-    batch = batch_of(host, each(script), "a", "b", on_finished=finished.set)
+    batch = make_batch(host, per_job_adapter(script), "a", "b", on_finished=finished.set)
     running = asyncio.create_task(batch.run())
     async with asyncio.timeout(WAIT_S):
         await finished.wait()
@@ -267,29 +277,29 @@ async def test_stop_keeps_finished_jobs_and_abandons_the_rest(host: ProgramHost)
 
     async with asyncio.timeout(WAIT_S):
         await running
-    assert [member.job_id for member in batch.take_finished()] == ["a"]
+    assert [result.job_id for result in batch.take_finished()] == ["a"]
     assert [job.job_id for job in batch.open_jobs()] == ["b"]
 
 
 async def test_shared_process_discards_only_cancelled_jobs_output(host: ProgramHost) -> None:
     go = host.folder.parent / "go"
     script = WAITS.replace("GATE", str(go))
-    batch = batch_of(host, many(script), "a", "b")
+    batch = make_batch(host, shared_adapter(script), "a", "b")
     running = asyncio.create_task(run(batch))
     await until((go.parent / "go-seen").exists)
 
     assert batch.cancel("a", 1)
     go.touch()
 
-    members = await running
-    assert set(members) == {"b"}
-    assert records(members["b"]) == [{"host": "b.test"}]
+    results = await running
+    assert set(results) == {"b"}
+    assert records(results["b"]) == [{"host": "b.test"}]
 
 
 async def test_cancelling_last_job_kills_shared_process(host: ProgramHost) -> None:
-    batch = batch_of(host, many(SLEEP), "a", "b")
+    batch = make_batch(host, shared_adapter(SLEEP), "a", "b")
     running = asyncio.create_task(batch.run())
-    await until(lambda: bool(processes_of(batch)))
+    await until(lambda: bool(batch_pids(batch)))
 
     batch.cancel("a", 1)
     assert batch.is_alive
@@ -297,15 +307,17 @@ async def test_cancelling_last_job_kills_shared_process(host: ProgramHost) -> No
 
     async with asyncio.timeout(WAIT_S):
         await running
-    assert processes_of(batch) == []
+    assert batch_pids(batch) == []
     assert batch.take_finished() == []
 
 
-@pytest.mark.parametrize("adapter", [each(ECHO), many(ECHO)], ids=["each", "many"])
+@pytest.mark.parametrize("adapter", [per_job_adapter(ECHO), shared_adapter(ECHO)], ids=["per_job", "shared"])
 async def test_jobs_survive_launcher_crash(host: ProgramHost, adapter: Adapter) -> None:
     gate = host.folder.parent / "gate"
     wait = WAITS.replace("GATE", str(gate))
-    batch = batch_of(host, each(wait) if isinstance(adapter.execution, PerJob) else many(wait), "a")
+    batch = make_batch(
+        host, per_job_adapter(wait) if isinstance(adapter.execution, PerJob) else shared_adapter(wait), "a"
+    )
     running = asyncio.create_task(run(batch))
     await until((gate.parent / "gate-seen").exists)
 
@@ -322,9 +334,9 @@ async def test_program_gets_private_folder_and_minimal_environment(
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
     script = "import json, os; print(json.dumps({'cwd': os.getcwd(), **os.environ}))"
 
-    found = records((await run(batch_of(host, each(script), "a")))["a"])[0]
+    environment = records((await run(make_batch(host, per_job_adapter(script), "a")))["a"])[0]
 
-    assert isinstance(found, dict)
-    assert found["cwd"] == found["HOME"] == found["TMPDIR"]
-    assert Path(found["cwd"]).parent == host.folder
-    assert set(found) <= {"cwd", "HOME", "TMPDIR", "PATH", "LANG", "RUNLANE_ATTEMPT", "LC_CTYPE"}
+    assert isinstance(environment, dict)
+    assert environment["cwd"] == environment["HOME"] == environment["TMPDIR"]
+    assert Path(environment["cwd"]).parent == host.folder
+    assert set(environment) <= {"cwd", "HOME", "TMPDIR", "PATH", "LANG", "RUNLANE_ATTEMPT", "LC_CTYPE"}

@@ -8,11 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.core.secret_refs import find_secret_names, resolve_references
-from runlane.protocol import Member
+from runlane.protocol import AttemptResult
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.secret_masking import MASK, PIECE, Masks
+from runlane.scanner.secret_masking import MASK, MIN_FRAGMENT_CHARS, SecretMasker
 
-SECRETS = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=PIECE, max_size=60)
+SECRETS = st.text(
+    st.characters(min_codepoint=33, max_codepoint=126), min_size=MIN_FRAGMENT_CHARS, max_size=60
+)
 AROUND = st.text(st.characters(blacklist_categories=["Cs"]), max_size=40)
 NAMES = st.sampled_from(["a", "b", "c"])
 OPTIONS = st.recursive(
@@ -24,60 +26,62 @@ OPTIONS = st.recursive(
 
 @given(AROUND, SECRETS, AROUND)
 def test_secret_is_masked_in_every_encoding(before: str, secret: str, after: str) -> None:
-    masks = Masks([secret])
-    of_go = json.dumps(secret).translate({ord(each): f"\\u{ord(each):04x}" for each in "<>&"})
+    masker = SecretMasker([secret])
+    go_json = json.dumps(secret).translate({ord(char): f"\\u{ord(char):04x}" for char in "<>&"})
 
-    for spelt in (
+    for encoded in (
         secret,
         json.dumps(secret),
-        of_go,
+        go_json,
         quote(secret, safe=""),
         b64encode(secret.encode()).decode(),
     ):
-        assert spelt.strip('"') not in masks.text(f"{before}{spelt}{after}").replace(MASK, "\0")
-        line = masks.line(f"{before} {spelt} {after}".encode())
-        assert spelt.strip('"').encode() not in line.replace(MASK.encode(), b"\0")
+        assert encoded.strip('"') not in masker.mask_text(f"{before}{encoded}{after}").replace(MASK, "\0")
+        line = masker.mask_line(f"{before} {encoded} {after}".encode())
+        assert encoded.strip('"').encode() not in line.replace(MASK.encode(), b"\0")
 
 
 @given(AROUND, SECRETS, st.data())
 def test_truncated_secret_is_masked(before: str, secret: str, data: st.DataObject) -> None:
-    start = data.draw(st.integers(0, len(secret) - PIECE))
-    cut = secret[start : start + data.draw(st.integers(PIECE, len(secret) - start))]
+    start = data.draw(st.integers(0, len(secret) - MIN_FRAGMENT_CHARS))
+    cut = secret[start : start + data.draw(st.integers(MIN_FRAGMENT_CHARS, len(secret) - start))]
 
-    shown = Masks([secret]).text(f"{before}: {cut}")
+    shown = SecretMasker([secret]).mask_text(f"{before}: {cut}")
 
-    pieces = {secret[at : at + PIECE] for at in range(len(secret) - PIECE + 1)}
+    pieces = {secret[at : at + MIN_FRAGMENT_CHARS] for at in range(len(secret) - MIN_FRAGMENT_CHARS + 1)}
     assert not any(piece in shown.replace(MASK, "\0") for piece in pieces)
 
 
 @given(AROUND, AROUND)
 def test_result_is_unchanged_without_secrets(text: str, record: str) -> None:
-    member = Member("job", 1, Outcome.COMPLETED, text, records=(record.encode(),), argv=(text,))
+    result = AttemptResult("job", 1, Outcome.COMPLETED, text, records=(record.encode(),), argv=(text,))
 
-    assert Masks().member(member) is member
-    assert Masks([]).text(text) == text
+    assert SecretMasker().mask_result(result) is result
+    assert SecretMasker([]).mask_text(text) == text
 
 
 @given(SECRETS)
 def test_all_result_fields_are_masked(secret: str) -> None:
     record = json.dumps({"title": f"hello {secret}"}).encode()
-    member = Member(
+    result = AttemptResult(
         "job", 1, Outcome.TOOL_FAILED, f"no: {secret}", True, True, {"url": secret}, (record,), ("x", secret)
     )
 
-    masked = Masks([f"Bearer {secret}"]).member(member)
+    masked = SecretMasker([f"Bearer {secret}"]).mask_result(result)
 
     assert (masked.error, masked.argv, masked.coverage) == (f"no: {MASK}", ("x", MASK), {"url": MASK})
     assert json.loads(masked.records[0]) == {"title": f"hello {MASK}"}
 
 
-@given(st.text("0123456789", min_size=PIECE, max_size=18).filter(lambda digits: digits[0] != "0"))
+@given(
+    st.text("0123456789", min_size=MIN_FRAGMENT_CHARS, max_size=18).filter(lambda digits: digits[0] != "0")
+)
 def test_masking_numeric_secret_keeps_json_valid(secret: str) -> None:
     record = b'{"length":%b,"title":"no %b"}' % (secret.encode(), secret.encode())
     coverage = {"port": int(secret), "at": [f"{secret}.test", 1, None]}
-    member = Member("job", 1, Outcome.COMPLETED, None, True, True, coverage, (record,))
+    result = AttemptResult("job", 1, Outcome.COMPLETED, None, True, True, coverage, (record,))
 
-    masked = Masks([secret]).member(member)
+    masked = SecretMasker([secret]).mask_result(result)
 
     assert masked.coverage == {"port": MASK, "at": [f"{MASK}.test", 1, None]}
     assert json.loads(masked.records[0]) == {"length": MASK, "title": f"no {MASK}"}

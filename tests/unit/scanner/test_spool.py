@@ -9,21 +9,21 @@ import orjson
 import pytest
 
 from runlane.core.errors import Conflict, Invalid, Refused, Unavailable
-from runlane.protocol import Member
+from runlane.protocol import AttemptResult
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.client import WorkerApi, until_answered
-from runlane.scanner.delivery import Deliverer
-from runlane.scanner.spool import BatchIdentity, Package, Spool, pack
+from runlane.scanner.client import WorkerApi, retry_while_unavailable
+from runlane.scanner.delivery import ResultSender
+from runlane.scanner.spool import BatchIdentity, ResultPackage, Spool, pack_results
 from tests.support.waiting import WAIT_S
 
 IDENTITY = BatchIdentity("d", "i", "ports_scanner", "1.0.0")
 
 
-def member(job_id: str, *records: bytes, error: str | None = None) -> Member:
-    return Member(job_id, 2, Outcome.COMPLETED, error, complete=True, reachable=True, records=records)
+def make_result(job_id: str, *records: bytes, error: str | None = None) -> AttemptResult:
+    return AttemptResult(job_id, 2, Outcome.COMPLETED, error, complete=True, reachable=True, records=records)
 
 
-class Api:
+class FakeApi:
     """A fake results endpoint that returns the queued statuses and then 200."""
 
     def __init__(self) -> None:
@@ -32,11 +32,11 @@ class Api:
         self.port = 0
 
     async def serve(self) -> asyncio.Server:
-        server = await asyncio.start_server(self._answer, "127.0.0.1", self.port)
+        server = await asyncio.start_server(self._respond, "127.0.0.1", self.port)
         self.port = server.sockets[0].getsockname()[1]
         return server
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         length = next(
             int(line.split(b":")[1])
@@ -54,8 +54,8 @@ class Api:
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[Api]:
-    api = Api()
+async def server() -> AsyncIterator[FakeApi]:
+    api = FakeApi()
     listener = await api.serve()
     yield api
     listener.close()
@@ -63,7 +63,7 @@ async def server() -> AsyncIterator[Api]:
 
 
 @pytest.fixture
-async def client(server: Api) -> AsyncIterator[WorkerApi]:
+async def client(server: FakeApi) -> AsyncIterator[WorkerApi]:
     async with WorkerApi(f"http://127.0.0.1:{server.port}") as api:
         yield api
 
@@ -74,7 +74,9 @@ def files(folder: Path) -> list[Path]:
 
 class TestPack:
     def test_body_has_one_line_per_job_with_records(self) -> None:
-        (package,) = pack(IDENTITY, [member("a", b"1", b"2"), member("b"), member("c", b"3")])
+        (package,) = pack_results(
+            IDENTITY, [make_result("a", b"1", b"2"), make_result("b"), make_result("c", b"3")]
+        )
 
         assert package.body is not None
         assert [orjson.loads(line) for line in package.body.splitlines()] == [
@@ -83,22 +85,24 @@ class TestPack:
         ]
 
     def test_empty_results_have_no_body(self) -> None:
-        (package,) = pack(IDENTITY, [member("a"), member("b")])
+        (package,) = pack_results(IDENTITY, [make_result("a"), make_result("b")])
 
         assert package.body is None
         assert [job["job_id"] for job in package.fields["members"]] == ["a", "b"]  # type: ignore[attr-defined]
 
     def test_rejected_batch_has_null_tool_version(self) -> None:
         """The API refuses an empty version string."""
-        (package,) = pack(BatchIdentity("d", "i", "bench", ""), [member("a")])
+        (package,) = pack_results(BatchIdentity("d", "i", "bench", ""), [make_result("a")])
 
         assert orjson.loads(package.header)["members"][0]["tool_version"] is None
 
     def test_no_results_produce_no_packages(self) -> None:
-        assert pack(IDENTITY, []) == []
+        assert pack_results(IDENTITY, []) == []
 
     def test_header_that_would_be_too_large_is_split(self) -> None:
-        packages = pack(IDENTITY, [member(f"j{number}", error="e" * 20_000) for number in range(60)])
+        packages = pack_results(
+            IDENTITY, [make_result(f"j{number}", error="e" * 20_000) for number in range(60)]
+        )
 
         assert len(packages) == 3
         assert all(len(package.header) < 600_000 for package in packages)
@@ -107,7 +111,7 @@ class TestPack:
 class TestSpool:
     async def test_package_round_trips(self, tmp_path: Path) -> None:
         spool = Spool(tmp_path, 1_000_000)
-        (package,) = pack(IDENTITY, [member("a", b'{"x":1}')])
+        (package,) = pack_results(IDENTITY, [make_result("a", b'{"x":1}')])
 
         path = await spool.put(package)
 
@@ -118,8 +122,8 @@ class TestSpool:
     async def test_full_spool_rejects_package(self, tmp_path: Path) -> None:
         spool = Spool(tmp_path, 100)
 
-        assert await spool.put(Package(b"{}", b"x" * 90)) is not None
-        assert await spool.put(Package(b"{}", b"x" * 90)) is None
+        assert await spool.put(ResultPackage(b"{}", b"x" * 90)) is not None
+        assert await spool.put(ResultPackage(b"{}", b"x" * 90)) is None
 
     async def test_unreadable_file_is_removed(self, tmp_path: Path) -> None:
         path = tmp_path / "x.result"
@@ -131,23 +135,23 @@ class TestSpool:
 
 class TestDelivery:
     async def test_spooled_result_is_deleted_after_delivery(
-        self, server: Api, client: WorkerApi, tmp_path: Path
+        self, server: FakeApi, client: WorkerApi, tmp_path: Path
     ) -> None:
         server.statuses = [503, 503]
-        (package,) = pack(IDENTITY, [member("a", b"1")])
+        (package,) = pack_results(IDENTITY, [make_result("a", b"1")])
 
-        answer = await Deliverer(client, Spool(tmp_path, 1_000_000), 1000).deliver(package, WAIT_S)
+        response = await ResultSender(client, Spool(tmp_path, 1_000_000), 1000).deliver(package, WAIT_S)
 
-        assert answer.accepted == ("a",)
+        assert response.accepted == ("a",)
         assert len(server.bodies) == 3
         assert files(tmp_path) == []
 
     async def test_undelivered_result_is_redelivered_from_spool(
-        self, server: Api, client: WorkerApi, tmp_path: Path
+        self, server: FakeApi, client: WorkerApi, tmp_path: Path
     ) -> None:
         server.statuses = [503] * 100
-        deliverer = Deliverer(client, Spool(tmp_path, 1_000_000), 1000)
-        (package,) = pack(IDENTITY, [member("a", b"1")])
+        deliverer = ResultSender(client, Spool(tmp_path, 1_000_000), 1000)
+        (package,) = pack_results(IDENTITY, [make_result("a", b"1")])
         with pytest.raises(Unavailable):
             await deliverer.deliver(package, 0.3)
         assert len(files(tmp_path)) == 1
@@ -157,41 +161,43 @@ class TestDelivery:
         assert await deliverer.redeliver() == 1
         assert files(tmp_path) == []
 
-    async def test_refused_result_is_not_kept(self, server: Api, client: WorkerApi, tmp_path: Path) -> None:
+    async def test_refused_result_is_not_kept(
+        self, server: FakeApi, client: WorkerApi, tmp_path: Path
+    ) -> None:
         server.statuses = [503, 422]
-        (package,) = pack(IDENTITY, [member("a", b"1")])
+        (package,) = pack_results(IDENTITY, [make_result("a", b"1")])
 
         with pytest.raises(Invalid) as refused:
-            await Deliverer(client, Spool(tmp_path, 1_000_000), 1000).deliver(package, WAIT_S)
+            await ResultSender(client, Spool(tmp_path, 1_000_000), 1000).deliver(package, WAIT_S)
 
         assert (refused.value.code, refused.value.detail) == ("result.test", "Test error.")
         assert files(tmp_path) == []
 
     async def test_package_is_kept_if_worker_is_rejected(
-        self, server: Api, client: WorkerApi, tmp_path: Path
+        self, server: FakeApi, client: WorkerApi, tmp_path: Path
     ) -> None:
         spool = Spool(tmp_path, 1_000_000)
-        (package,) = pack(IDENTITY, [member("a", b"1")])
+        (package,) = pack_results(IDENTITY, [make_result("a", b"1")])
         await spool.put(package)
         server.statuses = [409]
 
         with pytest.raises(Conflict):
-            await Deliverer(client, spool, 1000).redeliver()
+            await ResultSender(client, spool, 1000).redeliver()
 
         assert len(files(tmp_path)) == 1
 
 
 class TestRetries:
     async def test_transient_error_is_retried(self) -> None:
-        assert await until_answered(failing(Unavailable("away"), 2), WAIT_S) == "answer"
+        assert await retry_while_unavailable(failing(Unavailable("away"), 2), WAIT_S) == "response"
 
     async def test_permanent_error_is_not_retried(self) -> None:
         with pytest.raises(Refused):
-            await until_answered(failing(Refused("no"), 1), WAIT_S)
+            await retry_while_unavailable(failing(Refused("no"), 1), WAIT_S)
 
     async def test_retries_stop_at_timeout(self) -> None:
         with pytest.raises(Unavailable):
-            await until_answered(failing(Unavailable("away"), 1000), 0.2)
+            await retry_while_unavailable(failing(Unavailable("away"), 1000), 0.2)
 
 
 def failing(error: Exception, times: int) -> Callable[[], Awaitable[str]]:
@@ -202,6 +208,6 @@ def failing(error: Exception, times: int) -> Callable[[], Awaitable[str]]:
         left -= 1
         if left >= 0:
             raise error
-        return "answer"
+        return "response"
 
     return call

@@ -3,36 +3,36 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.protocol import ClaimedJob, Member
+from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import DoneLine, RecordLine
-from runlane.scanner.tracker import WALL_MARGIN_S, Ledger
+from runlane.scanner.tracker import TIMEOUT_MARGIN_S, ProbeTracker
 
 
-def make_ledger(
+def make_tracker(
     count: int, *, parallelism: int = 2, timeout_s: float = 10, output_bytes: int = 100
-) -> Ledger:
+) -> ProbeTracker:
     jobs = [ClaimedJob(f"j{number}", number + 1, {}) for number in range(count)]
-    ledger = Ledger(jobs, output_bytes, timeout_s, parallelism)
-    ledger.start_child(0.0)
-    return ledger
+    tracker = ProbeTracker(jobs, output_bytes, timeout_s, parallelism)
+    tracker.start_child(0.0)
+    return tracker
 
 
 def completed(job_id: str) -> DoneLine:
     return DoneLine(job_id, Outcome.COMPLETED, complete=True, reachable=True, coverage={"x": 1})
 
 
-def ids(members: list[Member]) -> list[str]:
-    return [member.job_id for member in members]
+def ids(results: list[AttemptResult]) -> list[str]:
+    return [result.job_id for result in results]
 
 
 def test_result_combines_records_and_done_message() -> None:
-    ledger = make_ledger(1)
-    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
-    ledger.on_done(completed("j0"), 1.0)
+    tracker = make_tracker(1)
+    tracker.on_record(RecordLine("j0", b"{}"), 1.0)
+    tracker.on_done(completed("j0"), 1.0)
 
-    assert ledger.take_finished() == [
-        Member(
+    assert tracker.take_finished() == [
+        AttemptResult(
             "j0",
             1,
             Outcome.COMPLETED,
@@ -43,105 +43,105 @@ def test_result_combines_records_and_done_message() -> None:
             records=(b"{}",),
         )
     ]
-    assert ledger.is_over
+    assert tracker.is_done
 
 
 def test_result_is_returned_once() -> None:
-    ledger = make_ledger(2)
-    ledger.on_done(completed("j0"), 1.0)
+    tracker = make_tracker(2)
+    tracker.on_done(completed("j0"), 1.0)
 
-    assert ids(ledger.take_finished()) == ["j0"]
-    assert ledger.take_finished() == []
+    assert ids(tracker.take_finished()) == ["j0"]
+    assert tracker.take_finished() == []
 
 
 def test_second_outcome_of_a_job_is_ignored() -> None:
-    ledger = make_ledger(2)
-    ledger.on_done(completed("j0"), 1.0)
-    ledger.on_done(DoneLine("j0", Outcome.FATAL), 1.0)
+    tracker = make_tracker(2)
+    tracker.on_done(completed("j0"), 1.0)
+    tracker.on_done(DoneLine("j0", Outcome.FATAL), 1.0)
 
-    assert [member.outcome for member in ledger.take_finished()] == [Outcome.COMPLETED]
+    assert [result.outcome for result in tracker.take_finished()] == [Outcome.COMPLETED]
 
 
 def test_cancelled_job_has_no_result() -> None:
-    ledger = make_ledger(2)
-    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
-    ledger.on_cancel("j0", 1.0)
-    ledger.on_record(RecordLine("j0", b"{}"), 2.0)
-    ledger.on_done(completed("j0"), 2.0)
+    tracker = make_tracker(2)
+    tracker.on_record(RecordLine("j0", b"{}"), 1.0)
+    tracker.on_cancel("j0", 1.0)
+    tracker.on_record(RecordLine("j0", b"{}"), 2.0)
+    tracker.on_done(completed("j0"), 2.0)
 
-    assert ledger.take_finished() == []
-    assert [job.job_id for job in ledger.open_jobs()] == ["j1"]
+    assert tracker.take_finished() == []
+    assert [job.job_id for job in tracker.open_jobs()] == ["j1"]
 
 
 def test_cancel_is_for_one_attempt_only() -> None:
-    ledger = make_ledger(1)
+    tracker = make_tracker(1)
 
-    assert ledger.holds("j0", 1)
-    assert not ledger.holds("j0", 2)
+    assert tracker.has_open_attempt("j0", 1)
+    assert not tracker.has_open_attempt("j0", 2)
 
 
 def test_crash_fails_only_running_jobs() -> None:
-    ledger = make_ledger(5, parallelism=2)
-    ledger.on_done(completed("j0"), 1.0)
-    ledger.take_finished()
+    tracker = make_tracker(5, parallelism=2)
+    tracker.on_done(completed("j0"), 1.0)
+    tracker.take_finished()
 
-    ledger.blame(Outcome.TOOL_FAILED, "crashed")
+    tracker.fail_running(Outcome.TOOL_FAILED, "crashed")
 
-    assert ids(ledger.take_finished()) == ["j1", "j2"]
-    assert [job.job_id for job in ledger.open_jobs()] == ["j3", "j4"]
+    assert ids(tracker.take_finished()) == ["j1", "j2"]
+    assert [job.job_id for job in tracker.open_jobs()] == ["j3", "j4"]
 
 
 def test_restart_discards_earlier_records() -> None:
-    ledger = make_ledger(3, parallelism=1)
-    ledger.on_record(RecordLine("j1", b"{}"), 1.0)
-    ledger.blame(Outcome.TOOL_FAILED, "crashed")
-    ledger.start_child(2.0)
-    ledger.on_done(completed("j1"), 3.0)
+    tracker = make_tracker(3, parallelism=1)
+    tracker.on_record(RecordLine("j1", b"{}"), 1.0)
+    tracker.fail_running(Outcome.TOOL_FAILED, "crashed")
+    tracker.start_child(2.0)
+    tracker.on_done(completed("j1"), 3.0)
 
-    assert [(member.job_id, member.records) for member in ledger.take_finished()] == [("j0", ()), ("j1", ())]
+    assert [(result.job_id, result.records) for result in tracker.take_finished()] == [("j0", ()), ("j1", ())]
 
 
 def test_timeout_starts_when_job_starts() -> None:
-    ledger = make_ledger(2, parallelism=1, timeout_s=10)
+    tracker = make_tracker(2, parallelism=1, timeout_s=10)
 
-    assert ledger.expire(10 + WALL_MARGIN_S) == []
-    assert ledger.expire(10.1 + WALL_MARGIN_S) == ["j0"]
-    assert ledger.expire(20 + WALL_MARGIN_S) == []
-    assert ledger.expire(20.3 + 2 * WALL_MARGIN_S) == ["j1"]
+    assert tracker.expire(10 + TIMEOUT_MARGIN_S) == []
+    assert tracker.expire(10.1 + TIMEOUT_MARGIN_S) == ["j0"]
+    assert tracker.expire(20 + TIMEOUT_MARGIN_S) == []
+    assert tracker.expire(20.3 + 2 * TIMEOUT_MARGIN_S) == ["j1"]
 
 
 def test_timed_out_job_keeps_its_records() -> None:
-    ledger = make_ledger(1)
-    ledger.on_record(RecordLine("j0", b"{}"), 1.0)
-    ledger.expire(100.0)
+    tracker = make_tracker(1)
+    tracker.on_record(RecordLine("j0", b"{}"), 1.0)
+    tracker.expire(100.0)
 
-    (member,) = ledger.take_finished()
-    assert (member.outcome, member.complete, member.records) == (Outcome.TIMED_OUT, False, (b"{}",))
+    (result,) = tracker.take_finished()
+    assert (result.outcome, result.complete, result.records) == (Outcome.TIMED_OUT, False, (b"{}",))
 
 
 def test_truncated_output_is_incomplete() -> None:
-    ledger = make_ledger(1, output_bytes=5)
+    tracker = make_tracker(1, output_bytes=5)
 
-    assert ledger.on_record(RecordLine("j0", b"12345"), 1.0)
-    assert not ledger.on_record(RecordLine("j0", b"6"), 1.0)
-    (member,) = ledger.take_finished()
-    assert (member.outcome, member.complete, member.records) == (Outcome.COMPLETED, False, (b"12345",))
+    assert tracker.on_record(RecordLine("j0", b"12345"), 1.0)
+    assert not tracker.on_record(RecordLine("j0", b"6"), 1.0)
+    (result,) = tracker.take_finished()
+    assert (result.outcome, result.complete, result.records) == (Outcome.COMPLETED, False, (b"12345",))
 
 
 def test_invalid_line_marks_running_jobs_incomplete() -> None:
-    ledger = make_ledger(3, parallelism=2)
-    ledger.on_invalid_line()
+    tracker = make_tracker(3, parallelism=2)
+    tracker.on_invalid_line()
     for number in range(3):
-        ledger.on_done(completed(f"j{number}"), 1.0)
+        tracker.on_done(completed(f"j{number}"), 1.0)
 
-    assert [member.complete for member in ledger.take_finished()] == [False, False, True]
+    assert [result.complete for result in tracker.take_finished()] == [False, False, True]
 
 
 def test_unrequested_cancellation_fails_job() -> None:
-    ledger = make_ledger(1)
-    ledger.on_done(DoneLine("j0", None), 1.0)
+    tracker = make_tracker(1)
+    tracker.on_done(DoneLine("j0", None), 1.0)
 
-    assert [member.outcome for member in ledger.take_finished()] == [Outcome.TOOL_FAILED]
+    assert [result.outcome for result in tracker.take_finished()] == [Outcome.TOOL_FAILED]
 
 
 MOVES = st.lists(
@@ -154,26 +154,26 @@ MOVES = st.lists(
 def test_every_job_ends_at_most_once_and_none_is_forgotten(
     moves: list[tuple[str, int]], parallelism: int
 ) -> None:
-    ledger = make_ledger(6, parallelism=parallelism)
+    tracker = make_tracker(6, parallelism=parallelism)
     ended: list[str] = []
     dropped: set[str] = set()
     for now, (move, number) in enumerate(moves):
         job_id = f"j{number}"
         match move:
             case "record":
-                ledger.on_record(RecordLine(job_id, b"x" * 40), now)
+                tracker.on_record(RecordLine(job_id, b"x" * 40), now)
             case "done":
-                ledger.on_done(completed(job_id), now)
+                tracker.on_done(completed(job_id), now)
             case "drop":
-                dropped |= {job_id} if ledger.holds(job_id, number + 1) else set()
-                ledger.on_cancel(job_id, now)
+                dropped |= {job_id} if tracker.has_open_attempt(job_id, number + 1) else set()
+                tracker.on_cancel(job_id, now)
             case "expire":
-                ledger.expire(now * 5.0)
+                tracker.expire(now * 5.0)
             case "crash":
-                ledger.blame(Outcome.TOOL_FAILED, "x")
+                tracker.fail_running(Outcome.TOOL_FAILED, "x")
             case _:
-                ledger.start_child(now)
-        ended += ids(ledger.take_finished())
+                tracker.start_child(now)
+        ended += ids(tracker.take_finished())
 
-    still_open = [job.job_id for job in ledger.open_jobs()]
+    still_open = [job.job_id for job in tracker.open_jobs()]
     assert sorted([*ended, *dropped, *still_open]) == [f"j{number}" for number in range(6)]

@@ -11,12 +11,12 @@ from runlane.core.errors import Invalid
 from runlane.protocol import ClaimedJob
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import Outcome
-from runlane.scanner.address_pinning import Refusal, pin
+from runlane.scanner.address_pinning import EarlyOutcome, pin_address
 from runlane.tools import TOOLS, ProcessMode
 from runlane.tools.adapters import ADAPTERS, config_errors
 from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
-from tests.support.scanner.program_jobs import APP, SIX, first_command
+from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, first_command
 
 
 def test_every_tool_that_is_no_stream_has_an_adapter_in_its_shape() -> None:
@@ -31,7 +31,7 @@ def test_every_tool_that_is_no_stream_has_an_adapter_in_its_shape() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(ADAPTERS))
-@pytest.mark.parametrize("job", [APP, SIX], ids=["name", "ipv6"])
+@pytest.mark.parametrize("job", [APP_JOB, IPV6_JOB], ids=["name", "ipv6"])
 def test_values_from_outside_stand_behind_the_options_or_on_standard_input(name: str, job: ToolJob) -> None:
     command = first_command(name, job)
 
@@ -44,17 +44,17 @@ def test_values_from_outside_stand_behind_the_options_or_on_standard_input(name:
 
 
 def test_ipv6_is_told_to_each_program_in_its_own_notation() -> None:
-    assert first_command("nmap", SIX).argv[-5:] == (
+    assert first_command("nmap", IPV6_JOB).argv[-5:] == (
         "-6",
         "-p",
-        first_command("nmap", SIX).argv[-3],
+        first_command("nmap", IPV6_JOB).argv[-3],
         "--",
         "::1",
     )
-    assert first_command("naabu", SIX).stdin == b"::1\n"
-    assert first_command("httpx", SIX).stdin == b"https://[::1]:8443\n"
-    assert first_command("nuclei", SIX).stdin == b"https://[::1]:8443/\n"
-    assert "--host-resolver-rules=MAP ::1 [::1],MAP * ~NOTFOUND" in first_command("screenshot", SIX).argv
+    assert first_command("naabu", IPV6_JOB).stdin == b"::1\n"
+    assert first_command("httpx", IPV6_JOB).stdin == b"https://[::1]:8443\n"
+    assert first_command("nuclei", IPV6_JOB).stdin == b"https://[::1]:8443/\n"
+    assert "--host-resolver-rules=MAP ::1 [::1],MAP * ~NOTFOUND" in first_command("screenshot", IPV6_JOB).argv
 
 
 @pytest.mark.parametrize(
@@ -172,9 +172,9 @@ async def test_no_program_is_started_at_what_is_excluded(deny: dict[str, list[st
     target = {"host": "a.test", "address": "127.0.0.1", "port": 80, "deny": deny.get("target", [])}
     options = read_options({}, {"allow": ["127.0.0.0/8"], "deny": deny.get("options", [])})
 
-    refused = await pin(ClaimedJob("job", 1, target), ADAPTERS["httpx"], options)
+    refused = await pin_address(ClaimedJob("job", 1, target), ADAPTERS["httpx"], options)
 
-    assert isinstance(refused, Refusal)
+    assert isinstance(refused, EarlyOutcome)
     assert refused.outcome is (Outcome.FATAL if deny == {"target": ["?"]} else Outcome.SKIPPED)
 
 
@@ -182,4 +182,4 @@ def test_no_third_party_hears_of_a_name_in_an_internal_network() -> None:
     bound = read_options(ADAPTERS["subfinder"].schema, {"allow": ["10.0.0.0/8"], "bound": True})
 
     with pytest.raises(BadTarget, match="internal network"):
-        first_command("subfinder", APP, bound)
+        first_command("subfinder", APP_JOB, bound)

@@ -13,7 +13,7 @@ from runlane.tools.adapters import config_errors, subfinder
 from runlane.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.providers import provider_file
-from tests.support.scanner.program_batches import batch_of, outcomes, run
+from tests.support.scanner.program_batches import make_batch, outcomes, run
 
 REFERRING = {
     "shodan": {"secret_ref": "shodan"},
@@ -77,7 +77,7 @@ async def test_file_of_keys_is_for_the_worker_alone_and_gone_after_the_attempt(t
 
     async with Launcher() as launcher:
         host = ProgramHost(launcher, tmp_path / "work", paths)
-        members = await run(batch_of(host, subfinder.ADAPTER, "lab", options=options))
+        members = await run(make_batch(host, subfinder.ADAPTER, "lab", options=options))
 
     mode, content = witness.read_text().splitlines()
     assert outcomes(members) == {"lab": Outcome.COMPLETED}

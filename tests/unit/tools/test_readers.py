@@ -14,7 +14,7 @@ from runlane.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfi
 from runlane.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
-from tests.support.scanner.program_jobs import APP, PLACE, first_command, is_readable
+from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT, first_command, is_readable
 
 PNG = b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + b"\x08\x06\x00\x00\x00"
 
@@ -153,7 +153,7 @@ def test_katana_line_is_read() -> None:
 
 def test_subfinder_hands_its_names_to_dnsx() -> None:
     job = ToolJob("j", "lab.test")
-    command, names = subfinder.find_names(job, ToolOptions(), PLACE)
+    command, names = subfinder.find_names(job, ToolOptions(), TOOL_CONTEXT)
     first = names.feed(b'{"host":"App.lab.test","input":"lab.test","source":"crtsh"}')
     with pytest.raises(MalformedRecord):
         names.feed(b'{"host":"app.elsewhere.test"}')
@@ -239,7 +239,7 @@ def test_browser_contacts_its_own_host_at_the_judged_address_and_nothing_else() 
 
 
 def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
-    _, reader = chromium.take_screenshot(APP, ToolOptions(), PLACE)
+    _, reader = chromium.take_screenshot(APP_JOB, ToolOptions(), TOOL_CONTEXT)
 
     taken = reader.conclude(ProcessResult(0, "", PNG))
     away = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
@@ -282,6 +282,6 @@ def test_large_screenshot_is_not_cut_on_its_way() -> None:
 def test_browser_sandbox_is_disabled_only_for_root(monkeypatch: pytest.MonkeyPatch, user_id: int) -> None:
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    command, _ = chromium.take_screenshot(APP, ToolOptions(), PLACE)
+    command, _ = chromium.take_screenshot(APP_JOB, ToolOptions(), TOOL_CONTEXT)
 
     assert ("--no-sandbox" in command.argv) is (user_id == 0)
