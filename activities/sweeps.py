@@ -1,7 +1,7 @@
-"""Parts of sweeps, a turn at a time: each turn is bounded, says what it did, and where the next one goes on.
+"""The sweep activity. Each call does a bounded amount of work and returns a cursor for the next call.
 
-What a part finds is done together in one transaction. When that fails, each is done in its own, so that a bad
-row costs only itself; it is counted, and looked at again by the next sweep.
+A page of rows is changed in one transaction. If that fails, each row is retried in its own transaction, so
+one bad row cannot block the rest. It is counted as failed and is found again by the next sweep.
 """
 
 import asyncio
@@ -36,28 +36,21 @@ from runlane.work import retention as work_retention
 
 log = structlog.get_logger(__name__)
 
-PAGE: Final = 1_000
-"""Things that one transaction changes."""
-
-TURN_S: Final = 20.0
-"""No page is begun in a turn that has lasted this long."""
-
-SETTLED_AT_ONCE: Final = 16
-"""Batches of one settle, as many as a workflow gives it."""
-
+PAGE: Final = 1_000  # Rows per transaction.
+TURN_S: Final = 20.0  # A call starts no new page after this long.
+SETTLED_AT_ONCE: Final = 16  # The same number that a run workflow finalizes at once.
 DESCRIBED_AT_ONCE: Final = 8
-"""Questions to Temporal in flight."""
 
 DoneT = TypeVar("DoneT")
 Find: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
-"""Ids behind one, in order, so many at most."""
+"""Returns up to `limit` ids after a given id, in order."""
 Act: TypeAlias = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[DoneT]]]
-"""Changes what was found, in one transaction; answers something for each thing that it changed."""
+"""Changes the given rows in one transaction and returns one value per changed row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Buckets:
-    """The bucket of staged results and that of archived audit events."""
+    """The buckets for staged results and archived audit events."""
 
     results: Storage
     archive: Storage
@@ -65,7 +58,7 @@ class Buckets:
 
 @dataclass
 class SweepTurn:
-    """Which part, and where the turn before stopped; empty: from the start."""
+    """The part to run, and the cursor from the previous call. An empty cursor starts from the beginning."""
 
     part: str
     cursor: str = ""
@@ -73,7 +66,7 @@ class SweepTurn:
 
 @dataclass
 class SweepAnswer:
-    """What a turn did. `cursor` empty: the part is done."""
+    """The counts of one call. An empty cursor means that the part is finished."""
 
     examined: int = 0
     changed: int = 0
@@ -82,7 +75,7 @@ class SweepAnswer:
 
 
 class SweepActivities:
-    """Activities of sweeps; they live beside the merge, whose process has the bucket."""
+    """Sweep activities. They run in the merge worker, which has access to the buckets."""
 
     def __init__(self, pool: Pool, temporal: Client, buckets: Buckets, bounds: Bounds) -> None:
         self._pool = pool
@@ -136,16 +129,15 @@ class SweepActivities:
 
     @activity.defn
     async def sweep(self, turn: SweepTurn) -> SweepAnswer:
-        """Does one turn of a part.
+        """Run one iteration of a sweep part.
 
-        Idempotent: every change asks its condition again, so a second run after a lost reply finds what is
-        left. Two at once are harmless too: the rows decide who changes what.
+        Idempotent and safe to run concurrently, because every change rechecks its condition on the row.
         """
         async with send_heartbeats(), translate_errors():
             return await self._parts[Part(turn.part)](turn.cursor)
 
     async def _pages(self, find: Find, audit: Act[DoneT], cursor: str) -> SweepAnswer:
-        """Page after page until nothing is left or the turn has lasted long enough."""
+        """Process pages until no rows are left or the time budget is used up."""
         clock = asyncio.get_running_loop().time
         began, report, after = clock(), Report(), _after(cursor)
         while True:
@@ -160,7 +152,10 @@ class SweepActivities:
                 return _answer(report, str(after))
 
     async def _each(self, found: Sequence[UUID], audit: Act[DoneT]) -> tuple[list[DoneT], int]:
-        """All of them together, else one by one; returns what was done and how many failed."""
+        """Apply an action to all rows, or one by one if that fails.
+
+        Return the results and the failure count.
+        """
         if not found:
             return [], 0
         try:
@@ -191,7 +186,7 @@ class SweepActivities:
         return _answer(Report(repeated, repeated))
 
     async def _bring_back(self, cursor: str) -> SweepAnswer:
-        """Makes due what a clock that had jumped put off: commands, then jobs of open runs."""
+        """Reschedule commands and jobs that a clock jump pushed far into the future."""
         async with self._pool.acquire() as conn, conn.transaction():
             count = await recovery.bring_back_commands(conn, PAGE)
         answer = await self._pages(recovery.find_far_off, recovery.bring_back, cursor)
@@ -199,15 +194,15 @@ class SweepActivities:
         return answer
 
     async def _settle_early(self, _cursor: str) -> SweepAnswer:
-        """Has workflows settle what their slow batches have staged; the settle itself is theirs."""
+        """Nudge workflows to finalize the results that their slow batches have staged so far."""
         async with self._pool.acquire() as conn, conn.transaction():
             asked = await finalization.nudge_slow_batches(conn, PAGE)
         return _answer(Report(asked, asked))
 
     async def _start_lost(self, cursor: str) -> SweepAnswer:
-        """Starts the workflows of open runs that Temporal does not run; they adopt what they find.
+        """Restart the workflows of open runs that have none. A new workflow adopts the existing jobs.
 
-        The list of what runs is a little behind, so it only says whom to ask about.
+        Temporal's workflow list lags, so each run that is missing from it is checked individually.
         """
         async with self._pool.acquire() as conn:
             found = await recovery.find_open_runs(conn, _after(cursor), PAGE)
@@ -230,13 +225,13 @@ class SweepActivities:
         except RPCError as error:
             if error.status is RPCStatusCode.NOT_FOUND:
                 return False
-            raise Unavailable("Temporal does not answer") from error
+            raise Unavailable("Temporal is unavailable.") from error
         except ValueError:
-            return True  # a state that this client has no name for: it is there, and not closed
+            return True  # A status unknown to this SDK version: the workflow exists and is not closed.
         return described.status is WorkflowExecutionStatus.RUNNING
 
     async def _look_after_orphans(self, cursor: str) -> SweepAnswer:
-        """Has the workflows look whose worker is gone, and settles what no workflow waits for."""
+        """Nudge the workflows whose worker is gone, and finalize batches that no workflow is waiting for."""
         async with self._pool.acquire() as conn, conn.transaction():
             asked = 0 if cursor else await recovery.nudge_unowned(conn, PAGE)
             found = await recovery.find_orphaned(conn, _after(cursor), PAGE)
@@ -246,7 +241,7 @@ class SweepActivities:
         return _page(found, report)
 
     async def _settle(self, dispatch_ids: Sequence[UUID]) -> Report:
-        """What a workflow would have asked for, had one waited; then the runs are asked to advance."""
+        """Finalize batches on behalf of their missing workflows, then nudge their runs."""
         async with self._pool.acquire() as conn:
             of_runs = await recovery.runs_of(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]
@@ -262,7 +257,10 @@ class SweepActivities:
         return _answer(Report(len(found), len(asked), failed))
 
     async def _remove_results(self, cursor: str) -> SweepAnswer:
-        """Rows first, their objects after each commit: a crash in between leaves orphans of the bucket."""
+        """Delete rows, then their objects.
+
+        Objects left by a crash in between are removed by a later sweep.
+        """
         days = self._keep.results_days
         async with self._pool.acquire() as conn:
             found = await retention.find_orphans(conn, _after(cursor), PAGE, days)
@@ -271,7 +269,7 @@ class SweepActivities:
         return _page(found, Report(len(found), len(keys), failed))
 
     async def _remove_objects(self, cursor: str) -> SweepAnswer:
-        """Objects that no row refers to. One whose age cannot be told, or that is none of ours, stays."""
+        """Delete old objects that no row refers to. Keep those with an unknown age or key format."""
         objects = await self._storage.page(cursor, PAGE)
         async with self._pool.acquire() as conn, conn.transaction():
             bound = await retention.days_ago(conn, self._keep.results_days)
@@ -283,7 +281,7 @@ class SweepActivities:
         return _answer(report, objects[-1].key if len(objects) == PAGE else "")
 
     async def _remove_uploads(self, cursor: str) -> SweepAnswer:
-        """Rows first, their objects after each commit: a crash in between leaves orphans of the bucket."""
+        """Delete expired uploads: first the rows, then their objects."""
         async with self._pool.acquire() as conn:
             found = await staging.find_expired_uploads(conn, _after(cursor), PAGE)
         keys, failed = await self._each(found, staging.delete_expired_uploads)
@@ -291,7 +289,7 @@ class SweepActivities:
         return _page(found, Report(len(found), len(found) - failed, failed))
 
     async def _remove_screenshots(self, cursor: str) -> SweepAnswer:
-        """Screenshots that no row refers to. One of unknown age stays; a young one may be on its way."""
+        """Delete old screenshots that no row refers to. Recent ones may still be waiting to be merged."""
         objects = await self._screenshots.page(cursor, PAGE)
         async with self._pool.acquire() as conn:
             bound = await retention.days_ago(conn, self._keep.results_days)
@@ -300,7 +298,7 @@ class SweepActivities:
         return _answer(Report(len(objects), len(orphans)), objects[-1].key if len(objects) == PAGE else "")
 
     async def _archive_audit(self, _cursor: str) -> SweepAnswer:
-        """Archives the oldest events and deletes them; the archive is there before the rows are gone."""
+        """Archive the oldest audit events, verify the archive, and only then delete the rows."""
         async with self._pool.acquire() as conn:
             rows = await retention.oldest_audit(conn, ARCHIVE_EVENTS, self._keep.audit_days)
         if not rows:
@@ -319,19 +317,19 @@ class SweepActivities:
         return _answer(report, str(archive.last_id) if len(rows) == ARCHIVE_EVENTS else "")
 
     async def _drop_days(self, cursor: str) -> SweepAnswer:
-        """Days of the outbox, then what is left outside of them; a busy one is tried by the next sweep."""
+        """Drop old outbox partitions and prune the default one. Locked partitions wait for the next sweep."""
         report = Report()
         async with self._pool.acquire() as conn:
             for day in [] if cursor else await retention.old_days(conn):
                 is_gone = await retention.drop_day(conn, day)
                 report += Report(1, int(is_gone is True), int(is_gone is None))
                 if is_gone is None:
-                    break  # each try holds up those who write events
+                    break  # Every attempt to get the lock blocks event writers.
             strays = await retention.drop_strays(conn, PAGE)
-        return _answer(report + Report(strays, strays), "strays" if strays == PAGE else "")
+        return _answer(report + Report(strays, strays), "default_partition" if strays == PAGE else "")
 
     async def _prune_rows(self, cursor: str) -> SweepAnswer:
-        """A page of one rule in each turn; a table that cannot be pruned does not keep the others."""
+        """Prune one page of one table. A table that fails is skipped so that the others are still pruned."""
         rules = retention.rules(self._keep)
         at = int(cursor or 0)
         try:
@@ -361,9 +359,9 @@ def _after(cursor: str) -> UUID:
 
 
 def _said(error: Exception) -> str:
-    return str(error).partition("\n")[0][:200]  # what follows may be the row
+    return str(error).partition("\n")[0][:200]  # Later lines may contain row data.
 
 
 def _is_away(error: Exception) -> bool:
-    """Whether the server is to blame and not a row."""
+    """Return whether the error is caused by an unavailable server and not by a particular row."""
     return isinstance(error, Unavailable) or is_unavailable(error)

@@ -1,4 +1,4 @@
-"""The pump of a worker: claims work items while there are some, which handlers beside it do."""
+"""The poll activity, which claims work items for the executor in the same process."""
 
 import asyncio
 from dataclasses import dataclass
@@ -12,66 +12,57 @@ from activities.heartbeats import send_heartbeats
 from runlane.core.backoff import pause
 from runlane.work.runner.executor import Host
 
-TURN_S: Final = 60.0
-"""Nothing more is claimed in a turn that has lasted this long."""
-
-IDLE_S: Final = 5.0
-"""A turn that has found nothing for so long ends: whoever watches asks for the next one."""
-
-LEAST_S: Final = 0.05
-"""After a claim that found nothing, until the next: thousands of notices are one."""
-
-POLL_S: Final = 1.0
-"""How often it looks when nobody calls: for items whose time has come."""
+TURN_S: Final = 60.0  # After this, the poll returns and the workflow starts another.
+IDLE_S: Final = 5.0  # After this long without work, polling stops until the lane watcher requests it.
+LEAST_S: Final = 0.05  # Delay after an empty claim, which coalesces bursts of notifications.
+POLL_S: Final = 1.0  # Delayed items become due without a notification.
 
 
 @dataclass
 class PumpTurn:
-    """Into the room of which lane."""
+    """The lane to poll."""
 
     lane: str
 
 
 @dataclass
 class PumpAnswer:
-    """How many items were claimed, and whether there may be more at once."""
+    """The number of items claimed, and whether to poll again immediately."""
 
     claimed: int = 0
     again: bool = False
 
 
 class WorkActivities:
-    """The activity of a work worker, on a queue that is the worker's own."""
+    """A queue worker's activities, served on its own task queue."""
 
     def __init__(self, host: Host, turn_s: float = TURN_S, idle_s: float = IDLE_S) -> None:
         self._host = host
         self._turn_s = turn_s
         self._idle_s = idle_s
-        self._pumps: dict[str, object] = {}
-        """The newest pump of each lane."""
+        self._pumps: dict[str, object] = {}  # A token for the newest poll of each lane.
 
     def is_pumping(self, lane: str) -> bool:
-        """Whether a pump of the lane runs here."""
         return lane in self._pumps
 
     @activity.defn
     async def pump(self, turn: PumpTurn) -> PumpAnswer:
-        """Claims items into the room of a lane until there are none for a while, or the turn has lasted long.
+        """Claim items for a lane until it is idle or the poll has run for its maximum duration.
 
-        Idempotent: a second run claims what the first one has not. Its end ends no handler. A pump takes the
-        place of the one before it, for which no workflow may wait any more.
+        Safe to repeat. Handlers keep running after the poll returns. A new poll supersedes the lane's
+        previous one, whose workflow may have stopped waiting for it.
         """
         async with send_heartbeats(), translate_errors():
-            pump = self._pumps[turn.lane] = object()
+            token = self._pumps[turn.lane] = object()
             self._host.bell.ring()
             try:
-                return await self._pump(turn.lane, pump)
+                return await self._pump(turn.lane, token)
             finally:
-                if self._pumps.get(turn.lane) is pump:
+                if self._pumps.get(turn.lane) is token:
                     del self._pumps[turn.lane]
                 self._host.bell.ring()
 
-    async def _pump(self, lane: str, pump: object) -> PumpAnswer:
+    async def _pump(self, lane: str, token: object) -> PumpAnswer:
         clock = asyncio.get_running_loop().time
         answer = PumpAnswer()
         ends_at, idle_at = clock() + self._turn_s, clock() + self._idle_s
@@ -79,7 +70,7 @@ class WorkActivities:
         with self._host.bell.heard() as heard:
             while clock() < ends_at:
                 await asyncio.sleep(claims_at - clock())
-                if self._pumps.get(lane) is not pump:
+                if self._pumps.get(lane) is not token:
                     return answer
                 heard.clear()
                 has_room = self._host.room(lane) > 0

@@ -1,4 +1,4 @@
-"""The work worker: pumps that claim work items, and the processes whose handlers do them."""
+"""Entry point of the queue worker, which claims work items and runs their handlers."""
 
 import asyncio
 import socket
@@ -28,20 +28,20 @@ log = structlog.get_logger(__name__)
 CALL_TIMEOUT_S: Final = 10.0
 
 PUMPS: Final = 2 * len(Lane)
-"""Pumps at once: one of each lane, and one that Temporal has given up while it ends."""
+"""Per lane: the current poll, and one that Temporal has abandoned but that is still finishing."""
 
 
 async def run_work(settings: Settings, stop: asyncio.Event) -> None:
-    """Does work items until `stop` is set, then drains.
+    """Process work items until `stop` is set, then drain.
 
     Raises:
-        Invalid: a package of kinds cannot be used (`kind.package`), or the slots cannot be (`work.slots`).
-        Unavailable: a process for handlers does not start (`work.child`).
+        Invalid: A handler package (`kind.package`) or the slot settings (`work.slots`) are invalid.
+        Unavailable: A handler process failed to start (`work.child`).
     """
     registry = load_registry()
     slots = Slots.share(settings.work_slots, settings.work_extraction_slots)
     if not registry.leases:
-        log.warning("nothing_to_do", reason="no installed package brings a handler for any kind of work")
+        log.warning("no_work_handlers", reason="No installed package provides a handler for any work kind.")
         await stop.wait()
         return
     client = await connect_temporal(settings)
@@ -55,7 +55,7 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await request_poll(client, lane, queue)
         except (RPCError, TimeoutError) as error:
-            raise Unavailable("Temporal does not answer") from error
+            raise Unavailable("Temporal is unavailable.") from error
 
     try:
         async with Host.open(pool, plan) as host:

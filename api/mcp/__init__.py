@@ -1,1 +1,1 @@
-"""What some routes do, as tools for agents: the Model Context Protocol at `/mcp/full`."""
+"""The Model Context Protocol endpoint, which exposes work queue operations as tools for agents."""

@@ -1,7 +1,7 @@
-"""What tools take and give: as the routes, but no more than an agent can read.
+"""Arguments and results of the MCP tools.
 
-A route gives a program up to 1,000 attempts and a payload of 256 KiB. An agent has to keep in mind whatever
-it is answered, so here an answer is cut, and says where.
+They mirror the REST models, but results are truncated to fit an agent's context and name the truncated
+fields.
 """
 
 from collections.abc import Mapping
@@ -14,57 +14,48 @@ from api.schemas import Answer, ReasonRequest, Request
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 
 MAX_LISTED: Final = 50
-"""Items of a page."""
-
-MAX_ENTRIES: Final = 10
-"""Entries of a list inside of an item: the last ones."""
-
+MAX_ENTRIES: Final = 10  # Lists inside an item keep their last entries.
 MAX_TEXT: Final = 500
-"""Characters of a text in an entry."""
-
-MAX_OBJECT_BYTES: Final = 4096
-"""Bytes of a payload and the like, as JSON; one that is larger is left out."""
+MAX_OBJECT_BYTES: Final = 4096  # Larger objects, such as payloads, are replaced by {}.
 
 
 class ItemsAsked(WorkQuery):
-    """Which work items, and which page of them."""
+    """Filters and pagination for listing work items."""
 
-    limit: int = Field(20, ge=1, le=MAX_LISTED, description="items of a page")
+    limit: int = Field(20, ge=1, le=MAX_LISTED, description="Maximum number of items per page.")
 
 
 class ItemAsked(Request):
-    """Which work item."""
+    """The work item to fetch."""
 
-    id: ItemId = Field(description="id of the item, as `work_item:<uuid>` or `<uuid>`")
+    id: ItemId = Field(description="The item's id, as `work_item:<uuid>` or `<uuid>`.")
 
 
 class RetryAsked(ItemAsked, ReasonRequest):
-    """Which failed work item is tried again, and why."""
+    """The failed work item to retry, and the reason."""
 
 
 class ItemsShown(Answer):
     """A page of work items."""
 
-    items: list[WorkItem] = Field(description=f"of `last_error` the first {MAX_TEXT} characters")
-    next: str | None = Field(description="give it as `after` to get the next page; null at the end")
+    items: list[WorkItem] = Field(description=f"`last_error` is truncated to {MAX_TEXT} characters.")
+    next: str | None = Field(description="Pass as `after` to get the next page. Null on the last page.")
 
 
 class ItemShown(WorkItemDetail):
-    """A work item with the end of its history."""
+    """A work item with its most recent history."""
 
-    partial: list[str] = Field(
-        description="fields of which only a part is here; `GET /v1/work-items/{id}` has more of them"
-    )
+    partial: list[str] = Field(description="Truncated fields. Use `GET /v1/work-items/{id}` for more.")
 
 
 class ItemQueued(WorkItemChanged):
-    """A work item that will be tried again."""
+    """A work item that has been queued for a retry."""
 
-    note: str = Field(description="what this means, and what to do next")
+    note: str = Field(description="An explanation of the result and the next step.")
 
 
 def shorten(item: WorkItemDetail) -> ItemShown:
-    """Cuts an item to what an agent can read."""
+    """Truncate an item's lists and large objects, and name them in `partial`."""
     whole = item.model_dump(mode="json")
     shown = {name: _cut(value) for name, value in whole.items()}
     partial = [name for name, value in whole.items() if shown[name] != value]
@@ -72,7 +63,7 @@ def shorten(item: WorkItemDetail) -> ItemShown:
 
 
 def shorten_entry(entry: Mapping[str, object]) -> dict[str, object]:
-    """Cuts the long texts of an entry of a list."""
+    """Truncate the long strings in one list entry."""
     return {name: _cut_text(value) for name, value in entry.items()}
 
 

@@ -1,4 +1,4 @@
-"""The tools: each does what a route does, under the same scope. Its docstring is what agents read."""
+"""The MCP tools. Each mirrors a REST route, and its docstring is the description that agents read."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -25,8 +25,8 @@ from runlane.work.states import WorkStatus
 from runlane.workspaces.api_keys import Scope
 
 _QUEUED: Final = (
-    "The item was queued, not done. Call get_work_item until its status is done or failed. Items that wait "
-    "for it go on by themselves."
+    "The item was queued, not done. Call get_work_item until its status is done or failed. Its dependents "
+    "continue automatically."
 )
 
 AskedT = TypeVar("AskedT", bound=BaseModel)
@@ -34,7 +34,7 @@ AskedT = TypeVar("AskedT", bound=BaseModel)
 
 @dataclass(frozen=True, slots=True)
 class AgentTool(Generic[AskedT]):
-    """A tool, with the types of its arguments and of its answer."""
+    """An MCP tool with its argument and result types."""
 
     title: str
     scope: Scope
@@ -44,47 +44,48 @@ class AgentTool(Generic[AskedT]):
     is_read_only: bool = True
 
     async def call(self, access: Access, arguments: Mapping[str, object]) -> Answer:
-        """Does what the arguments ask for, in the caller's transaction.
+        """Validate the arguments and run the tool in the caller's transaction.
 
         Raises:
-            ValidationError: the arguments are not those of the tool.
+            ValidationError: The arguments do not match the tool's schema.
         """
         return await self.act(access, self.asked.model_validate(arguments))
 
 
 async def list_work_items(access: Access, asked: ItemsAsked) -> ItemsShown:
-    """Lists work items of the workspace, the newest first.
+    """List the workspace's work items, newest first.
 
-    With status "failed" it shows what needs somebody: look at kind, last_error and failures. The answer has
-    one page; call again with its `next` as `after` for more. Sort by "created_at" for the oldest first.
+    Use status "failed" to find items that need attention, then check kind, last_error and failures. For the
+    next page, pass the result's `next` as `after`. Sort by "created_at" to get the oldest first.
     """
     page = await work_queries.list_items(access.conn, access.workspace_id, asked.wanted, asked.page)
-    return ItemsShown.model_validate({"items": list(map(shorten_entry, page.items)), "next": page.next})
+    items = [shorten_entry(vars(item)) for item in page.items]
+    return ItemsShown.model_validate({"items": items, "next": page.next})
 
 
 async def get_work_item(access: Access, asked: ItemAsked) -> ItemShown:
-    """Shows a work item with its payload, its attempts and what holds it up.
+    """Get a work item with its payload, attempts and blockers.
 
-    last_error says why it failed, attempts which worker had it and when. blocked_by names the items that a
-    pending one waits for; one of them that failed has to be retried first.
+    last_error explains a failure, and attempts shows which worker ran the item and when. blocked_by lists the
+    items that a pending item is waiting for; retry any failed ones first.
     """
     found = await work_queries.get_item(access.conn, access.workspace_id, asked.id)
     return shorten(WorkItemDetail.model_validate(found))
 
 
 async def retry_work_item(access: Access, asked: RetryAsked) -> ItemQueued:
-    """Queues a failed work item to be tried again, with its whole budget of attempts.
+    """Queue a failed work item for a retry and reset its failure count.
 
-    Mend the cause first: the same input fails the same way. Only an item whose status is failed is retried.
-    The answer says that the item was queued, not that it is done. Say in `reason` what was mended; people
-    read it in the audit trail.
+    Fix the cause first, or it will fail again. Only items with status failed can be retried. Success means
+    that the item was queued, not that it is done. Describe the fix in `reason`, which is stored in the audit
+    log.
     """
     audit = access.act(asked.reason)
     await admin.retry(access.conn, access.workspace_id, asked.id, audit)
     return ItemQueued(id=asked.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 
 
-_TOOLS: Final[tuple[AgentTool[Any], ...]] = (  # each has arguments of its own
+_TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     AgentTool("List work items", Scope.WORK_ITEMS_READ, ItemsAsked, ItemsShown, list_work_items),
     AgentTool("Show a work item", Scope.WORK_ITEMS_READ, ItemAsked, ItemShown, get_work_item),
     AgentTool(
@@ -97,4 +98,3 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (  # each has arguments of its own
     ),
 )
 TOOLS: Final = {tool.act.__name__: tool for tool in _TOOLS}
-"""All tools by name."""

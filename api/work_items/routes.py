@@ -33,12 +33,12 @@ from runlane.work.states import WorkStatus
 
 router = APIRouter(tags=["work items"])
 
-ItemPath = Annotated[ItemId, Path(description="id of a work item, or `work_item:` and its id")]
+ItemPath = Annotated[ItemId, Path(description="The item's UUID, with or without the prefix `work_item:`.")]
 
 
 @router.get("/work-items")
 async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
-    """Lists work items; sorts by `created_at`."""
+    """List work items, newest first. The sort key is `created_at`."""
     page = await work_queries.list_items(access.conn, access.workspace_id, query.wanted, query.page)
     return PageOf[WorkItem].model_validate(page, from_attributes=True)
 
@@ -47,7 +47,7 @@ async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Que
 async def enqueue_work_items(
     access: WriteWorkItems, opened: AppResources, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
-    """Enqueues work items with what they wait for, all of them or none; answers in their order."""
+    """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
     async def ask() -> Answer:
@@ -62,14 +62,14 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Counts all work items by lane, kind and state."""
+    """Count work items by lane, kind and status."""
     found = await work_queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
 @router.get("/work-items/kinds")
 async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkKind]:
-    """Lists the kinds of work that this installation knows, and whether it does them."""
+    """List the registered work kinds and whether each has a handler."""
     return Items(items=kinds_of(opened.registry, opened.settings.work_limits))
 
 
@@ -77,14 +77,16 @@ async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkK
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]
 ) -> PageOf[WorkLetter]:
-    """Lists each time that an item failed for good; sorts by `created_at`. A retry is the redrive."""
-    page = await dead_letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
+    """List the final failures of work items, newest first. To redrive one, retry its item."""
+    page = await dead_letters.list_letters(
+        access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
+    )
     return PageOf[WorkLetter].model_validate(page, from_attributes=True)
 
 
 @router.post("/work-items/retry")
 async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
-    """Has failed items that fit tried again, the oldest 1,000 of them; asked again, it takes the next."""
+    """Retry the oldest 1,000 failed items that match a filter. Repeat the request for more."""
     audit = access.act(body.reason)
     done = await admin.retry_many(access.conn, access.workspace_id, body.which, audit)
     return WorkItemsChanged(items=len(done))
@@ -92,7 +94,7 @@ async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItem
 
 @router.post("/work-items/cancel")
 async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
-    """Cancels items that fit and have not ended, the oldest 1,000 of them; asked again, it takes the next."""
+    """Cancel the oldest 1,000 unfinished items that match a filter. Repeat the request for more."""
     audit = access.act(body.reason)
     done = await admin.cancel(access.conn, access.workspace_id, body.which, audit)
     return WorkItemsChanged(items=len(done))
@@ -100,7 +102,7 @@ async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItems
 
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
-    """Shows a work item with its history, what it waits for and what holds it up, archived or not."""
+    """Get a work item with its history, dependencies and blockers, even if it is archived."""
     found = await work_queries.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
@@ -109,7 +111,7 @@ async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDet
 async def retry_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
-    """Has a failed item tried again: runnable at once, without lease or error, with its whole budget."""
+    """Make a failed item runnable again, clearing its lease, error and failure count."""
     audit = access.act(reason_of(body))
     await admin.retry(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
@@ -119,7 +121,7 @@ async def retry_work_item(
 async def cancel_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
-    """Cancels an item that has not ended, final at once. What waits for it goes on waiting."""
+    """Cancel an unfinished item immediately. Its dependents stay pending."""
     audit = access.act(reason_of(body))
     is_changed = await admin.cancel_one(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

@@ -1,5 +1,6 @@
 """Request and response models for work items."""
 
+from dataclasses import replace
 from datetime import datetime
 from typing import Annotated, Literal
 from uuid import UUID
@@ -26,7 +27,7 @@ def _bare(value: object) -> object:
 _Written = Annotated[str, Field(pattern=f"^({names.WORK_ID_PREFIX})?[0-9a-fA-F-]{{36}}$")]
 
 ItemId = Annotated[UUID, BeforeValidator(_bare, json_schema_input_type=_Written)]
-"""Id of an item; the document writes it as `work_item:<uuid>`."""
+"""An item's UUID, optionally in the specification's form `work_item:<uuid>`."""
 
 KindName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_]*$")]
 ReasonName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_.]*$")]
@@ -35,38 +36,32 @@ Place = Annotated[int, Field(ge=0, lt=MAX_ASKED, strict=True)]
 
 
 class WorkQuery(PageQuery):
-    """Which work items, and which page of them."""
+    """Filters and pagination for listing work items."""
 
     status: WorkStatus | None = None
-    kind: KindName | None = Field(None, description="only of this kind")
+    kind: KindName | None = Field(None, description="Only items of this kind.")
     lane: Lane | None = None
-    source: Text | None = Field(None, description="only about this, as their producers name it")
-    key: Text | None = Field(None, description="the item of this idempotency key")
-    since: Moment | None = Field(None, description="enqueued at this time or later")
-    until: Moment | None = Field(None, description="enqueued before")
+    source: Text | None = Field(None, description="Only items with this source label.")
+    key: Text | None = Field(None, description="Only the item with this idempotency key.")
+    since: Moment | None = Field(None, description="Only items enqueued at or after this time.")
+    until: Moment | None = Field(None, description="Only items enqueued before this time.")
 
     @property
     def wanted(self) -> ItemFilter:
-        """The items that fit."""
         which = Which(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
         return ItemFilter(which, self.key, self.since, self.until)
 
 
 class LettersOfWork(PageQuery):
-    """Which dead letters of work, and which page of them."""
+    """Filters and pagination for listing dead letters."""
 
-    kind: KindName | None = Field(None, description="only of items of this kind")
-    reason: ReasonName | None = Field(None, description="only of items that failed for this")
-    open: bool | None = Field(None, description="whether the item is still as it failed, or was retried")
-
-    @property
-    def letters(self) -> WorkLetters:
-        """The letters that fit."""
-        return WorkLetters(self.kind, self.reason, self.open)
+    kind: KindName | None = Field(None, description="Only items of this kind.")
+    reason: ReasonName | None = Field(None, description="Only items with this failure reason.")
+    open: bool | None = Field(None, description="True for items not yet retried, false for retried ones.")
 
 
 class FailedWork(ReasonRequest):
-    """Which failed items are retried; at least one condition. The oldest 1,000 that fit."""
+    """A filter for the failed items to retry. At least one condition is required."""
 
     ids: Annotated[list[ItemId], Field(max_length=CHUNK)] | None = None
     kind: KindName | None = None
@@ -75,72 +70,71 @@ class FailedWork(ReasonRequest):
 
     @property
     def which(self) -> Which:
-        """The items that fit."""
         ids = None if self.ids is None else tuple(self.ids)
         return Which(ids=ids, kind=self.kind, lane=self.lane, source=self.source)
 
 
 class OpenWork(FailedWork):
-    """Which items that have not ended are cancelled; at least one condition. The oldest 1,000 that fit."""
+    """A filter for the unfinished items to cancel. At least one condition is required."""
 
     status: Literal[WorkStatus.PENDING, WorkStatus.RUNNABLE, WorkStatus.RUNNING] | None = None
 
     @property
     def which(self) -> Which:
-        """The items that fit."""
-        ids = None if self.ids is None else tuple(self.ids)
-        return Which(ids=ids, status=self.status, kind=self.kind, lane=self.lane, source=self.source)
+        return replace(super().which, status=self.status)
 
 
 class NewWork(Request):
-    """A work item to be enqueued."""
+    """A work item to enqueue."""
 
     kind: KindName
-    payload: JsonObject = Field(default_factory=dict, description="as the kind says, at most 256 KiB")
+    payload: JsonObject = Field(
+        default_factory=dict, description="Must match the kind's schema; 256 KiB at most."
+    )
     after: list[Place | ItemId] = Field(
         default_factory=list,
         max_length=MAX_AFTER,
-        description="items that must be done before: ids, or places in this request, from 0",
+        description="Dependencies, as item ids or zero-based indexes in this request.",
     )
-    key: Text | None = Field(None, description="the same key gives the same item, for ever")
-    source: Text | None = Field(None, description="what it is about: items can be listed by it")
+    key: Text | None = Field(None, description="Idempotency key. It never expires.")
+    source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
     priority: int | None = Field(
-        None, ge=PRIORITIES.start, lt=PRIORITIES.stop, description="null: that of its kind; higher is sooner"
+        None, ge=PRIORITIES.start, lt=PRIORITIES.stop, description="Overrides the kind's; higher runs first."
     )
-    run_after: Moment | None = Field(None, description="not before this time")
-    delay_s: float = Field(0, ge=0, le=MAX_WAIT.total_seconds(), description="not before so long from now")
+    run_after: Moment | None = Field(None, description="The earliest time at which the item may run.")
+    delay_s: float = Field(0, ge=0, le=MAX_WAIT.total_seconds(), description="Seconds until it may run.")
 
 
 class NewWorkItems(ReasonRequest):
-    """Work items, all or none of which are enqueued."""
+    """Work items to enqueue atomically."""
 
     items: list[NewWork] = Field(min_length=1, max_length=MAX_ASKED)
 
 
 class EnqueuedItem(Answer):
-    """What became of an item that was asked for."""
+    """The result of enqueuing one item."""
 
     id: UUID
     status: WorkStatus
-    is_new: bool = Field(description="false: it was there under the same key")
+    is_new: bool = Field(description="False if an item with the same key already existed.")
 
 
 class EnqueuedItems(Answer):
-    """What became of the items, in the order of the request."""
+    """The enqueued items, in request order."""
 
     items: list[EnqueuedItem]
 
 
 class WorkItemChanged(Answer):
-    """What was done to an item."""
+    """The result of retrying or cancelling an item."""
 
     id: UUID
     status: WorkStatus
-    changed: bool = Field(description="false: it was so before")
+    changed: bool = Field(description="False if the item already had this status.")
 
 
 class WorkItemsChanged(Answer):
-    """How many items it was: 1,000 at most. Ask again until there are none."""
+    """The number of items changed, at most 1,000. Repeat the request until it is zero."""
 
     items: int
 
@@ -153,17 +147,17 @@ class WorkItem(Answer):
     lane: str
     status: WorkStatus
     priority: int
-    aged: int = Field(description="how much of its priority it has gained by waiting")
+    aged: int = Field(description="Priority levels gained by waiting, included in `priority`.")
     key: str | None
     source: str | None
-    open_deps: int = Field(description="dependencies that are not done")
+    open_deps: int = Field(description="Number of dependencies that are not done.")
     run_after: datetime
-    attempt: int = Field(description="claims so far; never reset")
-    failures: int = Field(description="transient failures that count against its budget")
-    epoch: int = Field(description="retries by hand so far")
-    worker: str | None = Field(description="who claimed it last")
+    attempt: int = Field(description="Number of claims so far. Never reset.")
+    failures: int = Field(description="Transient failures that count toward the attempt limit.")
+    epoch: int = Field(description="Number of manual retries so far.")
+    worker: str | None = Field(description="The worker that claimed the item last.")
     lease_expires_at: datetime | None
-    reason: str | None = Field(description="why it failed or was cancelled")
+    reason: str | None = Field(description="Why the item failed or was cancelled.")
     last_error: str | None
     created_at: datetime
     ended_at: datetime | None
@@ -171,16 +165,16 @@ class WorkItem(Answer):
 
 
 class Neighbour(Answer):
-    """An item that waits for another, or for which another waits."""
+    """A dependency or dependent of a work item."""
 
     id: UUID
     kind: str
     status: WorkStatus
-    satisfied_at: datetime | None = Field(description="when the one that was waited for was done")
+    satisfied_at: datetime | None = Field(description="When the dependency was completed.")
 
 
 class Blocker(Answer):
-    """An item that holds another up; one that failed or was cancelled is a barrier."""
+    """An item that keeps another pending. A failed or cancelled blocker needs an operator's attention."""
 
     id: UUID
     kind: str
@@ -203,7 +197,7 @@ class WorkAttempt(Answer):
 
 
 class WorkLetterHead(Answer):
-    """Once that an item failed for good."""
+    """A final failure of a work item."""
 
     epoch: int
     attempt: int
@@ -214,44 +208,44 @@ class WorkLetterHead(Answer):
 
 
 class WorkLetter(WorkLetterHead):
-    """Once that an item failed for good, in a list."""
+    """A final failure, with the item it belongs to."""
 
     item_id: UUID
-    is_open: bool = Field(description="whether nobody has had the item tried again")
+    is_open: bool = Field(description="True until the item is retried.")
 
 
 class WorkItemDetail(WorkItem):
-    """A work item with all that is known of it, archived or not."""
+    """A work item with its payload, history and related items."""
 
     payload: dict[str, object]
     provenance: dict[str, object]
-    usage: dict[str, float] = Field(description="what all its attempts have used")
+    usage: dict[str, float] = Field(description="Usage totals over all attempts.")
     progress: dict[str, object] | None
-    attempts: list[WorkAttempt] = Field(description="its execution history: the last 1,000, the oldest first")
+    attempts: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
     dead_letters: list[WorkLetterHead]
     dependencies: list[Neighbour]
-    dependents: list[Neighbour] = Field(description="the first 1,000")
-    blocked_by: list[Blocker] = Field(description="where the chains of what it waits for end")
+    dependents: list[Neighbour] = Field(description="The first 1,000 items that depend on this one.")
+    blocked_by: list[Blocker] = Field(description="Direct and indirect dependencies that block this item.")
 
 
 class WorkCount(Answer):
-    """Items of a lane, a kind and a state."""
+    """The number of items with one lane, kind and status."""
 
     lane: str
     kind: str
     status: WorkStatus
     items: int
-    due: int = Field(description="those of them that a worker may claim now")
+    due: int = Field(description="How many of these items can be claimed now.")
 
 
 class WorkCounts(Answer):
-    """How many items there are: all of them, counted."""
+    """Exact counts of all work items in the workspace."""
 
     items: list[WorkCount]
 
 
 class WorkKind(Answer):
-    """A kind of work, as this installation has it."""
+    """A work kind with its effective limits."""
 
     name: str
     lane: Lane
@@ -259,5 +253,5 @@ class WorkKind(Answer):
     lease_s: float
     timeout_s: float
     max_attempts: int
-    has_handler: bool = Field(description="whether it can be asked for: an installed package does its work")
-    payload: dict[str, object] = Field(description="JSON schema of its payload")
+    has_handler: bool = Field(description="Whether a handler is installed, so that items can be enqueued.")
+    payload: dict[str, object] = Field(description="JSON Schema of the payload.")

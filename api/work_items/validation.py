@@ -1,5 +1,3 @@
-"""Work items that are asked for, checked against the kinds of this installation before any row."""
-
 from collections.abc import Sequence
 from datetime import timedelta
 
@@ -12,11 +10,10 @@ from runlane.work.model import NewItem
 
 
 def new_items(registry: Registry, items: Sequence[NewWork], access: Access) -> list[NewItem]:
-    """The items as they are enqueued.
+    """Validate requested items against the registry and convert them for enqueuing.
 
     Raises:
-        Invalid: `kind.unknown`, `kind.no_handler` or `work.payload`, whichever is met first; `fields` has the
-            faults of all items by their places.
+        Invalid: With the code of the first invalid item, and the errors of all items in `fields`.
     """
     made: list[NewItem] = []
     first: Invalid | None = None
@@ -33,7 +30,6 @@ def new_items(registry: Registry, items: Sequence[NewWork], access: Access) -> l
 
 
 def kinds_of(registry: Registry, defaults: Limits) -> list[WorkKind]:
-    """Every kind that is known here."""
     done_here = registry.leases
     return [
         WorkKind(

@@ -1,7 +1,7 @@
-"""Two kinds of work: the digest of one file, and the seal of a folder, which needs those of all its files.
+"""Two example work kinds: hash one file, and seal a folder with a hash over the digests of all its files.
 
-Whoever asks for a seal asks for the digests too, and has the seal depend on them. Files that came meanwhile
-have none: then the seal leaves items for these, and another seal after them.
+A producer enqueues one digest item per file and a seal item that depends on them. If files were added in the
+meantime, the seal enqueues follow-ups for the missing digests and another seal after them.
 """
 
 import asyncio
@@ -16,20 +16,20 @@ from pydantic import StringConstraints
 from runlane.work import Context, Kind, Options, Payload, Permanent, Registry, handler
 
 ROOT: Final = "SEALED_FOLDERS"
-"""Variable of the environment that names the folder with the folders to seal."""
+"""Environment variable with the directory that contains the folders to seal."""
 
 DIGESTS: Final = ".digests"
 SEAL: Final = ".seal"
 PIECE_BYTES: Final = 1024 * 1024
 MOST_AT_ONCE: Final = 200
-"""Digests that one seal asks for; the next one asks for what is missing then."""
+"""Maximum number of digests that one seal enqueues. The next seal enqueues the rest."""
 
-# One segment of a path that does not begin with a dot: neither another folder nor a file of our own
+# A single path segment without a leading dot, so it cannot escape the folder or name an output file.
 Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-][A-Za-z0-9_.-]{0,99}$")]
 
 
 class File(Payload):
-    """A file of a folder."""
+    """A file in a folder."""
 
     folder: Name
     name: Name
@@ -47,11 +47,11 @@ SEAL_FOLDER: Final = Kind(name="seal_folder", payload=Folder, priority=6)
 
 @handler(DIGEST_FILE)
 async def digest_file(context: Context[File]) -> None:
-    """Writes the digest of a file. A second run writes the same again."""
+    """Write a file's SHA-256 digest. Idempotent."""
     file = context.item.payload
     source = _folder(file.folder) / file.name
     if source.is_symlink():
-        raise Permanent(f"{file.name} is a link", code="digest_file.link")
+        raise Permanent(f"{file.name} is a symbolic link, not a regular file.", code="digest_file.link")
     digest, size_bytes = await asyncio.to_thread(_digest, source)
     context.use(read_bytes=size_bytes)
     _write(_digest_of(file.folder, file.name), digest)
@@ -59,11 +59,11 @@ async def digest_file(context: Context[File]) -> None:
 
 @handler(SEAL_FOLDER)
 async def seal_folder(context: Context[Folder]) -> None:
-    """Writes one digest over those of all files, or leaves items for what is missing and for another seal."""
+    """Write the folder's seal, or enqueue the missing digests and another seal."""
     name = context.item.payload.folder
     files = sorted(path.name for path in _folder(name).iterdir() if not path.name.startswith("."))
     missing = [file for file in files if not _digest_of(name, file).exists()]
-    await context.progress("looked for digests", len(files) - len(missing), len(files))
+    await context.progress("checked digests", len(files) - len(missing), len(files))
     if missing:
         files_left = [File(folder=name, name=file) for file in missing[:MOST_AT_ONCE]]
         first = [context.follow_up(DIGEST_FILE, file) for file in files_left]
@@ -76,7 +76,7 @@ async def seal_folder(context: Context[Folder]) -> None:
 
 
 def register(registry: Registry) -> None:
-    """Tells Runlane of both kinds and of what does their work."""
+    """Register both kinds and their handlers. This is the package's entry point."""
     registry.declare(DIGEST_FILE)
     registry.declare(SEAL_FOLDER)
     registry.add(digest_file)
@@ -86,10 +86,10 @@ def register(registry: Registry) -> None:
 def _folder(name: str) -> Path:
     root = os.environ.get(ROOT)
     if not root:
-        raise Permanent(f"{ROOT} is not set for this worker", code="seal_folder.no_root")
+        raise Permanent(f"Set {ROOT} in the queue worker's environment.", code="seal_folder.no_root")
     folder = Path(root) / name
     if not folder.is_dir() or folder.is_symlink():
-        raise Permanent(f"there is no folder {name}", code="seal_folder.no_folder")
+        raise Permanent(f"Folder {name} not found under {ROOT}.", code="seal_folder.no_folder")
     return folder
 
 
@@ -107,7 +107,7 @@ def _digest(source: Path) -> tuple[str, int]:
 
 
 def _write(path: Path, text: str) -> None:
-    """The whole text or nothing: a worker may die at any moment."""
+    """Write a file atomically, because the worker may die at any moment."""
     path.parent.mkdir(exist_ok=True)
     draft = path.with_name(f"{path.name}.{os.getpid()}")
     draft.write_text(text)

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from runlane.core.errors import Invalid
 
 MAX_ERRORS: Final = 50
-_MAX_PATH_LENGTH: Final = 200
+MAX_PATH_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 300
 
 _QUOTABLE: Final = re.compile(r"(?!.*[A-Za-z0-9]{16})[A-Za-z0-9_.,:/%{}+-]{0,30}")
@@ -43,7 +43,7 @@ def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool 
             message = "Input should be an object"
         if show_values and item["type"] != "extra_forbidden" and _is_quotable(item["input"]):
             message += f" (got {item['input']!r})"
-        fields.setdefault(path[:_MAX_PATH_LENGTH], message[:_MAX_MESSAGE_LENGTH])
+        fields.setdefault(path[:MAX_PATH_LENGTH], message[:_MAX_MESSAGE_LENGTH])
     return fields
 
 

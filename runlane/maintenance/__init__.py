@@ -1,3 +1,5 @@
-"""What the sweeps read and write. A finder gives ids behind a cursor, a page at a time; what it found is
-changed by another statement that asks the same condition again, so that a second sweep changes nothing.
+"""Sweeps, data invariants and database health checks.
+
+Most sweep parts pair a `find_*` function, which returns a page of ids after a cursor, with a function that
+changes those rows. The change rechecks the condition, which makes sweeps idempotent.
 """

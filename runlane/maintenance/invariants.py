@@ -1,46 +1,43 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Whether the promises of `runlane.maintenance.invariants` hold, and what the stream shows beside them.
+"""Data invariants that must survive any crash, restart or race, checked by the tests and `runlane doctor`.
 
-Chaos tests, the doctor and a metric ask here.
-
-What must hold whatever was killed, restarted or raced: one table of named statements.
-
-Each statement returns the things that break its sentence, so no row is the good answer. Those for `ALWAYS`
-hold in any committed snapshot, also in the middle of a run; those for `REST` once nothing is under way and
-every event was read. They are checked by `runlane.maintenance.invariants`.
+Each invariant is a query that returns the rows that violate it. A few more are checked against Redis.
 """
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, cast
 
 from redis.asyncio import Redis
 from redis.exceptions import ResponseError
+from sqlalchemy import func, select
 
 from runlane.bus.audit import AuditAction
 from runlane.core import names
+from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.events import EVENT_POLICY, Lane
+from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS, Outcome
 from runlane.registry.runs.rerun import REMERGE_KEY
 from runlane.work.states import ENDED, WorkStatus
 
-OUTBOX_DAYS: Final = 7
-"""Events older than this may be gone from the outbox, and their jobs are not asked for them."""
+SAMPLE: Final = 5
+_PAGE: Final = 1_000
 
 
 class When(StrEnum):
-    """When an invariant holds."""
+    """The situations in which an invariant must hold."""
 
-    ALWAYS = "always"
-    REST = "rest"
+    ALWAYS = "always"  # In every committed snapshot.
+    REST = "rest"  # Once no work is in progress and all events have been consumed.
 
 
 @dataclass(frozen=True, slots=True)
 class Invariant:
-    """One promise. `sql` returns one text column, `offender`: a row for each thing that breaks it."""
+    """A consistency rule. `sql` returns one row per violation, with a single column named `offender`."""
 
     name: str
     sentence: str
@@ -48,25 +45,34 @@ class Invariant:
     when: When = When.ALWAYS
 
 
-def _list(values: frozenset[StrEnum] | tuple[str, ...]) -> str:
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """A violated invariant, with the number of offenders and up to `SAMPLE_SIZE` examples."""
+
+    name: str
+    sentence: str
+    count: int
+    sample: tuple[str, ...]
+
+
+def _list(values: Iterable[str]) -> str:
     return ", ".join(sorted(f"'{value}'" for value in values))
 
 
-_FINAL_JOB: Final = _list(frozenset[StrEnum](JOBS.terminal))
-_FINAL_STEP: Final = _list(frozenset[StrEnum](STEPS.terminal))
-_FINAL_RUN: Final = _list(frozenset[StrEnum](RUNS.terminal))
-_VERDICTS: Final = _list(tuple(f"job.{status}" for status in JOBS.terminal))
+_FINAL_JOB: Final = _list(JOBS.terminal)
+_FINAL_STEP: Final = _list(STEPS.terminal)
+_FINAL_RUN: Final = _list(RUNS.terminal)
+_VERDICTS: Final = _list(f"job.{status}" for status in JOBS.terminal)
 _COMPLETED_OUTCOME: Final = f"'{Outcome.COMPLETED}'"
 _POLICY: Final = ", ".join(f"('{name}', {policy.persist})" for name, policy in sorted(EVENT_POLICY.items()))
 _LANES: Final = ", ".join(f"('{lane}')" for lane in Lane)
-
-_ENDED_WORK: Final = _list(frozenset[StrEnum](ENDED))
-_WORK_ENDS: Final = _list(tuple(f"work_item.{status}" for status in ENDED))
+_ENDED_WORK: Final = _list(ENDED)
+_WORK_ENDS: Final = _list(f"work_item.{status}" for status in ENDED)
 
 INVARIANTS: Final = (
     Invariant(
         "I1.one_attempt",
-        "a job has at most one open attempt",
+        "A job has at most one open attempt.",
         """
         SELECT job_id AS offender FROM job_attempts WHERE ended_at IS NULL
         GROUP BY job_id HAVING count(*) > 1
@@ -74,7 +80,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I1.one_owner",
-        "a job is in progress exactly while its newest attempt is open",
+        "A job is in progress if and only if its latest attempt is open.",
         f"""
         SELECT j.id AS offender FROM jobs j
         LEFT JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.ended_at IS NULL
@@ -83,7 +89,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I2.one_verdict_one_event",
-        "a final job has one event, that of its state; any other job has none",
+        "A finished job has exactly one terminal event, which matches its status. Other jobs have none.",
         f"""
         SELECT j.id AS offender FROM jobs j
         LEFT JOIN outbox o ON o.subject = '{names.JOB_PREFIX}' || j.id AND o.type IN ({_VERDICTS})
@@ -94,7 +100,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I3.no_double_merge",
-        "at most one attempt of a job is completed",
+        "A job has at most one completed attempt.",
         f"""
         SELECT job_id AS offender FROM job_attempts WHERE outcome = {_COMPLETED_OUTCOME}
         GROUP BY job_id HAVING count(*) > 1
@@ -102,7 +108,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I3.merged_is_completed",
-        "a job is completed exactly if its newest attempt is",
+        "A job is completed if and only if its latest attempt is completed.",
         f"""
         SELECT j.id AS offender FROM jobs j
         WHERE (j.status = {COMPLETED}) <> EXISTS (
@@ -112,7 +118,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I4.blame",
-        f"failures are the charged attempts, at most {MAX_FAILURES}",
+        f"A job's failure count equals its charged attempts and is at most {MAX_FAILURES}.",
         f"""
         SELECT j.id AS offender FROM jobs j
         LEFT JOIN job_attempts a ON a.job_id = j.id AND a.charged
@@ -122,7 +128,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I5.closed_runs_have_no_live_jobs",
-        "no job of a closed run is live, but those that its cancel has yet to reach",
+        "A closed run has no unfinished jobs, unless its cancellation is still in progress.",
         f"""
         SELECT j.id AS offender FROM job_histories h JOIN jobs j ON j.run_id = h.id
         WHERE h.closed_at IS NOT NULL AND j.status NOT IN ({_FINAL_JOB}) AND NOT EXISTS (
@@ -132,13 +138,13 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I5.cancels_end",
-        "every cancel of many jobs has reached all of them",
+        "Every bulk operation has finished.",
         "SELECT id AS offender FROM operations WHERE finished_at IS NULL",
         When.REST,
     ),
     Invariant(
         "I5.closed_runs_have_no_open_steps",
-        "every step of a closed run is closed",
+        "Every step of a closed run is closed.",
         f"""
         SELECT s.run_id || '/' || s.step_id AS offender
         FROM job_histories h JOIN run_steps s ON s.run_id = h.id
@@ -147,13 +153,13 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I5.runs_close",
-        "every run is closed, but those that wait for a person",
+        "Every run is closed, unless it is blocked and needs an operator.",
         "SELECT id AS offender FROM job_histories WHERE closed_at IS NULL AND blocked_reason IS NULL",
         When.REST,
     ),
     Invariant(
         "I6.cause_before_effect",
-        "no job is claimed before the steps that its own step needs are closed",
+        "No job is claimed before the steps that its step depends on are closed.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id
@@ -164,7 +170,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I6.subjects_keep_their_order",
-        "events of one subject are on the bus in the order of their causes",
+        "Events with the same subject are published in the order they were written.",
         """
         SELECT id AS offender FROM (
           SELECT id, bus_seq, lag(id) OVER same AS earlier, lag(bus_seq) OVER same AS earlier_seq
@@ -175,7 +181,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I7.steps_of_one",
-        "the numbers of the bus have no hole and none is given twice",
+        "Bus sequence numbers have no gaps or duplicates.",
         """
         SELECT min(bus_seq) || '..' || max(bus_seq) AS offender FROM outbox
         WHERE bus_seq > (SELECT pruned_seq FROM bus_state)
@@ -184,7 +190,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I7.all_published",
-        "every event is published",
+        "Every event has been published.",
         """
         SELECT id AS offender FROM outbox
         WHERE bus_seq IS NULL OR bus_seq > (SELECT published_seq FROM bus_state)
@@ -193,7 +199,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I8.lanes_are_done",
-        "every lane has handled the newest event",
+        "Every lane has processed the newest event.",
         f"""
         SELECT lane AS offender
         FROM (VALUES {_LANES}) AS known (lane)
@@ -205,7 +211,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I8.audit_is_complete",
-        "every event whose policy says so is in the audit trail",
+        "Every event that must be persisted is in the audit log.",
         f"""
         SELECT o.event_id AS offender FROM outbox o
         JOIN (VALUES {_POLICY}) AS event_policy (type, persist) USING (type)
@@ -217,7 +223,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I8.audit_keeps_order",
-        "the audit trail is in the order of the bus, but for what was redriven",
+        "The audit log is in bus order, except for redriven events.",
         """
         SELECT event_id AS offender FROM (
           SELECT event_id, bus_seq, lag(bus_seq) OVER (ORDER BY audit_id) AS earlier FROM audit_events e
@@ -228,7 +234,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I8.deliveries_have_an_endpoint",
-        "what is still to be delivered has an endpoint that is there and switched on",
+        "Every pending delivery belongs to an active integration.",
         """
         SELECT d.id AS offender FROM deliveries d
         JOIN integrations i ON i.id = d.integration_id
@@ -237,7 +243,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.workspace",
-        "no worker and no target of one workspace serves a job of another",
+        "A job never uses a worker or target of another workspace.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id
@@ -248,7 +254,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.network",
-        "a worker takes jobs of its own network only, which until they end is that of their target",
+        "A worker only claims jobs in its network, and an unfinished job is in its target's network.",
         f"""
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id AND j.attempt = a.attempt AND j.status IN ({IN_PROGRESS}, {COMPLETED})
@@ -262,7 +268,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.shared",
-        "a shared worker serves only workspaces that allow it",
+        "A shared worker only serves workspaces that allow shared workers.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN workers w ON w.id = a.worker_id
@@ -272,7 +278,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.inside",
-        "a shared worker takes no job at an address that only own workers may contact",
+        "A shared worker never claims a job that is restricted to the workspace's own workers.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id AND j.workspace_workers_only
@@ -282,7 +288,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.projects",
-        "an asset is only in projects of its own workspace, and in none that is deleted",
+        "An asset only belongs to undeleted projects of its own workspace.",
         """
         SELECT m.asset_id AS offender FROM project_assets m JOIN projects p ON p.id = m.project_id
         WHERE p.deleted_at IS NOT NULL OR p.workspace_id <> m.workspace_id
@@ -290,7 +296,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.tools",
-        "a step, profile or connector uses a built-in tool or one of its own workspace",
+        "A step, profile or connector uses a built-in tool or a tool of its own workspace.",
         """
         SELECT used.offender FROM (
           SELECT workspace_id, tool_id, run_id || '/' || step_id AS offender FROM run_steps
@@ -303,7 +309,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.one_holder",
-        "the times for which two claims of a work item held do not overlap",
+        "The leases of a work item never overlap.",
         """
         SELECT item_id AS offender FROM (
           SELECT item_id, claimed_at,
@@ -316,7 +322,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.leased_while_running",
-        "a work item is running exactly while its newest attempt is open, under the same token",
+        "A work item is running if and only if its latest attempt is open and has its lease token.",
         f"""
         SELECT w.id AS offender FROM work_items w
         LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.id
@@ -326,7 +332,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.dependencies_are_done",
-        "no work item was begun before all that it waits for was done",
+        "No work item starts before all its dependencies are done.",
         f"""
         SELECT i.id AS offender FROM work_items i
         JOIN work_item_edges e ON e.workspace_id = i.workspace_id AND e.item_id = i.id
@@ -337,7 +343,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.readiness_is_not_lost",
-        "a work item waits for exactly those of its dependencies that are not done",
+        "A work item's open dependency count equals the number of its dependencies that are not done.",
         f"""
         SELECT i.id AS offender FROM work_items i
         LEFT JOIN work_item_edges e ON e.workspace_id = i.workspace_id AND e.item_id = i.id
@@ -349,7 +355,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.one_end_one_event",
-        "a work item has one event of its end, and one more of each failure before a retry by hand",
+        "A work item has one terminal event if it has ended, plus one for each manual retry.",
         f"""
         SELECT w.id AS offender FROM work_items w
         LEFT JOIN outbox o ON o.subject = '{names.WORK_PREFIX}' || w.id AND o.type IN ({_WORK_ENDS})
@@ -363,7 +369,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.details_are_in_one_place",
-        "what a work item is about is in its details, or once it is archived in the archive",
+        "A work item's details are either in the active table or in the archive.",
         """
         SELECT w.id AS offender FROM work_items w
         LEFT JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
@@ -374,7 +380,7 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I10.work_is_done",
-        "no work item runs, and none is due",
+        "No work item is running or due.",
         f"""
         SELECT id AS offender FROM work_items
         WHERE status = '{WorkStatus.RUNNING}'
@@ -383,36 +389,15 @@ INVARIANTS: Final = (
         When.REST,
     ),
 )
-"""All promises that the database alone can show, in the order of their numbers."""
-
-
-SAMPLE: Final = 5
-"""Offenders that a violation names."""
-
-_PAGE: Final = 1_000
-
-_BUS: Final = "I7.stream_is_the_outbox"
-_PENDING: Final = "I8.nothing_pending"
-_LETTERS: Final = "I8.dead_letters"
-
-
-@dataclass(frozen=True, slots=True)
-class Violation:
-    """A broken promise, with up to five of those that break it."""
-
-    name: str
-    sentence: str
-    count: int
-    sample: tuple[str, ...]
 
 
 async def check(
     conn: Connection, redis: Redis | None, *, at_rest: bool, dead_letters: int = 0
 ) -> list[Violation]:
-    """Checks every invariant that can be checked now; an empty list means that all hold.
+    """Return all violations. Read-only.
 
-    Reads only. `at_rest` says that nothing is under way and adds those for rest; with `redis` also those of
-    the stream, where `dead_letters` entries are expected on the dead-letter streams.
+    `at_rest` adds the invariants of an idle system. If `redis` is also given, the streams are checked too,
+    and the dead-letter streams must contain exactly `dead_letters` entries.
     """
     found: list[Violation] = []
     for invariant in INVARIANTS:
@@ -424,16 +409,16 @@ async def check(
 
 
 async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0) -> list[Violation]:
-    """The half of I7 and I8 that Redis shows; all of it holds at rest only."""
-    newest: int | None = await conn.fetchval("SELECT max(bus_seq) FROM outbox")
+    """Check the Redis side of invariants I7 and I8, which holds only at rest."""
+    newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox.c.bus_seq)))
     found = await _check_bus(redis, newest)
     pending = [lane for lane in Lane if newest is not None and await _is_pending(redis, lane)]
     if pending:
-        found.append(_violation(_PENDING, "no lane has an entry that it did not acknowledge", pending))
+        found.append(_violation("I8.nothing_pending", "No lane has unacknowledged entries.", pending))
     keys = {key: await redis.xlen(key) async for key in redis.scan_iter(match=f"{names.DLQ_PREFIX}*")}
     if sum(keys.values()) != dead_letters:
-        sentence = f"the dead-letter streams hold {dead_letters} entries"
-        found.append(_violation(_LETTERS, sentence, [f"{_text(key)}: {size}" for key, size in keys.items()]))
+        sizes = [f"{_text(key)}: {size}" for key, size in keys.items()]
+        found.append(_violation("I8.dead_letters", f"Redis holds {dead_letters} dead letters.", sizes))
     return found
 
 
@@ -455,17 +440,17 @@ async def _check_bus(redis: Redis, newest: int | None) -> list[Violation]:
             offenders.append(f"{entry_id}: {last} before {sequence}")
         last = sequence
     if newest is not None and last != newest:
-        offenders.append(f"newest is {last}, in the outbox {newest}")
-    sentence = "the stream goes in steps of exactly one and ends where the outbox ends"
-    return [_violation(_BUS, sentence, offenders)] if offenders else []
+        offenders.append(f"the stream ends at {last}, the outbox at {newest}")
+    sentence = "The stream has consecutive sequence numbers and ends where the outbox ends."
+    return [_violation("I7.stream_is_the_outbox", sentence, offenders)] if offenders else []
 
 
 async def _walk(redis: Redis) -> AsyncIterator[tuple[str, int | None]]:
-    """Id and number of every entry of the bus, oldest first."""
+    """Yield the entry id and sequence number of every stream entry, oldest first."""
     after = "-"
     while True:
         reply = await redis.xrange(names.EVENT_STREAM, after, "+", count=_PAGE)
-        # the client's types cover all protocols; this is the shape of both
+        # The reply has this shape in both RESP2 and RESP3.
         page = cast("list[tuple[bytes | str, Mapping[bytes | str, bytes | str]]]", reply)
         for entry_id, fields in page:
             sequence = _text(fields.get(b"sequence", fields.get("sequence", "")))
@@ -481,8 +466,7 @@ async def _is_pending(redis: Redis, lane: Lane) -> bool:
     except ResponseError as error:
         if not str(error).startswith("NOGROUP"):
             raise
-        return True  # a lane without a group reads nothing
-    # the client's types cover all protocols; this is the shape of both
+        return True  # A lane without a consumer group has acknowledged nothing.
     return cast("Mapping[str, object]", reply)["pending"] != 0
 
 

@@ -1,7 +1,6 @@
-"""The sweeps of the system: what runs how often, and what a turn of one says. Pure.
+"""The catalog of periodic sweeps, and their settings. A sweep runs its parts in order.
 
-A sweep is a list of parts, done one after another; each goes on turn by turn until it is done.
-Sources: Job registry, When something goes wrong and Retention.
+Source: job registry specification, "When something goes wrong" and "Retention".
 """
 
 from collections.abc import Mapping
@@ -15,7 +14,7 @@ from runlane.work.states import Ageing
 
 
 class Part(StrEnum):
-    """One thing that is looked for."""
+    """One task of a sweep."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"
@@ -24,10 +23,10 @@ class Part(StrEnum):
     ORPHANED_JOBS = "orphaned_jobs"
     SLOW_BATCHES = "slow_batches"
     FAILED_MERGES = "failed_merges"
-    FAR_OFF = "far_off"
+    FAR_OFF = "far_future"
     STALLED_RUNS = "stalled_runs"
     LATE_DELIVERIES = "late_deliveries"
-    MISSED_FIRES = "missed_fires"
+    MISSED_FIRES = "missed_firings"
     OLD_JOBS = "old_jobs"
     STAGED_RESULTS = "staged_results"
     STAGED_OBJECTS = "staged_objects"
@@ -42,14 +41,14 @@ class Part(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sweep:
-    """One sweep: every so often, or once a day at this time (UTC) give or take."""
+    """A list of parts that runs at a fixed interval."""
 
     name: str
     every: timedelta
     parts: tuple[Part, ...]
     sentence: str
     at: timedelta = timedelta(0)
-    """How long after the start of each period it begins."""
+    """Offset from the start of each interval. For a daily sweep, the approximate UTC time."""
 
 
 MINUTE: Final = timedelta(minutes=1)
@@ -61,8 +60,7 @@ _ALL: Final = (
         "workers",
         MINUTE,
         (Part.SILENT_WORKERS, Part.MISSING_POLLS),
-        "takes scan workers off line that nobody has heard of for a minute, or that take no work though some "
-        "waits; their jobs are released",
+        "Mark silent or non-polling scan workers as offline and release their jobs.",
     ),
     Sweep(
         "stuck",
@@ -75,57 +73,44 @@ _ALL: Final = (
             Part.FAILED_MERGES,
             Part.LATE_DELIVERIES,
         ),
-        "starts lost workflows again, releases or merges jobs without owner, has merged what slow batches "
-        "have staged, re-runs failed merges, has deliveries made that nobody makes",
+        "Recover lost workflows, orphaned jobs, slow batches, failed merges and overdue deliveries.",
     ),
     Sweep(
         "stalled",
         2 * MINUTE,
         (Part.FAR_OFF, Part.STALLED_RUNS),
-        "makes due what was put off for longer than anything is, asks runs to advance that are unfinished "
-        "but have no live job",
+        "Reschedule work delayed by a clock jump, and nudge open runs that have no unfinished jobs.",
     ),
-    Sweep(
-        "fires",
-        2 * MINUTE,
-        (Part.MISSED_FIRES,),
-        "writes down fires of schedules that were missed, and has Temporal told of these schedules again",
-    ),
-    Sweep("ageing", MINUTE, (Part.WAITING_WORK,), "raises the priority of work items that have waited long"),
-    Sweep("work", HOUR, (Part.ENDED_WORK,), "archives work items that ended long ago", at=30 * MINUTE),
-    Sweep("outbox", HOUR, (Part.OUTBOX_DAYS,), "drops days of the outbox that everybody has handled"),
-    Sweep(
-        "uploads",
-        10 * MINUTE,
-        (Part.UPLOADS,),
-        "removes what scan workers have uploaded and never staged, when its URL has expired",
-    ),
-    Sweep("jobs", DAY, (Part.OLD_JOBS,), "prunes old jobs in a final state", at=3 * HOUR),
+    Sweep("firings", 2 * MINUTE, (Part.MISSED_FIRES,), "Record missed firings and resync schedules."),
+    Sweep("ageing", MINUTE, (Part.WAITING_WORK,), "Raise the priority of waiting work items."),
+    Sweep("work", HOUR, (Part.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
+    Sweep("outbox", HOUR, (Part.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
+    Sweep("uploads", 10 * MINUTE, (Part.UPLOADS,), "Delete expired uploads that were never staged."),
+    Sweep("jobs", DAY, (Part.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(
         "results",
         DAY,
         (Part.STAGED_RESULTS, Part.STAGED_OBJECTS),
-        "removes staged results and objects that nobody needs any more",
+        "Delete staged results and objects that are no longer needed.",
         at=3 * HOUR + 20 * MINUTE,
     ),
     Sweep(
         "screenshots",
         DAY,
         (Part.SCREENSHOTS,),
-        "removes screenshots whose runs are gone, or that were never merged",
+        "Delete screenshots that were never merged or whose runs are gone.",
         at=3 * HOUR + 30 * MINUTE,
     ),
-    Sweep("audit", DAY, (Part.AUDIT_EVENTS,), "archives old audit events", at=3 * HOUR + 40 * MINUTE),
-    Sweep("rows", DAY, (Part.OLD_ROWS,), "prunes what else grows", at=4 * HOUR),
+    Sweep("audit", DAY, (Part.AUDIT_EVENTS,), "Archive old audit events.", at=3 * HOUR + 40 * MINUTE),
+    Sweep("rows", DAY, (Part.OLD_ROWS,), "Delete expired rows from all other tables.", at=4 * HOUR),
 )
 
 SWEEPS: Final[Mapping[str, Sweep]] = MappingProxyType({sweep.name: sweep for sweep in _ALL})
-"""All sweeps by name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What was looked at, what was changed, and what could not be: that is looked at again next time."""
+    """Numbers of rows examined, changed and failed. The next sweep retries the failed ones."""
 
     examined: int = 0
     changed: int = 0
@@ -139,7 +124,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """For how long things are kept, in days."""
+    """Retention periods, in days."""
 
     jobs_days: int = 180
     results_days: int = 30
@@ -154,9 +139,9 @@ class Retention:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """What the sweeps are told by settings."""
+    """The operator's settings for sweeps."""
 
     keep: Retention = Retention()
     poll_s: float = 60.0
-    """How long a scan worker may let work wait that it could take."""
+    """How long a scan worker may leave eligible work unclaimed."""
     ageing: Ageing = field(default_factory=Ageing)

@@ -1,22 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Jobs whose merge failed for good are done once more while their budget lasts.
+"""Recovery sweeps for failed merges, far-future due times, lost workflows and stalled runs.
 
-No row leaves a final state: the re-run is a new row, which takes over what was charged. It comes into the run
-if its step is still open, else into a new run with that step. Of a run or step that a person has cancelled
-nothing is done once more.
-Source: Job registry, When something goes wrong (failed jobs that still have budget left and a real asset).
+Stuck runs are recovered without changing their jobs directly: a live workflow is nudged, a lost one is
+restarted, and batches without a workflow are finalized.
 
-What was put off for longer than anything is: by a clock that had jumped, or a back-off that was wrong.
-
-A pending job waits for its back-off, or for the end of a window that is open; a command waits for its
-back-off. Whatever waits for longer, and for no open window, is due now: if a window covers it all the same,
-its run puts it off again when it looks.
-
-Runs that nobody drives, or that stopped advancing; jobs whose batch nobody waits for.
-
-Rows of jobs are not touched here: the workflow that dispatched is asked to look, a lost one is started again
-and adopts what it finds, and what no workflow waits for is given to the settle.
-Source: Job registry, When something goes wrong.
+Source: job registry specification, "When something goes wrong".
 """
 
 from collections import defaultdict
@@ -24,11 +12,14 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import select, update
+
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.db import commands
+from runlane.db import commands, query
 from runlane.db.commands import CommandKind, write_start
 from runlane.db.connection import Connection, Record
+from runlane.db.tables import job_histories, jobs
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobResetStuck
 from runlane.registry.lifecycle import events as lifecycle_events
@@ -39,11 +30,11 @@ from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.tools import FanOut
 
 CAUSE: Final = "sweep"
-"""Value of `jobs.cause` and `job_histories.trigger` of what this sweep began."""
+"""The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""
 
 _WANTED: Final = f"h.status <> '{RunStatus.CANCELLED}' AND s.status <> '{StepStatus.CANCELLED}'"
 
-# What a job is about may be gone since: such a job can never be claimed, and is left alone.
+# Skips jobs whose target or asset has been deleted, because they could never be claimed.
 _FIND: Final = f"""
 SELECT j.id FROM jobs j
 JOIN targets t ON t.id = j.target_id AND t.deleted_at IS NULL
@@ -53,12 +44,6 @@ JOIN job_histories h ON h.id = j.run_id
 WHERE j.retryable AND j.id > $1 AND j.failures_before + j.failures < {MAX_FAILURES} AND {_WANTED}
   AND (j.asset_id IS NOT NULL OR k.fans_out = '{FanOut.TARGETS}')
 ORDER BY j.id LIMIT $2
-"""
-
-# Rows of runs before those of jobs, as who re-runs one by hand.
-_HOLD_RUNS: Final = """
-SELECT FROM job_histories WHERE id IN (SELECT run_id FROM jobs WHERE id = ANY($1::uuid[]))
-ORDER BY id FOR NO KEY UPDATE
 """
 
 _LOCK: Final = f"""
@@ -72,10 +57,8 @@ ORDER BY j.id
 FOR UPDATE OF j FOR NO KEY UPDATE OF s, h
 """
 
-_CLEAR: Final = "UPDATE jobs SET retryable = false WHERE id = ANY($1::uuid[])"
-
-# Not a start (`runlane.registry.runs.start`): the step goes on as its row says, with the options frozen there.
-# Whether a secret, a profile or room for one more run is there is not asked: a repair is refused by nothing.
+# Bypasses the normal start of a run. The step reuses its stored options, and secrets, profiles and run quotas
+# are not checked, so that nothing can block the repair.
 _NEW_RUN: Final = f"""
 INSERT INTO job_histories (workspace_id, name, kind, definition, priority, trigger, rerun_of)
 SELECT workspace_id, name, kind,
@@ -101,35 +84,39 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Jobs that may be re-run. Index: `jobs_retryable`."""
-    return [row["id"] for row in await conn.fetch(_FIND, after, limit)]
+    """Find jobs whose merge failed and that have retries left. Index: `jobs_retryable`."""
+    return await query.fetch_values(conn, _FIND, after, limit)
 
 
 async def rerun(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Re-runs jobs and says so, in one transaction of the caller; returns them.
+    """Copy failed jobs into new pending jobs that inherit their failure counts. Return the original ids.
 
-    A second call finds `retryable` cleared and does nothing. Jobs of one step come into one run.
+    The copies join their step if it is still open; otherwise each step gets one new run. Cancelled runs and
+    steps are skipped. Idempotent, because `retryable` is cleared.
     """
-    await conn.execute(_HOLD_RUNS, job_ids)
+    # Lock runs before jobs, in the same order as a manual rerun.
+    run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
+    runs = select(job_histories.c.id).where(job_histories.c.id.in_(run_ids)).order_by(job_histories.c.id)
+    await query.execute(conn, runs.with_for_update(key_share=True))
     rows = await conn.fetch(_LOCK, job_ids)
     steps: dict[tuple[UUID, str], list[Record]] = defaultdict(list)
     for row in rows:
         steps[row["run_id"], row["step_id"]].append(row)
     events: list[Envelope] = []
-    for (run_id, step_id), jobs in steps.items():
-        ids = [job["id"] for job in jobs]
-        into = run_id if jobs[0]["is_open"] else await _new_run(conn, run_id, step_id, ids)
+    for (run_id, step_id), failed in steps.items():
+        ids = [job["id"] for job in failed]
+        into = run_id if failed[0]["is_open"] else await _new_run(conn, run_id, step_id, ids)
         copies = await copy_jobs(conn, ids, CopyOptions(into, CAUSE, inherit_failures=True))
         events += [
             lifecycle_events.job_created_event(copies[job["id"]], into, job, CAUSE)
-            for job in jobs
+            for job in failed
             if job["id"] in copies
         ]
-        events += [_reset(job, copies[job["id"]]) for job in jobs if job["id"] in copies]
+        events += [_reset(job, copies[job["id"]]) for job in failed if job["id"] in copies]
         if into == run_id:
             await commands.nudge(conn, [names.run_workflow_id(run_id)])
     done = [row["id"] for row in rows]
-    await conn.execute(_CLEAR, done)
+    await query.execute(conn, update(jobs).where(query.any_of(jobs.c.id, done)).values(retryable=False))
     await outbox.insert(conn, events)
     return done
 
@@ -138,8 +125,8 @@ async def _new_run(conn: Connection, run_id: UUID, step_id: str, job_ids: list[U
     made: UUID = await conn.fetchval(_NEW_RUN, run_id, step_id)
     await conn.execute(_NEW_TARGETS, job_ids, made)
     await conn.execute(_NEW_STEP, run_id, step_id, made, len(job_ids))
-    workspace_id = await conn.fetchval("SELECT workspace_id FROM job_histories WHERE id = $1", made)
-    await write_start(conn, workspace_id, made)
+    workspace = select(job_histories.c.workspace_id).where(job_histories.c.id == made)
+    await write_start(conn, await query.fetch_value(conn, workspace), made)
     return made
 
 
@@ -162,7 +149,7 @@ def _reset(job: Record, retry_job_id: UUID) -> Envelope:
 
 
 MOST_S: Final = 600
-"""The longest back-off is 144 s, that of a command 60 s, and events are gathered for less than that."""
+"""Longer than any legitimate delay: job back-off (144 s), command back-off (60 s) and trigger debouncing."""
 
 _IS_FAR: Final = f"""j.{LIVE_JOB} AND j.dispatch_id IS NULL AND j.status = {PENDING}
   AND j.due_at > clock_timestamp() + interval '{MOST_S} s'"""
@@ -172,8 +159,6 @@ SELECT h.id FROM job_histories h
 WHERE h.id > $1 AND h.closed_at IS NULL AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_FAR})
 ORDER BY h.id LIMIT $2
 """
-
-_WORKSPACES: Final = "SELECT DISTINCT workspace_id FROM job_histories WHERE id = ANY($1::uuid[])"
 
 _WHICH: Final = f"""
 j.run_id = ANY($1::uuid[]) AND {_IS_FAR} AND NOT EXISTS (
@@ -188,7 +173,7 @@ UPDATE jobs SET due_at = clock_timestamp()
 WHERE (id, workspace_id) IN (SELECT j.id, j.workspace_id FROM jobs j WHERE {_WHICH} FOR UPDATE SKIP LOCKED)
 """
 
-# What is due at an endpoint may be so in a day.
+# Deliveries are excluded because their back-off can legitimately last a day.
 _BRING_BACK_COMMANDS: Final = f"""
 UPDATE commands SET due_at = clock_timestamp()
 WHERE id IN (
@@ -201,47 +186,43 @@ WHERE id IN (
 
 
 async def find_far_off(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Open runs with jobs that are due in a long time. Indexes: `job_histories_open`, `jobs_dispatchable`."""
-    return [row["id"] for row in await conn.fetch(_FIND_FAR_OFF, after, limit)]
+    """Find open runs with jobs due far in the future. Indexes: `job_histories_open`, `jobs_dispatchable`."""
+    return await query.fetch_values(conn, _FIND_FAR_OFF, after, limit)
 
 
 async def bring_back(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Makes those of their jobs due that no open window holds, and has the runs look; returns these runs."""
+    """Make far-future jobs due now, unless an open blackout window delays them. Return the nudged runs.
+
+    This repairs the effect of a clock jump. If a window does cover a job, its run postpones it again.
+    """
+    workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     held = [
-        (row["workspace_id"], window.until)
-        for row in await conn.fetch(_WORKSPACES, list(run_ids))
-        for window in await blackouts.list_open_windows(conn, row["workspace_id"])
+        (workspace_id, window.until)
+        for workspace_id in await query.fetch_values(conn, workspaces.distinct())
+        for window in await blackouts.list_open_windows(conn, workspace_id)
     ]
     windows = [workspace_id for workspace_id, _ in held], [until for _, until in held]
-    found = [row["run_id"] for row in await conn.fetch(_RUNS, list(run_ids), *windows)]
+    found = await query.fetch_values(conn, _RUNS, list(run_ids), *windows)
     if found:
-        await commands.nudge_runs(conn, found)  # runs before jobs, as everybody locks them
+        await commands.nudge_runs(conn, found)  # Lock order: runs before jobs.
         await conn.execute(_BRING_BACK, found, *windows)
     return found
 
 
 async def bring_back_commands(conn: Connection, limit: int) -> int:
-    """The same of up to `limit` commands; returns how many."""
-    return int((await conn.execute(_BRING_BACK_COMMANDS, limit)).rpartition(" ")[2])
+    """Make up to `limit` far-future commands due now, and return their number."""
+    return await query.execute(conn, _BRING_BACK_COMMANDS, limit)
 
 
-LATE_S: Final = 30
-"""A nudge that was not heard of for this long is repeated."""
-
-YOUNG_S: Final = 60
-"""A run younger than this may still be on its way to Temporal."""
-
-ORPHANED_S: Final = 120
-"""A batch whose dispatch or shard has been closed for this long is waited for by nobody."""
+LATE_S: Final = 30  # An unacknowledged nudge is repeated after this.
+YOUNG_S: Final = 60  # The workflow of a younger run may not have started yet.
+ORPHANED_S: Final = 120  # A batch is orphaned once its dispatch or shard has been closed this long.
 
 STALLED_S: Final = 120
-LOOKBACK_DAYS: Final = 7
+LOOKBACK_DAYS: Final = 7  # From the specification, as is the limit of 50 runs per sweep.
 STALLED_AT_ONCE: Final = 50
-"""Source: Job registry, When something goes wrong (7 days and 50 runs per sweep)."""
 
-_TOLD: Final = f"""
-SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.NUDGE}'
-"""
+_TOLD: Final = f"SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.NUDGE}'"
 
 _REPEAT: Final = f"""
 WITH late_runs AS (
@@ -294,9 +275,9 @@ WITH written AS (
 SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
-# Worker by worker first, dispatch by dispatch below: with many finished rows the planner takes live ones for
-# few, and would look up something for each. A life that began after a claim is another one than claimed; the
-# same life may join again, and then a workflow looks for nothing.
+# Groups by worker first (by dispatch in the next statement). With many finished jobs, the planner
+# underestimates the live ones and would do a lookup for each. A worker that joined after a claim is usually a
+# new incarnation; if the same one merely rejoined, the extra nudge is harmless.
 _UNOWNED: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT worker_id, min(picked_at) AS since FROM jobs
@@ -330,10 +311,6 @@ WHERE d.id IS NULL OR d.closed_at < clock_timestamp() - interval '{ORPHANED_S} s
 ORDER BY out.dispatch_id LIMIT $2
 """
 
-_RUNS_OF: Final = """
-SELECT DISTINCT run_id FROM jobs WHERE dispatch_id = ANY($1::uuid[]) AND completed_at IS NULL
-"""
-
 _STALLED: Final = f"""
 SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.created_at > clock_timestamp() - interval '{LOOKBACK_DAYS} days'
@@ -344,48 +321,46 @@ ORDER BY random() LIMIT {STALLED_AT_ONCE}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Repeats up to `limit` nudges of runs and as many of shards that were not heard of; returns how many.
+    """Repeat unacknowledged nudges, up to `limit` each for runs and shards, and return their number.
 
-    A signal may be lost with the workflow that it reached; one that was not sent yet is not doubled.
+    A signal can be lost along with its workflow. A nudge that has not been sent yet is not duplicated.
     """
     return int(await conn.fetchval(_REPEAT, limit))
 
 
 async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Open runs that should have a workflow by now. Index: `job_histories_open`."""
-    return [row["id"] for row in await conn.fetch(_OPEN, after, limit)]
+    """Find open runs that should have a workflow by now. Index: `job_histories_open`."""
+    return await query.fetch_values(conn, _OPEN, after, limit)
 
 
 async def start_again(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Writes a start for each that is open and has none to come; a start finds a workflow that runs."""
-    return [row["id"] for row in await conn.fetch(_START, run_ids)]
+    """Queue a start command for each open run that has none pending. Harmless if the workflow is running."""
+    return await query.fetch_values(conn, _START, run_ids)
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Asks workflows to look whose jobs are with a worker that is gone. Index: `jobs_dispatched`."""
+    """Nudge the workflows whose jobs are held by a lost worker. Index: `jobs_dispatched`."""
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Dispatches with live jobs that no workflow waits for. Index: `jobs_dispatched`."""
-    return [row["dispatch_id"] for row in await conn.fetch(_ORPHANED, after, limit)]
+    """Find dispatches with unfinished jobs that no workflow is waiting for. Index: `jobs_dispatched`."""
+    return await query.fetch_values(conn, _ORPHANED, after, limit)
 
 
 async def runs_of(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
-    """Runs of the live jobs of these dispatches."""
-    return [row["run_id"] for row in await conn.fetch(_RUNS_OF, dispatch_ids)]
+    """Return the runs that have unfinished jobs in these dispatches."""
+    unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
+    return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Up to 50 runs of the last 7 days that are unfinished without a live job; others the next time.
-
-    Indexes: `job_histories_open`, `jobs_live`.
-    """
-    return [row["id"] for row in await conn.fetch(_STALLED)]
+    """Sample recent open runs that have no unfinished jobs. Indexes: `job_histories_open`, `jobs_live`."""
+    return await query.fetch_values(conn, _STALLED)
 
 
 async def nudge(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Asks runs to advance; returns those that had not been asked already, as far as can be told."""
+    """Nudge runs. Only the length of the result is exact: the number of runs that had no nudge pending."""
     asked = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:asked])

@@ -1,35 +1,31 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What leaves the event tables: days of the outbox that everybody has handled, audit events once archived.
+"""Retention sweeps for outbox partitions, audit events, finished jobs, staged results and other old rows.
 
-What is pruned by age: jobs in a final state, and rows that only served what is over.
-
-Live work is never pruned, however old. Runs are kept: findings refer to them.
-Source: Job registry, Retention.
-
-Staged results that nobody needs any more: left by a process that died between two of its acts.
-
-A result that an open attempt refers to is live work. One that a merge kept is kept while its attempt is.
-Source: Job registry, Retention (staged results).
+Unfinished work is never deleted, however old it is. Runs are kept because findings refer to them.
+Source: job registry specification, "Retention".
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from datetime import datetime
+from dataclasses import astuple, dataclass
+from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
 import asyncpg
+from sqlalchemy import ColumnElement, and_, delete, exists, func, or_, select, update
 
 from runlane.bus import outbox
 from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.tables import job_attempts, job_histories, job_results, jobs
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobResultCleaned
 from runlane.maintenance.model import Retention
 
 OUTBOX_DAYS: Final = 7
-"""The functions of the schema refuse younger days."""
+"""The database function that drops partitions enforces the same minimum age."""
 
 _DAYS: Final = f"""
 SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
@@ -38,7 +34,7 @@ WHERE i.inhparent = 'outbox'::regclass AND c.relname ~ '^outbox_[0-9]{{8}}$'
 ORDER BY 1
 """
 
-# Events that came before their day's partition are in this one, which is never dropped.
+# The default partition holds events written before their day's partition existed, and is never dropped.
 _STRAYS: Final = f"""
 WITH handled AS (
   SELECT least(published_seq, (SELECT min(last_seq) FROM lane_checkpoints
@@ -67,7 +63,7 @@ FROM audit_events ORDER BY audit_id LIMIT $1
 
 @dataclass(frozen=True, slots=True)
 class Archived:
-    """Audit events from `first_id` to `last_id`, and the object that has them."""
+    """A range of audit events and the object in which they are archived."""
 
     first_id: int
     last_id: int
@@ -77,12 +73,12 @@ class Archived:
 
 
 async def old_days(conn: Connection) -> list[str]:
-    """Partitions of the outbox that are old enough to go, oldest first."""
-    return [row["relname"] for row in await conn.fetch(_DAYS)]
+    """Return the outbox partitions that are old enough to drop, oldest first."""
+    return await query.fetch_values(conn, _DAYS)
 
 
 async def drop_day(conn: Connection, partition: str) -> bool | None:
-    """Drops a partition that everybody has handled; False: somebody has not, None: it is busy."""
+    """Drop an outbox partition. Return False if a lane still needs it, or None if it is locked."""
     try:
         async with conn.transaction():
             return bool(await conn.fetchval("SELECT runlane_drop_outbox_partition($1)", partition))
@@ -91,35 +87,28 @@ async def drop_day(conn: Connection, partition: str) -> bool | None:
 
 
 async def drop_strays(conn: Connection, limit: int) -> int:
-    """Deletes up to `limit` old events that are in no day's partition; returns how many."""
+    """Delete up to `limit` old events from the default partition, and return their number."""
     return int(await conn.fetchval(_STRAYS, limit, LANE_DEAD_AFTER))
 
 
 async def oldest_audit(conn: Connection, limit: int, days: int) -> Sequence[Record]:
-    """The oldest audit events that are so many days old, in order, without a gap. Index: the primary key."""
+    """Return the oldest audit events in id order, stopping at the first that is younger than `days`."""
     rows = await conn.fetch(_AUDIT, limit, days)
     young = next((at for at, row in enumerate(rows) if not row["is_old"]), len(rows))
     return rows[:young]
 
 
 async def drop_audit(conn: Connection, archived: Archived) -> None:
-    """Deletes archived audit events and notes where they are.
+    """Delete archived audit events and record the archive's location.
 
     Raises:
-        asyncpg.PostgresError: they are not exactly those of the archive, or too young.
+        asyncpg.PostgresError: The rows do not match the archive, or are too recent.
     """
-    await conn.execute(
-        "SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)",
-        archived.first_id,
-        archived.last_id,
-        archived.events,
-        archived.key,
-        archived.sha256,
-    )
+    await conn.execute("SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)", *astuple(archived))
 
 
-# Ids are drawn in order of time, and a job ends after it was made: no index on `completed_at` is needed, and
-# what is younger is not read.
+# Ids sort by creation time, and a job finishes after it is created. The bound on the id therefore skips all
+# younger jobs without an index on `completed_at`.
 _OLD_JOBS: Final = """
 SELECT id FROM jobs
 WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
@@ -127,146 +116,121 @@ WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
 ORDER BY id LIMIT $2
 """
 
-_PRUNE_JOBS: Final = """
-DELETE FROM jobs WHERE id = ANY($1::uuid[]) AND completed_at < clock_timestamp() - make_interval(days => $2)
-RETURNING id, run_id
-"""
 
-_EMPTY_RUNS: Final = """
-UPDATE job_histories h SET jobs_pruned_at = clock_timestamp()
-WHERE h.id = ANY($1::uuid[]) AND h.closed_at IS NOT NULL AND h.jobs_pruned_at IS NULL
-  AND NOT EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id)
-"""
+async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+    """Find jobs that finished more than `days` ago, oldest first. Index: the primary key."""
+    return await query.fetch_values(conn, _OLD_JOBS, after, limit, days)
+
+
+async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Delete old jobs with their attempts and error logs. A run with no jobs left is hidden from lists."""
+    old = delete(jobs).where(query.any_of(jobs.c.id, job_ids), jobs.c.completed_at < _cutoff(days))
+    rows = await query.fetch_records(conn, old.returning(jobs.c.id, jobs.c.run_id))
+    run = job_histories.c
+    await query.execute(
+        conn,
+        update(job_histories)
+        .where(query.any_of(run.id, sorted({row["run_id"] for row in rows})), run.closed_at.is_not(None))
+        .where(run.jobs_pruned_at.is_(None), ~exists().where(jobs.c.run_id == run.id))
+        .values(jobs_pruned_at=query.clock_timestamp()),
+    )
+    return [row["id"] for row in rows]
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Rows of a table that go some days after they have served."""
+    """A table and the SQL condition, on the alias `r`, that selects its expired rows."""
 
     table: str
     condition: str
-    days: int
-    note: str = ""
-    """Written down before: how far what goes reaches."""
-
-    @property
-    def statement(self) -> str:
-        """Deletes a page of them, passing over what others hold."""
-        return f"""
-        DELETE FROM {self.table} WHERE ctid = ANY(ARRAY(
-          SELECT ctid FROM {self.table} r WHERE {self.condition} LIMIT $1 FOR UPDATE SKIP LOCKED))
-        """
+    watermark_sql: str = ""  # Runs before the deletion, to record how far it reaches.
 
 
 def rules(keep: Retention) -> tuple[Rule, ...]:
-    """Everything that grows and has no sweep of its own."""
+    """Return a rule for every growing table that has no sweep of its own."""
 
     def older(column: str, days: int) -> str:
         return f"r.{column} < clock_timestamp() - interval '{days} days'"
 
-    # Claims under a rate prune what counts no more; none comes after the last rate was removed.
+    # Rate-limited claims prune these rows themselves, but that stops once the last rate limit is deleted.
     unshared = """NOT EXISTS (SELECT FROM job_attempts a WHERE a.job_id = r.job_id AND a.attempt = r.attempt
         AND (a.ended_at IS NULL OR a.ended_at > clock_timestamp() - interval '1 day'))"""
     unused = "NOT EXISTS (SELECT FROM jobs j WHERE j.dispatch_id = r.id AND j.completed_at IS NULL)"
+    old_notification = older("updated_at", keep.notifications_days)
+    # A stream subscriber whose position is below `pruned_seq` has missed notifications.
+    watermark = f"""
+    UPDATE notification_state SET pruned_seq = greatest(pruned_seq, gone.seq)
+    FROM (SELECT max(r.seq) AS seq FROM notifications r WHERE {old_notification}) AS gone
+    WHERE gone.seq > pruned_seq
+    """
     return (
-        Rule("commands", older("done_at", keep.commands_days), keep.commands_days),
-        Rule("dispatches", f"{older('closed_at', keep.jobs_days)} AND {unused}", keep.jobs_days),
-        Rule(
-            "deliveries",
-            f"{older('ended_at', keep.deliveries_days)} AND r.state <> 'pending'",
-            keep.deliveries_days,
-        ),
-        Rule("delivery_windows", older("started_at", 1), 1),
-        Rule("operations", older("finished_at", keep.jobs_days), keep.jobs_days),
-        Rule("pauses", older("resumed_at", keep.jobs_days), keep.jobs_days),
-        Rule(
-            "schedule_firings",
-            f"{older('due_at', keep.jobs_days)} AND r.outcome <> 'buffered'",
-            keep.jobs_days,
-        ),
-        Rule("run_shards", older("closed_at", keep.jobs_days), keep.jobs_days),
-        Rule("idempotency_keys", older("created_at", keep.idempotency_days), keep.idempotency_days),
-        Rule(
-            "notifications",
-            older("updated_at", keep.notifications_days),
-            keep.notifications_days,
-            _note_notifications(older("updated_at", keep.notifications_days)),
-        ),
-        Rule("daily_statistics", older("day", keep.statistics_days), keep.statistics_days),
-        Rule("notification_mutes", older("until", 1), 1),
-        Rule("rate_shares", unshared, 1),
-        Rule("rate_waiters", older("checked_at", 1), 1),
-        Rule("api_replicas", older("seen_at", 1), 1),
-        Rule("gateway_replicas", older("seen_at", 1), 1),
+        Rule("commands", older("done_at", keep.commands_days)),
+        Rule("dispatches", f"{older('closed_at', keep.jobs_days)} AND {unused}"),
+        Rule("deliveries", f"{older('ended_at', keep.deliveries_days)} AND r.state <> 'pending'"),
+        Rule("delivery_windows", older("started_at", 1)),
+        Rule("operations", older("finished_at", keep.jobs_days)),
+        Rule("pauses", older("resumed_at", keep.jobs_days)),
+        Rule("schedule_firings", f"{older('due_at', keep.jobs_days)} AND r.outcome <> 'buffered'"),
+        Rule("run_shards", older("closed_at", keep.jobs_days)),
+        Rule("idempotency_keys", older("created_at", keep.idempotency_days)),
+        Rule("notifications", old_notification, watermark),
+        Rule("daily_statistics", older("day", keep.statistics_days)),
+        Rule("notification_mutes", older("until", 1)),
+        Rule("rate_shares", unshared),
+        Rule("rate_waiters", older("checked_at", 1)),
+        Rule("api_replicas", older("seen_at", 1)),
+        Rule("gateway_replicas", older("seen_at", 1)),
     )
 
 
-def _note_notifications(condition: str) -> str:
-    """Readers of the stream who have not come so far have missed something."""
-    return f"""
-    UPDATE notification_state SET pruned_seq = greatest(pruned_seq, gone.seq)
-    FROM (SELECT max(r.seq) AS seq FROM notifications r WHERE {condition}) AS gone
-    WHERE gone.seq > pruned_seq
-    """
-
-
-async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Jobs that ended so many days ago, oldest first. Index: the primary key."""
-    return [row["id"] for row in await conn.fetch(_OLD_JOBS, after, limit, days)]
-
-
-async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Deletes old jobs with their attempts and error logs; a run without jobs leaves the list of runs."""
-    rows = await conn.fetch(_PRUNE_JOBS, job_ids, days)
-    await conn.execute(_EMPTY_RUNS, sorted({row["run_id"] for row in rows}))
-    return [row["id"] for row in rows]
-
-
 async def prune_rows(conn: Connection, rule: Rule, limit: int) -> int:
-    """Deletes up to `limit` rows by a rule, in a transaction of its own; returns how many."""
-    if rule.note:
-        await conn.execute(rule.note)
-    status = await conn.execute(rule.statement, limit)
-    return int(status.rpartition(" ")[2])
-
-
-_ORPHAN: Final = """
-r.created_at < clock_timestamp() - make_interval(days => $2)
-AND NOT EXISTS (SELECT FROM job_attempts a WHERE a.result_id = r.id AND (a.ended_at IS NULL OR r.kept))
-"""
-
-_FIND: Final = f"SELECT r.id FROM job_results r WHERE r.id > $1 AND {_ORPHAN} ORDER BY r.id LIMIT $3"
-
-_REMOVE: Final = f"""
-DELETE FROM job_results r WHERE r.id = ANY($1::uuid[]) AND {_ORPHAN}
-RETURNING r.id, r.workspace_id, r.run_id, r.object_key
-"""
+    """Delete up to `limit` expired rows, skipping locked ones, and return their number."""
+    if rule.watermark_sql:
+        await conn.execute(rule.watermark_sql)
+    page = f"SELECT ctid FROM {rule.table} r WHERE {rule.condition} LIMIT $1 FOR UPDATE SKIP LOCKED"
+    return await query.execute(conn, f"DELETE FROM {rule.table} WHERE ctid = ANY(ARRAY({page}))", limit)
 
 
 async def find_orphans(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Staged results of so many days ago that no open attempt and no kept failure needs."""
-    return [row["id"] for row in await conn.fetch(_FIND, after, days, limit)]
+    """Find old staged results that neither an open attempt nor a failed merge needs."""
+    result = job_results.c
+    statement = select(result.id).where(result.id > after, _is_orphaned(days))
+    return await query.fetch_values(conn, statement.order_by(result.id).limit(limit))
 
 
 async def remove(conn: Connection, result_ids: Sequence[UUID], days: int) -> list[str]:
-    """Deletes orphans and says so; returns one text for each, the key of its object or nothing.
+    """Delete orphaned results and emit their events.
 
-    Objects are deleted after the commit: what is left by a crash in between is an orphan of the bucket.
+    Returns:
+        One object key per result, or "" if it was stored inline. Delete the objects after committing.
     """
-    rows = await conn.fetch(_REMOVE, result_ids, days)
+    result = job_results.c
+    orphans = delete(job_results).where(query.any_of(result.id, result_ids), _is_orphaned(days))
+    statement = orphans.returning(result.id, result.workspace_id, result.run_id, result.object_key)
+    rows = await query.fetch_records(conn, statement)
     await outbox.insert(conn, [_cleaned(row["workspace_id"], str(row["id"]), row["run_id"]) for row in rows])
     return [row["object_key"] or "" for row in rows]
 
 
 async def announce(conn: Connection, workspaces: Mapping[str, UUID]) -> None:
-    """Says of objects (key → workspace) that they are removed; repeated, it says the same again."""
+    """Emit `job.result.cleaned` for each object key and its workspace. Event ids are deterministic."""
     await outbox.insert(conn, [_cleaned(owner, key, None) for key, owner in workspaces.items()])
 
 
 async def days_ago(conn: Connection, days: int) -> datetime:
-    """The moment so many days ago, by the clock of the database."""
-    moment: datetime = await conn.fetchval("SELECT clock_timestamp() - make_interval(days => $1)", days)
-    return moment
+    """Return the time `days` ago according to the database's clock."""
+    cutoff: datetime = await query.fetch_value(conn, select(_cutoff(days)))
+    return cutoff
+
+
+def _cutoff(days: int) -> ColumnElement[datetime]:
+    return query.clock_timestamp() - timedelta(days=days)
+
+
+def _is_orphaned(days: int) -> query.Condition:
+    result, attempt = job_results.c, job_attempts.c
+    is_needed = exists().where(attempt.result_id == result.id, or_(attempt.ended_at.is_(None), result.kept))
+    return and_(result.created_at < _cutoff(days), ~is_needed)
 
 
 def _cleaned(workspace_id: UUID, result_ref: str, run_id: UUID | None) -> Envelope:

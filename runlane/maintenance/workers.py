@@ -1,34 +1,37 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Scan workers that beat but take no work, though they could and some waits in a class of theirs.
+"""Sweeps for scan workers that have stopped polling or have gone silent.
 
-Such a worker is told to renew its polls, again by every sweep; if that does not help it is lost, and comes
-back on line when it polls. While no gateway notes polls, a missing one says nothing about a worker.
+A worker that sends heartbeats but leaves eligible work unclaimed is told to renew its polls. If that does not
+help, it is marked offline until it polls again. API replicas usually detect silent workers first; this sweep
+catches the ones they missed. Neither check applies while no gateway or API replica has been healthy enough to
+observe workers.
 
-Scan workers that nobody has heard of for a minute.
-
-The replicas of the API notice a broken stream themselves, and sooner; this is for what they missed. While no
-replica confirms streams, silence says nothing about a worker.
-Source: Job registry, When something goes wrong (a worker that goes silent).
+Source: job registry specification, "When something goes wrong".
 """
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
 import orjson
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import api_replicas
 from runlane.registry.fleet.presence import handle_lost_workers
 from runlane.registry.fleet.routing import WORKER_QUEUE_SQL
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
-GATEWAY_ALIVE_S: Final = 15
-"""A gateway that noted polls within this is there."""
+GATEWAY_ALIVE_S: Final = 15  # A gateway is alive if it recorded polls this recently.
+REPLICA_ALIVE_S: Final = 10  # An API replica is alive if it confirmed its streams this recently.
+SILENT_S: Final = 60  # From the specification.
 
 _LONG_AGO: Final = "clock_timestamp() - make_interval(secs => {s})"
 
-# A batch that waits: none of its jobs was claimed. A batch in hand: one of them is the worker's.
+# The toolsets for which a worker has not polled recently, although a batch is waiting and a slot is free.
 _MEMBER: Final = f"j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL"
 _IDLE: Final = f"""
 ARRAY(
@@ -79,16 +82,17 @@ _TELL: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM unnest($1::
 
 
 async def find_idle(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
-    """Workers that let work wait for `poll_s`, and those that were told so. Index: `dispatches_queued`."""
-    return [row["id"] for row in await conn.fetch(_FIND, after, limit, poll_s)]
+    """Find workers that have ignored work for `poll_s` or are already flagged. Index: `dispatches_queued`."""
+    return await query.fetch_values(conn, _FIND, after, limit, poll_s)
 
 
 async def tell_or_take_off(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
-    """Tells them to renew their polls; takes those off line that were told `poll_s` ago. Returns who changed.
+    """Tell workers to renew their polls, and mark those flagged `poll_s` ago as offline.
 
-    Whoever was told before is told again: the word is a hint that may be lost.
+    The message can be lost, so it is repeated on every sweep. Return the workers that were newly flagged or
+    marked.
     """
-    suspected = [row["id"] for row in await conn.fetch(_SUSPECT, list(worker_ids), poll_s)]
+    suspected = await query.fetch_values(conn, _SUSPECT, list(worker_ids), poll_s)
     gone = await handle_lost_workers(
         conn, await conn.fetch(_TAKE_OFF, list(worker_ids), poll_s), "not_polling"
     )
@@ -103,12 +107,6 @@ def _notice(worker_id: UUID, toolsets: Sequence[str]) -> str:
         {"kind": "renew_polls", "worker": str(worker_id), "toolsets": list(toolsets)}
     ).decode()
 
-
-SILENT_S: Final = 60
-"""Source: Job registry, When something goes wrong (a 60-second heartbeat sweep)."""
-
-REPLICA_ALIVE_S: Final = 10
-"""A replica of the API that confirmed its streams within this is there."""
 
 _SILENT: Final = f"""
 status IN ('online', 'draining') AND deleted_at IS NULL
@@ -126,23 +124,20 @@ WHERE id = ANY($1::uuid[]) AND {_SILENT}
 RETURNING *, clock_timestamp() AS gone_at
 """
 
-_NOTE: Final = """
-INSERT INTO api_replicas (replica, healthy_since)
-VALUES ($1, clock_timestamp() - make_interval(secs => $2))
-ON CONFLICT (replica) DO UPDATE SET healthy_since = excluded.healthy_since, seen_at = clock_timestamp()
-"""
-
 
 async def note_replica(conn: Connection, replica: str, steady_s: float) -> None:
-    """Notes that a replica of the API has confirmed its streams for so long without a failure."""
-    await conn.execute(_NOTE, replica, steady_s)
+    """Record that an API replica has confirmed its worker streams without a failure for `healthy_s`."""
+    now = query.clock_timestamp()
+    new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=steady_s))
+    changes = {"healthy_since": new.excluded.healthy_since, "seen_at": now}
+    await query.execute(conn, new.on_conflict_do_update(index_elements=["replica"], set_=changes))
 
 
 async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Workers that are on line in their rows, and silent. Index: `workers_live`."""
-    return [row["id"] for row in await conn.fetch(_FIND_SILENT_WORKERS, after, limit)]
+    """Find online or draining workers that have gone silent. Index: `workers_live`."""
+    return await query.fetch_values(conn, _FIND_SILENT_WORKERS, after, limit)
 
 
 async def take_off_line(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
-    """Takes them off line, says so, and has their jobs looked after by the workflows that wait for them."""
+    """Mark silent workers as offline, emit their events and nudge the workflows that wait for their jobs."""
     return await handle_lost_workers(conn, await conn.fetch(_TAKE_OFF_SILENT_WORKERS, worker_ids), "silent")

@@ -1,7 +1,4 @@
-"""The work queue's rules: states, kinds of work, their handlers, what a failure means. Pure.
-
-This package exports the plugin API described in docs/guides/work-queue.md.
-"""
+"""The durable work queue. This module exports the plugin API described in docs/guides/work-queue.md."""
 
 from runlane.work.effects import FollowUp, Options
 from runlane.work.failures import Permanent, Transient

@@ -1,26 +1,20 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Cancel: items that nobody wants any more, whether they wait or are worked on.
-
-A worker is told to look at its leases, and what it finishes all the same is refused. What waits for a
-cancelled item waits on: nobody has said that it is not wanted.
-
-Which items of a workspace an act is about, a portion at a time.
-
-Retry by hand: a failed item begins anew, wherever its details are.
-
-It has no lease and no error any more, its budget is whole, and whoever had it before has it no longer. The
-dead letter of its failure stays.
-"""
+"""Operator actions on work items: cancellation and manual retry, one item or one chunk at a time."""
 
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import func, select, update
+
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.registry.inventory.triage import CAUSE_BULK
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY
@@ -29,7 +23,7 @@ from runlane.work.model import AttemptOutcome, Which
 from runlane.work.states import WorkStatus, WorkVerb
 
 CHUNK: Final = 1_000
-"""Items of one transaction that changes many."""
+"""Maximum number of items changed in one transaction."""
 
 # $1 workspace, $2 ids, $3 status, $4 kind, $5 lane, $6 source, $7 limit
 FITS: Final = """
@@ -37,32 +31,6 @@ FITS: Final = """
   AND ($4::text IS NULL OR w.kind = $4) AND ($5::text IS NULL OR w.lane = $5)
   AND ($6::text IS NULL OR w.source = $6)
 """
-
-_STATUS: Final = "SELECT status FROM work_items WHERE workspace_id = $1 AND id = $2"
-
-
-async def status_of(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkStatus:
-    """State of an item that an act did not fit.
-
-    Raises:
-        NotFound: `work_item.not_found`.
-    """
-    status = await conn.fetchval(_STATUS, workspace_id, item_id)
-    if status is None:
-        raise NotFound("no such work item", code="work_item.not_found")
-    return WorkStatus(status)
-
-
-def choice(workspace_id: UUID, which: Which) -> tuple[object, ...]:
-    """Values of the parameters of `FITS`.
-
-    Raises:
-        Invalid: `filter.empty`, an act on all that there is must be asked for by something.
-    """
-    if which.is_all:
-        raise Invalid("say which items", code="filter.empty", fields={"filter": "empty"})
-    ids = list(which.ids) if which.ids is not None else None
-    return workspace_id, ids, which.status, which.kind, which.lane, which.source, CHUNK
 
 
 _CANCEL: Final = f"""
@@ -78,35 +46,29 @@ WITH chosen AS MATERIALIZED (
 SELECT * FROM moved ORDER BY id
 """
 
-# A statement of its own: one that has waited for a claim does not see the attempt that the claim began.
-_END_ATTEMPTS: Final = f"""
-UPDATE work_attempts
-SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), outcome = '{AttemptOutcome.CANCELLED}'
-WHERE workspace_id = $1 AND item_id = ANY($2::uuid[]) AND ended_at IS NULL
-"""
-
-_NOTIFY: Final = f"SELECT pg_notify('{names.WORK_STOPS_CHANNEL}', '')"
-
 
 async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> bool:
-    """Cancels one item; returns False if it had been cancelled before.
+    """Cancel one item. Return False if it was already cancelled.
 
     Raises:
         NotFound: `work_item.not_found`.
-        Conflict: it is done or has failed (`work.ended`).
+        Conflict: The item is done or has failed (`work.ended`).
     """
     if await cancel(conn, workspace_id, Which(ids=(item_id,)), audit):
         return True
     status = await status_of(conn, workspace_id, item_id)
     if status is WorkStatus.CANCELLED:
         return False
-    raise Conflict(f"only an item that has not ended is cancelled; this one is {status}", code="work.ended")
+    raise Conflict(
+        f"Work item {item_id} cannot be cancelled because its status is {status}.", code="work.ended"
+    )
 
 
 async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
-    """Cancels up to `CHUNK` items that have not ended; returns them. Repeat it until there are none.
+    """Cancel up to `CHUNK_SIZE` unfinished items and return their ids. Repeat until none is returned.
 
-    Items that have ended are left as they are, so a second call changes nothing.
+    Workers are notified to stop running items, and any result they still report is rejected. Dependents of a
+    cancelled item stay pending.
 
     Raises:
         Invalid: `filter.empty`.
@@ -115,8 +77,17 @@ async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: Audi
     if not rows:
         return []
     if running := [row["id"] for row in rows if row["before"] == WorkStatus.RUNNING]:
-        await conn.execute(_END_ATTEMPTS, workspace_id, running)
-        await conn.execute(_NOTIFY)
+        # This must be a separate statement. If _CANCEL waited for a concurrent claim, its snapshot does
+        # not include the attempt which that claim started.
+        now, attempt = query.clock_timestamp(), work_attempts.c
+        await query.execute(
+            conn,
+            update(work_attempts)
+            .where(attempt.workspace_id == workspace_id, query.any_of(attempt.item_id, running))
+            .where(attempt.ended_at.is_(None))
+            .values(ended_at=now, lease_until=now, outcome=AttemptOutcome.CANCELLED),
+        )
+        await query.execute(conn, select(func.pg_notify(names.WORK_STOPS_CHANNEL, "")))
     cause = CAUSE_BULK if len(rows) > 1 else None
     told = [events.cancelled(row, audit, cause) for row in rows]
     await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_CANCEL, audit)])
@@ -148,13 +119,9 @@ INSERT INTO work_item_details
 SELECT d.* FROM taken t, jsonb_populate_record(NULL::work_item_details, t.details) AS d
 """
 
-_FORGET_ERRORS: Final = """
-UPDATE work_item_details SET last_error = NULL WHERE workspace_id = $1 AND item_id = ANY($2::uuid[])
-"""
-
 
 async def retry(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
-    """Has one failed item tried again.
+    """Make one failed item runnable again.
 
     Raises:
         NotFound: `work_item.not_found`.
@@ -163,11 +130,14 @@ async def retry(conn: Connection, workspace_id: UUID, item_id: UUID, audit: Audi
     if await retry_many(conn, workspace_id, Which(ids=(item_id,)), audit):
         return
     status = await status_of(conn, workspace_id, item_id)
-    raise Conflict(f"only a failed item is retried; this one is {status}", code="work.not_failed")
+    raise Conflict(f"Only failed items can be retried, but {item_id} is {status}.", code="work.not_failed")
 
 
 async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
-    """Has up to `CHUNK` failed items tried again; returns them. Repeat it until there are none.
+    """Make up to `CHUNK_SIZE` failed items runnable and return their ids. Repeat until none is returned.
+
+    Clears each item's lease, error and failure count, and restores it from the archive if necessary. Its dead
+    letter is kept.
 
     Raises:
         Invalid: `filter.empty`.
@@ -175,16 +145,27 @@ async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: 
     rows = await conn.fetch(_RESET, *choice(workspace_id, which))
     if not rows:
         return []
-    await _restore(conn, workspace_id, rows)
+    if archived := [row["id"] for row in rows if row["was_archived"]]:
+        await conn.execute(_RESTORE, workspace_id, archived)
+    ids, details = [row["id"] for row in rows], work_item_details.c
+    selected = details.workspace_id == workspace_id, query.any_of(details.item_id, ids)
+    await query.execute(conn, update(work_item_details).where(*selected).values(last_error=None))
     cause = CAUSE_BULK if len(rows) > 1 else None
     told = [events.reset(row, audit, cause) for row in rows]
     await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_RETRY, audit)])
     await conn.execute(NOTIFY)
-    return [row["id"] for row in rows]
+    return ids
 
 
-async def _restore(conn: Connection, workspace_id: UUID, rows: Sequence[Record]) -> None:
-    archived = [row["id"] for row in rows if row["was_archived"]]
-    if archived:
-        await conn.execute(_RESTORE, workspace_id, archived)
-    await conn.execute(_FORGET_ERRORS, workspace_id, [row["id"] for row in rows])
+async def status_of(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkStatus:
+    item = work_items.c
+    statement = select(item.status).where(item.workspace_id == workspace_id, item.id == item_id)
+    return WorkStatus(require_found(await query.fetch_value(conn, statement), "work_item", item_id))
+
+
+def choice(workspace_id: UUID, which: Which) -> tuple[object, ...]:
+    """Return the arguments $1 to $7. An empty selector is rejected because it would match every item."""
+    if which == Which():
+        detail = "The filter is empty. Select work items by id, kind, lane or source."
+        raise Invalid(detail, code="filter.empty", fields={"filter": detail})
+    return workspace_id, which.ids, which.status, which.kind, which.lane, which.source, CHUNK

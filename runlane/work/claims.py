@@ -1,21 +1,16 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Claim: what a worker does next.
+"""Claiming of work items, and recovery of expired leases.
 
-The highest priority first, whatever workspace it is of. Within a priority the workspace with the fewest
-running items, then what has waited longest. So a workspace waits for its turn behind others, and never behind
-their backlog; and it delays nothing of a higher priority.
+Items are claimed by priority across all workspaces. Within a priority, the workspace with the fewest running
+items goes first, then the oldest item, so no workspace waits behind another's backlog. One statement visits
+the queues (lane, priority, workspace) from the highest priority down until it has enough items. It reads only
+the head of each queue and skips rows that other workers have locked.
 
-One statement walks the queues, each a lane, priority and workspace with something runnable, from the highest
-priority on, and stops below the priority that has enough: it reads an entry or two of each queue, and of none
-its backlog. What others are claiming at this moment is passed over.
-Source: Work queue, Lease-Based Claiming.
+The same statement recovers leases whose grace period has passed. The item keeps its lease token, so a slow
+worker can still complete it. An item that is lost by `MAX_LOSSES` worker incarnations in a row probably
+crashes them, and is quarantined.
 
-Taking back what its worker keeps too long: the lease has run out, and the time of grace as well.
-
-The token stays that of the last claim, so that a worker that was only slow may still finish. An item that
-ends one life of a worker after the other is taken out of their way.
-
-When a worker has something to claim next: now, at the time of some item, or not that anybody knows.
+Source: work queue specification, "Lease-Based Claiming".
 """
 
 from collections.abc import Sequence
@@ -23,6 +18,7 @@ from datetime import timedelta
 from typing import Final
 
 from runlane.bus import outbox
+from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events
@@ -32,20 +28,35 @@ from runlane.work.kinds import Lane, lanes_into
 from runlane.work.model import AttemptOutcome, Claimed, Held, Offer
 from runlane.work.states import GRACE, MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
 
+MOST: Final = 1_000
+MOST_RECOVERED: Final = 1_000
+
+PLANNER: Final = {
+    "plan_cache_mode": "force_generic_plan",
+    "enable_seqscan": "off",
+    "enable_bitmapscan": "off",
+    "enable_hashjoin": "off",
+    "enable_mergejoin": "off",
+}
+"""Session settings for queue workers. Planning a claim costs twice as much as running it, so plans are
+cached. A plan made for an empty queue must also serve the next burst, so index scans are forced."""
+
+_SPARE: Final = 8
+"""Extra candidates to read, in case other workers are claiming some of them."""
 IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
-"""Whether the next loss may quarantine the item `w`."""
+"""True if losing item `w` once more may quarantine it."""
 
-_ERROR: Final = f"{MAX_LOSSES} lives of workers in a row ended while they had this item"
+_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
-# Attempts are numbered without a hole, so the lost ones in a row are the last ones.
-# That a lease is there is said apart: else an idle queue is planned as if a third of all items had run out.
-# Index: work_items_leases.
+# Recovers up to $7 items whose leases expired more than $6 ago. Attempt numbers have no gaps, so the
+# consecutive losses are the latest attempts. RUNNING_WORK looks redundant, but without it the planner assumes
+# on an idle queue that a third of all items have expired. Index: work_items_leases.
 RECOVERY: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items w
   WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
   ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
-), judged AS MATERIALIZED (
+), classified AS MATERIALIZED (
   SELECT l.*, l.losses + 1 >= {MAX_LOSSES} AND (
     SELECT count(DISTINCT a.worker) FROM work_attempts a
     WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt >= l.attempt - l.losses
@@ -57,60 +68,28 @@ lost AS MATERIALIZED (
       reason = CASE WHEN j.is_poison THEN '{QUARANTINED}' END,
       ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
       losses = w.losses + 1, lease_expires_at = NULL
-  FROM judged j WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {found_work_may(WorkVerb.RELEASE)}
+  FROM classified j
+  WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {found_work_may(WorkVerb.RELEASE)}
   RETURNING w.*
 ), expired AS (
   UPDATE work_attempts a
   SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}', lease_until = l.lease_expires_at
   FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
     AND a.ended_at IS NULL
-), said AS (
+), errors AS (
   UPDATE work_item_details d SET last_error = '{_ERROR}'
-  FROM judged j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
+  FROM classified j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
   SELECT workspace_id, id, epoch, attempt, kind, reason, '{_ERROR}' FROM recovered
   WHERE status = '{WorkStatus.FAILED}'
 )
 """
-"""The part of a claim that takes back up to $7 items whose leases ran out $6 ago: these are `recovered`."""
-
-
-async def tell_recovered(conn: Connection, rows: Sequence[Record]) -> None:
-    """Writes the events of items that were taken back or quarantined, and wakes other workers."""
-    await outbox.insert(conn, [_event(row) for row in rows])
-    await conn.execute(NOTIFY)
-
-
-def _event(row: Record) -> Envelope:
-    if row["status"] == WorkStatus.FAILED:
-        return events.failed(row, QUARANTINED, _ERROR)
-    return events.released(row, AttemptOutcome.EXPIRED)
-
-
-MOST: Final = 1_000
-"""Items of one claim, whatever room a worker has."""
-
-MOST_RECOVERED: Final = 1_000
-"""Items that one claim takes back; the next one goes on."""
-
-PLANNER: Final = {
-    "plan_cache_mode": "force_generic_plan",
-    "enable_seqscan": "off",
-    "enable_bitmapscan": "off",
-    "enable_hashjoin": "off",
-    "enable_mergejoin": "off",
-}
-"""Settings of a worker's sessions. To plan a claim costs twice as much as to run it, so plans are kept; and
-one that was made while the queue was empty has to serve the burst that follows, so they go by indexes."""
-
-_SPARE: Final = 8
-"""How many more than needed are looked at, in case that others are taking them."""
 
 _FITS: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
 _IS_DUE: Final = f"{RUNNABLE_WORK} AND {_FITS} AND (NOT {IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 
-# Items of a queue are counted until its priority has enough; from then on only the age of its first counts.
+# Counts a queue's items until its priority has enough; after that only the age of the first one matters.
 # Index: work_items_runnable.
 _OF_QUEUE: Final = f"""
 CROSS JOIN LATERAL (
@@ -122,9 +101,8 @@ CROSS JOIN LATERAL (
 ) AS q
 """
 
-# A worker has one item at most that the next loss would quarantine. What is lost together returns together:
-# else all that ran beside an item that ends its workers would be quarantined with it.
-# Index: work_items_lost.
+# A worker runs at most one suspect item. Items that were lost together would otherwise be claimed together
+# again and be quarantined along with the one that crashes workers. Index: work_items_lost.
 _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {IS_SUSPECT} AND w.ended_at IS NULL
@@ -135,7 +113,8 @@ suspects AS MATERIALIZED (
 )
 """
 
-# A statement does not see what it has taken back itself, which may be first in line: then it takes nothing.
+# The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
+# nothing and the caller runs it again.
 _TAKE: Final = f"""
 WITH RECURSIVE {RECOVERY}, {_SUSPECT}, queues AS (
   SELECT n.lane, n.priority, n.workspace_id, q.first_at, q.items AS here, 0::bigint AS above
@@ -195,46 +174,34 @@ ORDER BY c.priority DESC, c.place, c.run_after, c.id
 
 
 async def claim(conn: Connection, offer: Offer) -> list[Claimed]:
-    """Gives a worker up to as many items as it has room for, in the order in which they are to be begun.
+    """Recover expired leases, then claim items up to the worker's capacity, in the order they should start.
 
-    The same statement takes back leases that ran out. Room of a lane is for that lane alone; what finds no
-    room there is taken into the room of `general`, with all others. A repeated call gives further items; the
-    first ones come back when their leases run out.
+    A lane's reserved capacity is filled first; `general` capacity accepts items of any lane. Not idempotent:
+    if the result is lost, the items become claimable again when their leases expire.
     """
     taken: list[Claimed] = []
-    for lane in sorted(offer.room, key=lambda each: each == Lane.GENERAL):
+    for lane in sorted(offer.room, key=lambda name: name == Lane.GENERAL):
         rows = await _take(conn, offer, lane, MOST_RECOVERED)
         if rows and rows[0]["status"] != WorkStatus.RUNNING:
-            await tell_recovered(conn, rows)
+            await outbox.insert(conn, [_recovery_event(row) for row in rows])
+            await conn.execute(NOTIFY)
             rows = await _take(conn, offer, lane, 0)
-        taken += map(_claimed, rows)
+        taken += [query.to_row(row, Claimed) for row in rows]
     return taken
 
 
 async def _take(conn: Connection, offer: Offer, lane: str, most_recovered: int) -> list[Record]:
-    """The items that were taken back if there are any, else those that were claimed."""
+    """Return the recovered rows if there are any, otherwise the claimed rows."""
     limit = max(0, min(offer.room[lane], MOST))
     kinds, leases = list(offer.leases), list(offer.leases.values())
     values = (offer.worker, limit, kinds, leases, 2 * limit + _SPARE, GRACE, most_recovered)
     return await conn.fetch(_TAKE, *values, lanes_into(lane))
 
 
-def _claimed(row: Record) -> Claimed:
-    return Claimed(
-        held=Held(row["workspace_id"], row["id"], row["lease_token"]),
-        kind=row["kind"],
-        lane=row["lane"],
-        priority=row["priority"],
-        payload=row["payload"],
-        provenance=row["provenance"],
-        progress=row["progress"],
-        key=row["key"],
-        source=row["source"],
-        attempt=row["attempt"],
-        failures=row["failures"],
-        epoch=row["epoch"],
-        lease_expires_at=row["lease_expires_at"],
-    )
+def _recovery_event(row: Record) -> Envelope:
+    if row["status"] == WorkStatus.FAILED:
+        return events.failed(row, QUARANTINED, _ERROR)
+    return events.released(row, AttemptOutcome.EXPIRED)
 
 
 _FITS_WAITING: Final = f"""
@@ -242,7 +209,7 @@ _FITS_WAITING: Final = f"""
   {IS_SUSPECT} AND EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK} AND {IS_SUSPECT} AND w.worker = $4))
 """
 
-# Whoever claims takes back leases that ran out, of whatever lane.
+# Leases of all lanes count, because every claim recovers them all.
 _NEXT: Final = f"""
 SELECT CASE
   WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_FITS_WAITING} AND w.run_after <= statement_timestamp())
@@ -256,9 +223,9 @@ END
 
 
 async def next_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
-    """How long until a worker can claim something into the room of a lane; None: nothing that is known of.
+    """Return the time until the worker can claim an item for a lane, or None if no item is expected.
 
-    Not positive when there is something. Items that others take meanwhile are counted too.
+    The result is zero or negative if an item is due now, although another worker may claim it first.
     """
     due: timedelta | None = await conn.fetchval(_NEXT, lanes_into(lane), list(kinds), GRACE, worker)
     return due

@@ -1,16 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Complete: an item is done, what waited for it is one nearer to its turn, and what follows is enqueued.
+"""Completion of work items: mark them done, unblock their dependents and enqueue their follow-ups.
 
-The item and all that wait for it are locked in the order of their ids. Who waits is read again by a later
-statement: one that is enqueued meanwhile had to lock the item first, so it is either seen here or sees that
-the item is done.
-
-Fail: an attempt went wrong. A transient failure is charged and repeated later, until the budget is spent.
-
-What fails for good keeps its error, has a dead letter that outlives a retry by hand, and holds back all that
-waits for it.
-
-Why a worker's word about an item counts for nothing: nobody has to guess from the rows.
+The items and their dependents are locked in id order, and a later statement reads the dependents again. A
+concurrent enqueue locks its dependencies first, so it is either seen here or sees that the item is done.
 """
 
 from collections import Counter
@@ -37,53 +29,13 @@ from runlane.work.model import (
     Refusal,
     Settled,
     Settlement,
-    add_usage,
     clean_error,
     clean_usage,
 )
-from runlane.work.states import WorkStatus, WorkVerb
+from runlane.work.states import ENDED, WorkStatus, WorkVerb
 
-# The attempts of an archived item are in its archive, and its state says enough.
-_STATES: Final = """
-SELECT w.workspace_id, w.id, r.token, w.status, w.epoch, w.attempt, w.lease_token = r.token AS is_last,
-  a.attempt AS its_attempt, a.epoch AS its_epoch
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
-JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.token = r.token
-"""
-
-
-async def find_refusals(conn: Connection, held: Sequence[Held]) -> dict[Held, Refusal | None]:
-    """Why each of these claims is over; None: its item was done under this very claim."""
-    if not held:
-        return {}
-    rows = await conn.fetch(_STATES, *columns(held))
-    found = {Held(row["workspace_id"], row["id"], row["token"]): _reason(row) for row in rows}
-    return {each: found.get(each, Refusal.UNKNOWN) for each in held}
-
-
-def _reason(row: Record) -> Refusal | None:
-    match WorkStatus(row["status"]):
-        case WorkStatus.DONE:
-            return None if row["is_last"] else Refusal.DONE
-        case WorkStatus.CANCELLED:
-            return Refusal.CANCELLED
-        case WorkStatus.FAILED:
-            return Refusal.FAILED
-        case _:
-            return _reason_of_live(row)
-
-
-def _reason_of_live(row: Record) -> Refusal:
-    if row["its_attempt"] is None:
-        return Refusal.UNKNOWN
-    if row["its_epoch"] < row["epoch"]:
-        return Refusal.RESET
-    return Refusal.NEWER if row["its_attempt"] < row["attempt"] else Refusal.ENDED
-
-
-# No join: one that was planned for a table without rows reads all of it. Ids are unique among workspaces.
-# Index: work_item_edges_dependents.
+# Avoids a join, which would scan the whole table if it was planned while the table was empty. This is safe
+# because ids are unique across workspaces. Index: work_item_edges_dependents.
 _OPEN_EDGES: Final = (
     "e.workspace_id = ANY($1::uuid[]) AND e.dep_id = ANY($2::uuid[]) AND e.satisfied_at IS NULL"
 )
@@ -100,7 +52,7 @@ SELECT 1 FROM wanted n JOIN work_items w ON w.workspace_id = n.workspace_id AND 
 ORDER BY w.id FOR NO KEY UPDATE OF w
 """
 
-# The last claim may complete a runnable item, too: its lease was taken back, and nobody has claimed it since.
+# The latest claim may also complete a runnable item: its lease expired, but it has not been claimed again.
 _COMPLETE: Final = f"""
 WITH moved AS (
   UPDATE work_items w
@@ -143,12 +95,13 @@ RETURNING w.status
 
 
 async def complete(conn: Connection, finished: Sequence[Finished]) -> list[Settlement]:
-    """Completes items, and enqueues what follows from them; answers in their order.
+    """Complete items and enqueue their follow-ups. Return one result per report, in order.
 
-    A word that counts for nothing says why. A second call finds the items done, and enqueues nothing.
+    Idempotent: a repeated report finds its item done and enqueues nothing. A stale claim is rejected with a
+    reason.
 
     Raises:
-        Invalid: a follow-up cannot be enqueued, as `enqueue`; nothing of the call counts.
+        Invalid: A follow-up cannot be enqueued. The caller must roll back.
     """
     if not finished:
         return []
@@ -162,12 +115,12 @@ async def complete(conn: Connection, finished: Sequence[Finished]) -> list[Settl
     await outbox.insert(conn, [events.done(row, is_late=row["is_late"]) for row in rows])
     moved = {Held(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
     enqueued = await _follow_up(conn, {e.held: e for e in finished if e.held in moved}.values())
-    refused = await find_refusals(conn, [each for each in held if each not in moved])
-    return [_settlement(each, moved.get(each), refused.get(each), enqueued.get(each, ())) for each in held]
+    refused = await find_refusals(conn, [ref for ref in held if ref not in moved])
+    return [_settlement(ref, moved.get(ref), refused.get(ref), enqueued.get(ref, ())) for ref in held]
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
-    """Lets those that wait for what is done wait for less, and wakes workers when some wait for nothing."""
+    """Decrement the dependents' open dependencies, and wake the workers if any became runnable."""
     if not done:
         return
     edges = await conn.fetch(_SATISFY, [row["workspace_id"] for row in done], [row["id"] for row in done])
@@ -180,7 +133,7 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
 
 
 async def _follow_up(conn: Connection, finished: Iterable[Finished]) -> dict[Held, tuple[Enqueued, ...]]:
-    """Enqueues what follows, as much in one call as it takes."""
+    """Enqueue all follow-ups in as few calls as possible."""
     enqueued: dict[Held, tuple[Enqueued, ...]] = {}
     for portion in _portions(finished):
         items: list[NewItem] = []
@@ -193,7 +146,7 @@ async def _follow_up(conn: Connection, finished: Iterable[Finished]) -> dict[Hel
 
 
 def _portions(finished: Iterable[Finished]) -> Iterator[list[Finished]]:
-    """Those that have follow-ups, of one workspace, and as many as fit into one call."""
+    """Group the reports that have follow-ups into chunks of one workspace and at most `MAX_ITEMS` items."""
     portion: list[Finished] = []
     room = MAX_ITEMS
     for each in sorted(finished, key=lambda one: one.held.workspace_id):
@@ -211,7 +164,7 @@ def _portions(finished: Iterable[Finished]) -> Iterator[list[Finished]]:
 
 
 def _shifted(item: NewItem, by: int, parent: Held) -> NewItem:
-    """A follow-up at its place among those of all items, which says what it follows from."""
+    """Offset a follow-up's dependency indexes to its position in the chunk, and record its parent."""
     after = tuple(dep + by if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
 
@@ -224,10 +177,57 @@ def _settlement(
     return Settlement(held.id, Settled.LATE_DONE if is_late else Settled.DONE, enqueued=enqueued)
 
 
-BUDGET: Final = "budget"
-"""Reason of an item whose transient failures are as many as it may have."""
+_ADD_USAGE: Final = """
+UPDATE work_item_details d
+SET usage = d.usage || (
+  SELECT jsonb_object_agg(u.key, coalesce((d.usage ->> u.key)::numeric, 0) + u.value::numeric)
+  FROM jsonb_each_text(a.usage) AS u)
+FROM unnest($1::uuid[], $2::uuid[], $3::jsonb[]) AS a (workspace_id, id, usage)
+WHERE d.workspace_id = a.workspace_id AND d.item_id = a.id
+"""
 
-# The claim of what is repeated is void: its worker has said how it ended.
+
+async def add_usage(conn: Connection, attempts: Sequence[Record]) -> None:
+    """Add the usage of ended attempts to their items' totals."""
+    if rows := [(row["workspace_id"], row["id"], row["usage"]) for row in attempts if row["usage"]]:
+        await conn.execute(_ADD_USAGE, *zip(*rows, strict=True))
+
+
+# An archived item has no attempt rows, but its status is enough to explain a rejection.
+_CLAIM_STATES: Final = """
+SELECT w.workspace_id, w.id, r.token, w.status, w.epoch, w.attempt, w.lease_token = r.token AS is_last,
+  a.attempt AS its_attempt, a.epoch AS its_epoch
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
+JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.token = r.token
+"""
+
+
+async def find_refusals(conn: Connection, refs: Sequence[Held]) -> dict[Held, Refusal | None]:
+    """Return why each claim is no longer valid, or None for a claim that completed its item."""
+    if not refs:
+        return {}
+    rows = await conn.fetch(_CLAIM_STATES, *columns(refs))
+    reasons = {Held(row["workspace_id"], row["id"], row["token"]): _rejection_reason(row) for row in rows}
+    return {ref: reasons.get(ref, Refusal.UNKNOWN) for ref in refs}
+
+
+def _rejection_reason(row: Record) -> Refusal | None:
+    if row["status"] == WorkStatus.DONE and row["is_last"]:
+        return None
+    if row["status"] in ENDED:
+        return Refusal(row["status"])
+    if row["its_attempt"] is None:
+        return Refusal.UNKNOWN
+    if row["its_epoch"] < row["epoch"]:
+        return Refusal.RESET
+    return Refusal.NEWER if row["its_attempt"] < row["attempt"] else Refusal.ENDED
+
+
+BUDGET: Final = "budget"
+"""Failure reason of an item that has used all its attempts."""
+
+# A retry clears the lease token, so that the failed attempt cannot complete the item later.
 _FAIL: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
@@ -258,7 +258,7 @@ WITH held AS MATERIALIZED (
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
   SELECT workspace_id, id, epoch, attempt, kind, reason, error FROM moved WHERE NOT is_repeated
-), said AS (
+), errors AS (
   UPDATE work_item_details d SET last_error = m.error
   FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id
 )
@@ -267,9 +267,9 @@ SELECT * FROM moved ORDER BY id
 
 
 async def fail(conn: Connection, failures: Sequence[Failed]) -> list[Settlement]:
-    """Notes failed attempts, and what becomes of their items; answers in their order.
+    """Record failed attempts and reschedule or dead-letter their items. Return one result each, in order.
 
-    A word that counts for nothing says why; so does the second of two calls.
+    A stale claim or a repeated report is rejected with a reason.
     """
     if not failures:
         return []
@@ -287,8 +287,8 @@ async def fail(conn: Connection, failures: Sequence[Failed]) -> list[Settlement]
     await add_usage(conn, rows)
     await outbox.insert(conn, [_event(row) for row in rows])
     moved = {Held(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
-    refused = await find_refusals(conn, [each for each in held if each not in moved])
-    return [_settlement_failing(each, moved.get(each), refused.get(each)) for each in held]
+    refused = await find_refusals(conn, [ref for ref in held if ref not in moved])
+    return [_settlement_failing(ref, moved.get(ref), refused.get(ref)) for ref in held]
 
 
 def _event(row: Record) -> Envelope:
@@ -298,6 +298,6 @@ def _event(row: Record) -> Envelope:
 
 
 def _settlement_failing(held: Held, is_repeated: bool | None, refusal: Refusal | None) -> Settlement:
-    if is_repeated is None:  # done under this very claim is over as well
+    if is_repeated is None:  # A claim that has completed its item cannot fail it.
         return Settlement(held.id, Settled.REFUSED, refusal or Refusal.DONE)
     return Settlement(held.id, Settled.RETRIED if is_repeated else Settled.FAILED)

@@ -1,4 +1,4 @@
-"""The page of the kinds of work, generated from their contracts. Pure."""
+"""Generator of the reference page for the built-in work kinds."""
 
 from datetime import timedelta
 from typing import cast
@@ -8,14 +8,14 @@ from runlane.work.payloads import Payload
 
 
 def render_kinds() -> str:
-    """Markdown: the documented kinds with their priorities and limits, then the fields of each payload."""
+    """Render each kind's priority, limits and payload fields as Markdown."""
     defaults = Limits()
     parts = [
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`; edit there. -->",
         "# Kinds of work",
-        "The kinds of the document, as contracts: a package brings what does their work, as\n"
-        "[Work queue](../work-queue.md) says. Higher priorities are claimed first.",
-        "\n".join(["| kind | lane | priority | lease | limit of an attempt | attempts |", "|-|-|-|-|-|-|"])
+        "Runlane declares these kinds, and an installed package must provide their handlers, as\n"
+        "[Work queue](../work-queue.md) describes. Higher priorities are claimed first.",
+        "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_row(kind, defaults)}" for kind in DOCUMENTED),
         "## Payloads",
         *(_payload(kind) for kind in DOCUMENTED),
@@ -25,11 +25,11 @@ def render_kinds() -> str:
 
 def _row(kind: Kind[Payload], defaults: Limits) -> str:
     limits = kind.limits(defaults)
-    of_all = " unless set" if kind.timeout is None else ""
-    attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} unless set"
+    suffix = " by default" if kind.timeout is None else ""
+    attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} by default"
     return (
         f"| `{kind.name}` | {kind.lane} | {kind.priority} | {_time(kind.lease)} "
-        f"| {_time(limits.timeout)}{of_all} | {attempts} |"
+        f"| {_time(limits.timeout)}{suffix} | {attempts} |"
     )
 
 

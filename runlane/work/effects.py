@@ -1,7 +1,7 @@
-"""What a handler leaves beside its own writes: amounts it used, items that follow. Pure, and bounded.
+"""The usage and follow-up items that a handler reports.
 
-Kept while the handler runs and written in the transaction that completes its item: a failed attempt has no
-follow-ups, and one that is repeated has them once.
+They are buffered while the handler runs. Follow-ups are written in the transaction that completes the item,
+so a failed attempt creates none and a retried item creates them once.
 """
 
 import re
@@ -17,63 +17,51 @@ from runlane.work.kinds import PRIORITIES, Kind
 from runlane.work.payloads import Payload
 
 MAX_FOLLOW_UPS: Final = 1_000
-"""Items that one may leave; what leaves more leaves items that leave items."""
-
-MAX_FOLLOW_UP_BYTES: Final = 8 * 1024 * 1024
-"""Payloads of all of them together: they are written in one transaction."""
-
+MAX_FOLLOW_UP_BYTES: Final = 8 * 1024 * 1024  # Total of all payloads, which share one transaction.
 MAX_AFTER: Final = 1_000
-"""Items that one waits for."""
-
-MAX_KEY: Final = 255
-"""Characters of an idempotency key, and of a source."""
-
+MAX_KEY: Final = 255  # Applies to idempotency keys and sources.
 MAX_WAIT: Final = timedelta(days=366)
-"""How long an item may be put off."""
-
-MAX_AMOUNT: Final = 1e15
-"""Most that one attempt may have used of anything: below it no unit is lost in a float."""
-
+MAX_AMOUNT: Final = 1e15  # A float represents every integer up to this exactly.
 _MAX_AMOUNTS: Final = 50
 _AMOUNT: Final = re.compile(r"[a-z][a-z0-9_]{0,63}")
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A kind that is known and has a handler, and a payload that fits it."""
+    """A kind that has a handler, and a payload that is valid for it."""
 
     kind: Kind[Payload]
     payload: str
-    """As JSON, keys sorted: equal payloads are equal texts."""
+    """JSON with sorted keys, so that equal payloads have equal text."""
 
 
 class Checks(Protocol):
-    """Who says whether work can be done here: the registry."""
+    """The part of `KindRegistry` that validates follow-ups."""
 
     def check(self, name: str, payload: Payload | Mapping[str, object]) -> Checked:
-        """The work, if its kind is known, has a handler, and the payload fits."""
+        """Validate a payload for the named kind."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What may be said of an item besides what it is about."""
+    """Optional settings of a follow-up item."""
 
     source: str | None = None
-    """What the item is about, as its producer names it: items can be listed by it."""
+    """A label for the item's subject, by which items can be listed."""
     key: str | None = None
-    """Idempotency key: another item of the same key and body in the workspace is the same item."""
+    """Idempotency key. Enqueuing the same key and body again in the workspace returns the existing item."""
     priority: int | None = None
-    """None: that of its kind."""
+    """Defaults to the kind's priority."""
     delay: timedelta = timedelta(0)
-    """How long it waits at least from when it is written."""
+    """Minimum time between enqueuing the item and running it."""
 
 
 @dataclass(frozen=True, slots=True)
 class FollowUp:
-    """An item that is written when its parent completes."""
+    """An item that is enqueued when its parent completes."""
 
     place: int
-    """Place among the follow-ups of its parent, from 0. Those in `after` have lower ones: no cycle."""
+    """Position among the parent's follow-ups. Dependencies have lower indexes, which rules out cycles."""
     work: Checked
     after: tuple["FollowUp | UUID", ...]
     options: Options
@@ -81,7 +69,7 @@ class FollowUp:
 
 @dataclass(slots=True)
 class Effects:
-    """Collects what one attempt leaves."""
+    """The usage and follow-ups of one attempt."""
 
     checks: Checks
     _usage: dict[str, float] = field(default_factory=dict)
@@ -90,19 +78,17 @@ class Effects:
 
     @property
     def usage(self) -> Mapping[str, float]:
-        """What was used, by name."""
         return MappingProxyType(self._usage)
 
     @property
     def follow_ups(self) -> Sequence[FollowUp]:
-        """The items to write, in order of their places."""
         return tuple(self._follow_ups)
 
     def use(self, **amounts: float) -> None:
-        """Adds to what was used; all of it or nothing.
+        """Add to the usage counters. If any amount is invalid, none is added.
 
         Raises:
-            Invalid: an amount has no proper name, is negative or not finite (`work.usage`).
+            Invalid: A name is malformed, or an amount is negative or too large (`work.usage`).
         """
         faults = {
             name[:80]: fault
@@ -110,24 +96,24 @@ class Effects:
             if (fault := self._amount_fault(name, amount))
         }
         if len(self._usage.keys() | amounts.keys()) > _MAX_AMOUNTS:
-            faults[""] = f"at most {_MAX_AMOUNTS} different amounts"
+            faults[""] = f"An attempt can report at most {_MAX_AMOUNTS} usage counters."
         if faults:
-            raise Invalid("what was used cannot be counted", code="work.usage", fields=faults)
+            raise Invalid("The reported usage is not valid.", code="work.usage", fields=faults)
         for name, amount in amounts.items():
             self._usage[name] = self._usage.get(name, 0) + amount
 
     def follow_up(
         self, kind: Kind[Payload], payload: Payload, after: Sequence[FollowUp | UUID], options: Options
     ) -> FollowUp:
-        """Notes an item to be written.
+        """Validate and buffer a follow-up.
 
         Raises:
-            Invalid: the registry refuses its kind or payload, or the rest of it cannot be (`work.follow_up`).
+            Invalid: The registry rejects the kind or payload, or a limit is exceeded (`work.follow_up`).
         """
         work = self.checks.check(kind.name, payload)
         size = len(work.payload.encode())
         if faults := self._faults(size, after, options):
-            raise Invalid(f"{kind.name} cannot follow", code="work.follow_up", fields=faults)
+            raise Invalid(f"The {kind.name} follow-up is not valid.", code="work.follow_up", fields=faults)
         follow_up = FollowUp(len(self._follow_ups), work, tuple(dict.fromkeys(after)), options)
         self._follow_ups.append(follow_up)
         self._bytes += size
@@ -136,21 +122,21 @@ class Effects:
     def _faults(self, size: int, after: Sequence[FollowUp | UUID], options: Options) -> dict[str, str]:
         faults = _option_faults(options)
         if len(self._follow_ups) >= MAX_FOLLOW_UPS:
-            faults[""] = f"at most {MAX_FOLLOW_UPS} items follow one"
+            faults[""] = f"An item can have at most {MAX_FOLLOW_UPS} follow-ups."
         if self._bytes + size > MAX_FOLLOW_UP_BYTES:
-            faults["payload"] = f"at most {MAX_FOLLOW_UP_BYTES} bytes for all that follow one"
+            faults["payload"] = f"All follow-up payloads must fit in {MAX_FOLLOW_UP_BYTES} bytes."
         if len(after) > MAX_AFTER:
-            faults["after"] = f"at most {MAX_AFTER} items"
+            faults["after"] = f"An item can have at most {MAX_AFTER} dependencies, not {len(after)}."
         elif not all(isinstance(each, UUID) or self._is_ours(each) for each in after):
-            faults["after"] = "ids of items, or earlier follow-ups of the same one"
+            faults["after"] = "Dependencies must be item ids or earlier follow-ups of the same attempt."
         return faults
 
     def _amount_fault(self, name: str, amount: float) -> str:
         if not _AMOUNT.fullmatch(name):
-            return "a-z, 0-9 and _, at most 64, a letter first"
+            return "Use up to 64 characters from a-z, 0-9 and _, starting with a letter."
         is_number = isinstance(amount, int | float) and not isinstance(amount, bool)
         if not is_number or not 0 <= amount <= MAX_AMOUNT or self._usage.get(name, 0) + amount > MAX_AMOUNT:
-            return f"a number from 0 to {MAX_AMOUNT:g} in all"
+            return f"The amount and its total must be numbers from 0 to {MAX_AMOUNT:g}."
         return ""
 
     def _is_ours(self, other: FollowUp) -> bool:
@@ -158,17 +144,12 @@ class Effects:
 
 
 def _option_faults(options: Options) -> dict[str, str]:
-    rules = {
-        "key": (_is_line(options.key), f"1 to {MAX_KEY} characters that can be printed"),
-        "source": (_is_line(options.source), f"1 to {MAX_KEY} characters that can be printed"),
-        "priority": (
-            options.priority is None or options.priority in PRIORITIES,
-            f"from {PRIORITIES[0]} to {PRIORITIES[-1]}",
-        ),
-        "delay": (timedelta(0) <= options.delay <= MAX_WAIT, f"at most {MAX_WAIT.days} days"),
-    }
-    return {field: rule for field, (holds, rule) in rules.items() if not holds}
-
-
-def _is_line(text: str | None) -> bool:
-    return text is None or (1 <= len(text) <= MAX_KEY and text.isprintable())
+    faults = {}
+    for name, text in (("key", options.key), ("source", options.source)):
+        if text is not None and not (1 <= len(text) <= MAX_KEY and text.isprintable()):
+            faults[name] = f"The {name} must have 1 to {MAX_KEY} printable characters."
+    if options.priority is not None and options.priority not in PRIORITIES:
+        faults["priority"] = f"The priority must be from {PRIORITIES[0]} to {PRIORITIES[-1]}."
+    if not timedelta(0) <= options.delay <= MAX_WAIT:
+        faults["delay"] = f"The delay must be from 0 to {MAX_WAIT.days} days, not {options.delay}."
+    return faults

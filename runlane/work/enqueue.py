@@ -1,16 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Enqueue by a person or a program of theirs: one act on the trail, however many items it makes.
+"""Atomic enqueuing of work items with their dependencies and idempotency keys.
 
-Enqueue: many items with what they wait for, all of them or none.
+Enqueuing locks the dependencies before reading their status, and completion locks an item before reading its
+dependents. Whichever runs second sees the other, so no item waits for a dependency that is already done.
 
-Whoever completes an item looks for those that wait for it after it has locked the item; here dependencies are
-locked before they are looked at. So whichever comes second sees the first, and no item waits for a dependency
-that was done meanwhile.
-
-What one call enqueues, before any row: who waits for whom, in an order in which each comes after those.
-
-Ids are drawn in that order, so that an item's id is higher than those of its dependencies, and whoever locks
-several items by id meets them in the order in which they are worked on.
+Ids are generated in topological order, so locking by id always locks a dependency before its dependents.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,39 +17,40 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.json_values import is_unstorable
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.idempotency import hash_body
 from runlane.work.effects import MAX_AFTER, MAX_KEY
 from runlane.work.model import MAX_ITEMS, Enqueued, NewItem, encode_provenance
 from runlane.work.states import WorkStatus
 
+MAX_ASKED: Final = 1_000
+_NAMED: Final = 20
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Items of one call. `order`: places, dependencies first; of several with one key only the first place.
-
-    `first_of`: place → the place that stands for it. `hashes`: of the body, of places that have a key.
-    """
+    """A validated batch of items, identified by their index in `items`."""
 
     items: Sequence[NewItem]
-    order: tuple[int, ...]
-    first_of: Sequence[int]
-    hashes: dict[int, bytes]
+    order: tuple[int, ...]  # Indexes without duplicate keys, dependencies first.
+    first_of: Sequence[int]  # For each index, the first index with the same key.
+    hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
-        """The id of a dependency, given those of the places."""
+        """Return a dependency's id, looking an index up in `ids`."""
         return ids[self.first_of[dep]] if isinstance(dep, int) else dep
 
 
 def make_plan(items: Sequence[NewItem]) -> Plan:
-    """Checks what can be checked without the database.
+    """Validate and order a batch without using the database.
 
     Raises:
         Invalid: `work.too_many`, `work.item`, `work.dependency`, `work.cycle`, or
-            `idempotency.body_mismatch` for one key with two bodies. `fields` has every fault of its kind.
+            `idempotency.body_mismatch` if one key has two bodies.
     """
     if len(items) > MAX_ITEMS:
-        raise Invalid(f"one call takes {MAX_ITEMS} items", code="work.too_many")
+        raise Invalid(f"Enqueue at most {MAX_ITEMS} items at once, not {len(items)}.", code="work.too_many")
     _require(_faults_of_items(items), "work.item")
     _require(_faults_of_dependencies(items), "work.dependency")
     hashes = {place: _hash(items, place) for place, item in enumerate(items) if item.key is not None}
@@ -64,12 +59,8 @@ def make_plan(items: Sequence[NewItem]) -> Plan:
 
 
 def mismatch(key: str) -> Invalid:
-    """The refusal of a key that stands for something else."""
-    return Invalid(
-        "this key was used with another body",
-        code="idempotency.body_mismatch",
-        fields={"key": f"{key} stands for an item with another body"},
-    )
+    detail = f"The key {key!r} belongs to an item with a different body. Use a new key."
+    return Invalid(detail, code="idempotency.body_mismatch", fields={"key": detail})
 
 
 def _require(faults: dict[str, str], code: str) -> None:
@@ -82,9 +73,9 @@ def _faults_of_items(items: Sequence[NewItem]) -> dict[str, str]:
     for place, item in enumerate(items):
         for name, text in (("key", item.key), ("source", item.source)):
             if text is not None and (not 1 <= len(text) <= MAX_KEY or is_unstorable(text)):
-                faults[f"items.{place}.{name}"] = f"a text of 1 to {MAX_KEY} characters, without NUL"
+                faults[f"items.{place}.{name}"] = f"Use 1 to {MAX_KEY} valid characters, without NUL."
         if item.run_after is not None and item.run_after.tzinfo is None:
-            faults[f"items.{place}.run_after"] = "a moment needs its time zone"
+            faults[f"items.{place}.run_after"] = "The timestamp must include a time zone."
     return faults
 
 
@@ -93,13 +84,13 @@ def _faults_of_dependencies(items: Sequence[NewItem]) -> dict[str, str]:
     for place, item in enumerate(items):
         where = f"items.{place}.after"
         if len(item.after) > MAX_AFTER:
-            faults[where] = f"an item has {MAX_AFTER} dependencies at most"
+            faults[where] = f"An item can have at most {MAX_AFTER} dependencies."
         elif len(set(item.after)) < len(item.after):
-            faults[where] = "a dependency is named twice"
+            faults[where] = "A dependency is listed twice."
         elif place in item.after:
-            faults[where] = "an item cannot wait for itself"
+            faults[where] = "An item cannot wait for itself."
         elif any(isinstance(dep, int) and not 0 <= dep < len(items) for dep in item.after):
-            faults[where] = "a place that the call does not have"
+            faults[where] = f"Dependency indexes must be from 0 to {len(items) - 1}."
     return faults
 
 
@@ -113,7 +104,7 @@ def _hash(items: Sequence[NewItem], place: int) -> bytes:
 
 
 def _named(items: Sequence[NewItem], place: int, dep: UUID | int) -> str:
-    """A dependency as it reads alike in every call: by its key, or by how far off it is."""
+    """Identify a dependency regardless of batch position: by id, key or relative offset."""
     return f"#{items[dep].key or dep - place}" if isinstance(dep, int) else str(dep)
 
 
@@ -136,15 +127,10 @@ def _order(items: Sequence[NewItem], first_of: Sequence[int]) -> tuple[int, ...]
     try:
         return tuple(graph.static_order())
     except CycleError as error:
-        places = error.args[1]
-        fault = " after ".join(str(place) for place in places[:20])
-        raise Invalid(
-            f"items wait for each other: {fault}", code="work.cycle", fields={"items": fault}
-        ) from error
+        cycle = " after ".join(map(str, error.args[1][:_NAMED]))
+        detail = f"Items wait for each other in a cycle: {cycle}. Remove one of these dependencies."
+        raise Invalid(detail, code="work.cycle", fields={"items": cycle}) from error
 
-
-_NAMED: Final = 20
-"""Dependencies that a refusal names."""
 
 _BY_KEY: Final = """
 SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
@@ -154,8 +140,8 @@ _LOCK_DEPENDENCIES: Final = """
 SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
 """
 
-# One time for all, so that they are claimed in the order of their places. By key, so that two calls with the
-# same keys do not wait for each other both ways.
+# All items share one timestamp, so they are claimed in batch order. They are inserted in key order, so two
+# batches with the same keys cannot deadlock.
 _ITEMS: Final = f"""
 INSERT INTO work_items
   (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
@@ -184,16 +170,16 @@ FROM unnest($2::uuid[], $3::uuid[], $4::bool[]) AS e (item_id, dep_id, is_done)
 """
 
 NOTIFY: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
-"""Wakes at commit who waits for something that may be claimed."""
+"""Wakes idle workers when the transaction commits."""
 
 
 class _KeyTaken(Exception):
-    """Another transaction has used one of the keys since we looked."""
+    """A concurrent transaction inserted one of the keys after they were looked up."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Row:
-    """One item as it is written. `dependencies`: id → whether it is done."""
+    """An item to insert. `dependencies` maps each dependency's id to whether it is done."""
 
     id: UUID
     item: NewItem
@@ -206,18 +192,19 @@ class _Row:
 
 
 async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[Enqueued]:
-    """Enqueues items of a workspace; answers in their order.
+    """Enqueue all items or none. Return one result per item, in order.
 
-    An item whose key is known is the one that is there, if it was asked for in the same words, for ever.
-    A dependency that is done is one that nobody waits for; one that failed or was cancelled is a barrier.
+    A known key with the same body returns the existing item; keys never expire. A dependency that is done
+    counts as satisfied. One that failed or was cancelled is a barrier.
 
     Raises:
-        Invalid: as `make_plan`; `work.provenance`; `work.dependency_unknown`, so is one of another workspace.
+        Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not
+            in this workspace.
     """
     plan = make_plan(items)
     if not plan.hashes:
         return await _write(conn, workspace_id, plan, {})
-    while True:  # each turn finds the key that stopped the one before
+    while True:  # Terminates, because each retry finds the key that caused the previous conflict.
         known = await _find_known(conn, workspace_id, plan)
         try:
             async with conn.transaction():
@@ -227,7 +214,7 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
 
 
 async def _find_known(conn: Connection, workspace_id: UUID, plan: Plan) -> dict[int, Enqueued]:
-    """Places whose key is that of an item."""
+    """Return the items whose keys already exist, by batch index."""
     keys = [plan.items[place].key for place in plan.hashes]
     rows = {row["key"]: row for row in await conn.fetch(_BY_KEY, workspace_id, keys)}
     known = {}
@@ -259,7 +246,7 @@ async def _write(
 async def _make_rows(
     conn: Connection, workspace_id: UUID, plan: Plan, known: dict[int, Enqueued]
 ) -> dict[int, _Row]:
-    """A row for each place that is no known item, dependencies first."""
+    """Assign ids to the new items and lock their existing dependencies."""
     new = [place for place in plan.order if place not in known]
     if not new:
         return {}
@@ -284,11 +271,9 @@ async def _lock(conn: Connection, workspace_id: UUID, wanted: set[UUID]) -> dict
         return {}
     rows = await conn.fetch(_LOCK_DEPENDENCIES, workspace_id, list(wanted))
     if missing := sorted(map(str, wanted - {row["id"] for row in rows})):
-        raise Invalid(
-            "a dependency is no item of this workspace",
-            code="work.dependency_unknown",
-            fields={"after": ", ".join(missing[:_NAMED])},
-        )
+        listed = ", ".join(missing[:_NAMED])
+        detail = f"These dependencies are not work items of this workspace: {listed}."
+        raise Invalid(detail, code="work.dependency_unknown", fields={"after": listed})
     return {row["id"]: row["status"] == WorkStatus.DONE for row in rows}
 
 
@@ -298,13 +283,13 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
     ids = [row.id for row in rows]
     items = [row.item for row in rows]
     provenances = [encode_provenance(item.provenance) for item in items]
-    done = await conn.execute(
-        _ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
+    inserted = await query.execute(
+        conn, _ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
         [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],
         [i.source for i in items], [row.open_deps for row in rows], [i.run_after for i in items],
         [i.delay for i in items],
     )  # fmt: skip
-    if int(done.rpartition(" ")[2]) < len(rows):
+    if inserted < len(rows):
         raise _KeyTaken
     await conn.execute(_DETAILS, workspace_id, ids, [i.payload for i in items], provenances)
     edges = [(row.id, dep, is_done) for row in rows for dep, is_done in row.dependencies.items()]
@@ -314,18 +299,10 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
         await conn.execute(NOTIFY)
 
 
-MAX_ASKED: Final = 1_000
-"""Items of one request."""
-
-
 async def ask(
     conn: Connection, workspace_id: UUID, items: Sequence[NewItem], audit: AuditContext
 ) -> list[Enqueued]:
-    """Enqueues items as `enqueue`, and says who did it. Items that were there are not told of again.
-
-    Raises:
-        Invalid: as `enqueue`.
-    """
+    """Enqueue items and write one audit entry that covers those that are new."""
     made = await enqueue(conn, workspace_id, items)
     new = [(each.id, item.kind) for each, item in zip(made, items, strict=True) if each.is_new]
     if new:

@@ -1,7 +1,6 @@
-"""Events of work items, written by whatever changes them, in the same transaction.
+"""Builders of work item events, which are written in the transaction that changes the item.
 
-That an item was enqueued or claimed is in its rows only: both happen thousands of times a second. Each end of
-an item has its one event.
+Enqueuing and claiming emit no events, because they happen thousands of times per second.
 """
 
 from collections.abc import Sequence
@@ -21,13 +20,12 @@ from runlane.events.payloads.work import (
 
 
 def done(row: Record, *, is_late: bool) -> Envelope:
-    """The work of an item is done."""
     payload = WorkItemDone(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], is_late=is_late)
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
 
 
 def failed(row: Record, reason: str, error: str) -> Envelope:
-    """An item failed for good, as far as the queue goes."""
+    """Build the event for an item that was dead-lettered."""
     payload = WorkItemFailed(
         item_id=row["id"],
         kind=row["kind"],
@@ -41,7 +39,7 @@ def failed(row: Record, reason: str, error: str) -> Envelope:
 
 
 def retried(row: Record, error: str) -> Envelope:
-    """An attempt failed, and there will be another."""
+    """Build the event for a failed attempt that will be retried automatically."""
     payload = WorkItemRetried(
         item_id=row["id"],
         kind=row["kind"],
@@ -55,7 +53,6 @@ def retried(row: Record, error: str) -> Envelope:
 
 
 def reset(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
-    """Somebody has a failed item tried again."""
     payload = WorkItemRetried(
         item_id=row["id"],
         kind=row["kind"],
@@ -70,13 +67,12 @@ def reset(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
 
 
 def released(row: Record, outcome: str) -> Envelope:
-    """Nobody has an item any more that somebody had."""
+    """Build the event for a lease that expired or was released."""
     payload = WorkItemReleased(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], outcome=outcome)
     return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
 
 
 def cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
-    """Somebody does not want an item any more."""
     payload = WorkItemCancelled(
         item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=audit.clean_reason
     )
@@ -85,7 +81,7 @@ def cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
 
 
 def acted_on(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
-    """What a person did to items of one workspace, for the trail: to a single one by name, else how many."""
+    """Build the audit event for an operator action. It names a single item, or counts several."""
     first = rows[0]
     subject, value = names.work_item_subject(first["id"]), first["kind"]
     if len(rows) > 1:

@@ -1,8 +1,9 @@
-"""What a failure of a handler means: is it worth another try, and when. Pure.
+"""Classification of handler exceptions as transient or permanent.
 
-Types come first: those of this page and of `runlane.core.errors`, then exceptions of the libraries that handlers
-use. Only where no type says anything is the message read, for the phrases of the document as whole words.
-Whatever nothing is known of is permanent. Source: Work queue, Retry with Exponential Backoff.
+Exception types are checked first. Only if no type decides is the message searched for the specification's
+phrases, as whole words. Unrecognized errors are permanent.
+
+Source: work queue specification, "Retry with Exponential Backoff".
 """
 
 import errno
@@ -17,21 +18,14 @@ from typing import Final
 
 from runlane.core.backoff import exponential_delay
 from runlane.core.errors import RunlaneError
+from runlane.work.retry_backoff import MAX_ASKED_DELAY
 
-BASE_DELAY: Final = timedelta(seconds=10)
-MAX_DELAY: Final = timedelta(seconds=120)
-"""Pause after the first transient failure, and the longest. Source: as above."""
-
-MAX_ASKED_DELAY: Final = timedelta(hours=1)
-"""Longest pause that a handler may ask for, such as the `Retry-After` of a service."""
-
-_SPREAD: Final = (0.8, 1.0)  # never above the documented delay
 _MAX_CAUSES: Final = 20
 _MAX_TEXT: Final = 10_000
 
 
 class Transient(RunlaneError):
-    """The same work may succeed later; `delay` is the least time until then, if something has said one."""
+    """The item may succeed if it is retried. `delay` is the minimum time until the next attempt."""
 
     default_code = "work.transient"
     retryable = True
@@ -42,35 +36,35 @@ class Transient(RunlaneError):
 
 
 class Permanent(RunlaneError):
-    """The same work will fail again: a person must correct the cause first."""
+    """The item will keep failing until an operator fixes the cause."""
 
     default_code = "work.permanent"
 
 
 class LifecycleTimeout(Permanent):
-    """The handler took longer than its kind allows. Whoever runs handlers raises it; never retried."""
+    """The handler exceeded its kind's timeout. Reported by the worker and never retried."""
 
     default_code = "work.timed_out"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a failure means for its item."""
+    """Whether a failure is retried, and its error code."""
 
     is_transient: bool
     code: str
     delay: timedelta = timedelta(0)
-    """Least time until the next attempt."""
+    """Minimum time until the next attempt."""
 
 
 def classify(error: BaseException) -> Verdict:
-    """Judges what a handler raised.
+    """Classify an exception raised by a handler.
 
-    The error's own type decides, else the types of its causes (`raise … from`), else their messages, the
-    outermost first. A group is worth another try if all of its members are.
+    Checks the types of the error and its explicit causes, then their messages, outermost first. An exception
+    group is transient only if all its members are.
     """
     if isinstance(error, BaseExceptionGroup):
-        return _strictest([classify(member) for member in error.exceptions])
+        return min(map(classify, error.exceptions), key=lambda member: (member.is_transient, -member.delay))
     links = list(_causes(error))
     for link in links:
         if verdict := _by_type(link):
@@ -78,26 +72,19 @@ def classify(error: BaseException) -> Verdict:
     return next(filter(None, map(_by_message, links)), _PERMANENT)
 
 
-def backoff(failures: int, seed: str, at_least: timedelta = timedelta(0)) -> timedelta:
-    """Pause after the n-th transient failure: 10 s doubled each time, at most 120 s, up to a fifth shorter.
-
-    The same `seed` gives the same pause; the id of the item keeps those apart that failed together.
-    """
-    pause = exponential_delay(failures, BASE_DELAY, MAX_DELAY) * random.Random(seed).uniform(*_SPREAD)  # noqa: S311  # no secret
-    return max(pause, min(at_least, MAX_ASKED_DELAY))
+def format_error(error: RunlaneError) -> str:
+    """Format an error's code, message and field errors on one line."""
+    fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
+    return f"{error.code}: {error.detail}{fields}"
 
 
 _TRANSIENT: Final = Verdict(is_transient=True, code=Transient.default_code)
 _PERMANENT: Final = Verdict(is_transient=False, code=Permanent.default_code)
 
 
-def _strictest(verdicts: list[Verdict]) -> Verdict:
-    return min(verdicts, key=lambda verdict: (verdict.is_transient, -verdict.delay))
-
-
 def _causes(error: BaseException) -> Iterator[BaseException]:
     link: BaseException | None = error
-    for _ in range(_MAX_CAUSES):  # nothing keeps causes from going in a circle
+    for _ in range(_MAX_CAUSES):  # The chain of causes may be cyclic.
         if link is None:
             return
         yield link
@@ -105,7 +92,7 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def _asked_delay(error: RunlaneError) -> timedelta:
-    """A pause that cannot be is none: packages are not type-checked by us, and the error says more."""
+    """Return the clamped retry delay. One of the wrong type is ignored so that it cannot mask the error."""
     delay = getattr(error, "delay", None)
     if not isinstance(error, Transient) or not isinstance(delay, timedelta):
         return timedelta(0)
@@ -145,18 +132,20 @@ _TRANSIENT_NAMES: Final = frozenset(
         ("sqlalchemy", "TimeoutError"),
     }
 )
-"""Exceptions by the first part of their module and their name: the pure core imports no such library."""
+"""Exceptions as (top-level package, class name), because this module must not import I/O libraries."""
 
 _TRANSIENT_SQLSTATES: Final = ("08", "40", "53", "55P03", "57014", "57P01", "57P02", "57P03")
-"""Lost connections, conflicts that a new transaction may not have, lack of resources, locks and time limits,
-servers that stop or start. Whatever else is said of the statement itself. Source: PostgreSQL, Appendix A."""
+"""Lost connections, rollbacks, exhausted resources, lock and statement timeouts, and server restarts.
+
+Source: PostgreSQL manual, Appendix A.
+"""
 
 _FINAL_TYPES: Final = (
     *(ValueError, TypeError, LookupError, AttributeError, NameError, AssertionError, ArithmeticError),
     *(NotImplementedError, RecursionError, ImportError, SyntaxError),
     *(FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError),
 )
-"""Errors about what was said or written: their messages name fields, files and options, and are not read."""
+"""Programming and input errors. Their messages are not searched: they may name a field such as `timeout`."""
 
 _FINAL_NAME: Final = re.compile("Validation|Security|Budget")
 
@@ -170,7 +159,7 @@ def _has_final_name(error: BaseException) -> bool:
 
 
 def _by_message(error: BaseException) -> Verdict | None:
-    # As a traceback would show it: an exception whose text cannot be made is no reason to fail in here
+    # Unlike str(), this tolerates an exception whose __str__ raises.
     text = "".join(traceback.format_exception_only(error))[:_MAX_TEXT]
     if _FINAL_WORDS.search(text):
         return _PERMANENT
@@ -184,10 +173,9 @@ _PATTERNS: Final = (
     *(r"connection reset", r"broken pipe"),
     *(r"StorageError::Conflict", r"StorageError::ConnectionError", r"PipelineError::LeaseConflict"),
 )
-"""Source: Work queue, Retry with Exponential Backoff."""
 
 _ALTERNATIVES: Final = "|".join(_PATTERNS).replace(" ", r"[\s-]+")
-# `timeout_s`, `connect-timeout`, `config.timeout` and `timeout=0` are names: nothing has taken too long
+# The lookarounds exclude identifiers: `timeout_s`, `connect-timeout`, `config.timeout` and `timeout=0`.
 _TRANSIENT_WORDS: Final = re.compile(
     rf"(?<![\w-])(?<!\w[./])(?:{_ALTERNATIVES})(?![\w=-]|[./]\w)", re.IGNORECASE
 )
@@ -196,4 +184,4 @@ _FINAL_WORDS: Final = re.compile(
     r"\bvalidation|\binvalid|\bmust (?:not )?be\b|\bsecurity violation|\bbudget\b.{0,20}\bexceeded\b",
     re.IGNORECASE,
 )
-"""Validation errors, security violations and spent budgets are never tried again, whatever else they name."""
+"""Validation errors, security violations and exceeded budgets. These override any transient phrase."""

@@ -5,18 +5,19 @@ from runlane.work.states import WORK_ITEMS, WorkVerb
 
 
 def work_may(verb: WorkVerb, alias: str = "work_items") -> str:
-    """`work_items.status IN (...)`: the states from which a work item may take `verb`."""
-    return f"{alias}.status IN ({source_statuses_sql(WORK_ITEMS, verb)})"
+    """Return a SQL condition that matches the statuses that allow `verb`."""
+    statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
+    return f"{alias}.status IN ({statuses})"
 
 
 def found_work_may(verb: WorkVerb) -> str:
-    """The same of an item `w` that is found by its id, spelt so that no index of states can serve it.
+    """Return `allows_sql` for an item `w` that is looked up by id, in a form that cannot use an index.
 
-    By the statistics of an idle queue, such an index is the shortest way to an item, through all its backlog.
+    With the statistics of an idle queue, the planner would prefer a status index and scan the whole backlog.
     """
     return f"coalesce({work_may(verb, 'w')}, false)"
 
 
 RUNNABLE_WORK: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
 RUNNING_WORK: Final = "w.lease_expires_at IS NOT NULL"
-"""Likewise of work items `w`, as in the indexes work_items_runnable and work_items_leases."""
+"""Conditions on `w` that match the partial indexes work_items_runnable and work_items_leases."""

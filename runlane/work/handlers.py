@@ -1,4 +1,4 @@
-"""Handlers: the functions that do the work of a kind, and what each is given. Pure."""
+"""The `@handler` decorator and the context that a handler receives."""
 
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
@@ -18,38 +18,41 @@ PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class Item(Generic[PayloadT_co]):
-    """The work item that a handler is called for."""
+    """The work item that a handler is processing."""
 
     id: UUID
     workspace_id: UUID
     kind: str
     payload: PayloadT_co
     attempt: int
-    """Grows with each claim and never repeats: what a handler writes elsewhere may carry it as a fence."""
+    """Increases with every claim and never repeats, so it can serve as a fencing token for external
+    writes.
+    """
 
 
 class Context(Protocol[PayloadT_co]):
-    """What a handler may ask and say while it works. Nothing here commits what the handler itself wrote."""
+    """A handler's interface to the queue. It does not commit the handler's own writes."""
 
     @property
     def item(self) -> Item[PayloadT_co]:
-        """What is to be done."""
+        """The item to process."""
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether to stop: cancelled, or no longer ours. The result is refused in either case."""
+        """Whether the item was cancelled or its lease was lost. If so, the result will be rejected."""
 
     async def extend_lease(self, duration: timedelta) -> bool:
-        """Holds the item for at least this long from now; returns whether it is still ours.
+        """Keep the lease for at least `duration` from now. Return whether the worker still holds it.
 
-        Leases are renewed while the handler lives. This is for one that is about to be silent for longer.
+        Leases are renewed automatically. Use this if the worker may be unresponsive for longer than one
+        lease.
         """
 
     async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
-        """Tells people how far the work is; what was told last is shown. May get lost."""
+        """Report progress, on a best-effort basis. Only the latest report is stored."""
 
     def use(self, **amounts: float) -> None:
-        """Adds to what the item has used, by name: `use(tokens=812)`. Kept for failed attempts too."""
+        """Add to the item's usage counters, as in `use(tokens=812)`. Failed attempts count too."""
 
     def follow_up(
         self,
@@ -59,7 +62,7 @@ class Context(Protocol[PayloadT_co]):
         after: Sequence[FollowUp | UUID] = (),
         options: Options = Options(),  # noqa: B008  # frozen
     ) -> FollowUp:
-        """Has another item done after this one and all of `after`: written if and when this one ends well."""
+        """Enqueue another item if this one succeeds. It runs once all items in `after` are done."""
 
 
 Run = Callable[[Context[PayloadT]], Awaitable[None]]
@@ -67,28 +70,26 @@ Run = Callable[[Context[PayloadT]], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Handler(Generic[PayloadT]):
-    """What does the work of a kind."""
+    """A kind and the function that processes its items."""
 
     kind: Kind[PayloadT]
     run: Run[PayloadT]
 
 
 def handler(kind: Kind[PayloadT]) -> Callable[[Run[PayloadT]], Handler[PayloadT]]:
-    """Makes an async function the handler of a kind; a package then adds it to the registry.
+    """Declare an async function as a kind's handler. Pass the result to `KindRegistry.add`.
 
-    A handler runs at least once: it may be called again after it has done everything, and must then do no
-    harm. It fails by raising (`Transient`, `Permanent`, see `runlane.work.failures`), succeeds by returning.
+    Handlers run at least once, so they must be idempotent. A handler succeeds by returning and fails by
+    raising; `runlane.work.failures` decides whether the failure is retried.
 
     Raises:
-        Invalid: it is no async function of one argument (`kind.handler`).
+        Invalid: The function is not async or does not take exactly one argument (`kind.handler`).
     """
 
     def bind(run: Run[PayloadT]) -> Handler[PayloadT]:
         if not inspect.iscoroutinefunction(run) or len(inspect.signature(run).parameters) != 1:
-            raise Invalid(
-                f"the handler of {kind.name} must be an async function of one argument, its context",
-                code="kind.handler",
-            )
+            detail = f"The handler of {kind.name} must be an async function with one argument, the context."
+            raise Invalid(detail, code="kind.handler")
         return Handler(kind, run)
 
     return bind

@@ -1,61 +1,52 @@
-"""Kinds of work: what an item of each carries, how urgent it is, and how long it may take. Pure.
+"""Work kinds: the payload type, lane, priority and limits of each type of work item.
 
-A kind is a contract. What does the work is its handler, which a package brings (`runlane.work.registry`).
-Source: Work queue, Active Work Kinds, and Priority.
+Handlers come from installed packages; see `runlane.work.registry`.
+Source: work queue specification, "Active Work Kinds" and "Priority".
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import timedelta
 from enum import StrEnum
-from typing import Final, Generic, TypeVar
+from typing import Annotated, Final, Generic, TypeVar
+
+from pydantic import AfterValidator, Field, ValidationError
 
 from runlane.core.errors import Invalid
+from runlane.core.validation import StrictModel, to_invalid
 from runlane.work import payloads
 from runlane.work.payloads import Payload
 from runlane.work.states import LEASE
 
 PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
-DEFAULT_PRIORITY: Final = 5
-"""Priority of the kinds for which the document has none: in the middle of those it has."""
+# Defaults
+DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
+MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
+ITEM_TIMEOUT: Final = timedelta(minutes=30)
+EXTRACTION_SLOTS: Final = 3
 
+# Values that kinds and operators may choose
 PRIORITIES: Final = range(-1_000, 1_001)
-"""Priorities that there are."""
-
-MAX_ATTEMPTS: Final = 3
-"""Transient failures until an item fails. Source: Work queue, Retry with Exponential Backoff."""
-
 ATTEMPTS: Final = range(1, 21)
 TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
-"""Between what kinds and operators may choose."""
-
-ITEM_TIMEOUT: Final = timedelta(minutes=30)
-"""How long one attempt may take unless its kind or the operator says otherwise."""
-
-_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,63}")
-_LEASES: Final = (timedelta(seconds=30), timedelta(hours=1))
 
 
 class Lane(StrEnum):
-    """What workers reserve room for."""
+    """A class of items for which workers can reserve capacity."""
 
-    EXTRACTION = "extraction"  # many items of middling priority, which would wait for all else
+    EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
     GENERAL = "general"
 
 
 def lanes_into(room: str) -> list[str]:
-    """The lanes whose items may take the room of a lane: that of `general` is for all."""
+    """Return the lanes whose items may use a lane's capacity. `general` accepts all lanes."""
     return list(Lane) if room == Lane.GENERAL else [room]
-
-
-EXTRACTION_SLOTS: Final = 3
-"""Items of that lane for which a worker keeps room, unless somebody says otherwise or it has no more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How often and how long an item is tried."""
+    """The maximum number of attempts for an item, and the timeout of each."""
 
     max_attempts: int = MAX_ATTEMPTS
     timeout: timedelta = ITEM_TIMEOUT
@@ -63,74 +54,51 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind(Generic[PayloadT_co]):
-    """The contract of one kind of work.
+    """The definition of one type of work item.
 
     Raises:
-        Invalid: it says something that cannot be (`kind.contract`); `fields` has every fault.
+        Invalid: A field has the wrong type or is out of range (`kind.contract`).
     """
 
     name: str
     payload: type[PayloadT_co]
     lane: Lane = Lane.GENERAL
     priority: int = DEFAULT_PRIORITY
-    """Higher ones are claimed first, whatever workspace they are of."""
+    """Higher priorities are claimed first, across all workspaces."""
     lease: timedelta = LEASE
-    """How long a worker that falls silent keeps an item; one that is alive renews it."""
+    """How long an unresponsive worker keeps an item. A live worker renews the lease."""
     timeout: timedelta | None = None
-    """How long one attempt may take; None: what the operator has set for all kinds."""
+    """Time limit of one attempt. None uses the operator's setting."""
     max_attempts: int | None = None
-    """Transient failures until an item fails; None: what the operator has set for all kinds."""
+    """Number of transient failures after which the item fails. None uses the operator's setting."""
 
     def __post_init__(self) -> None:
-        if faults := _faults_of(self):
-            raise Invalid(f"kind {self.name!r:.80} cannot be", code="kind.contract", fields=faults)
+        try:
+            _KindFields.model_validate({field.name: getattr(self, field.name) for field in fields(self)})
+        except ValidationError as error:
+            raise to_invalid(error, f"work kind {self.name!r:.80}", "kind.contract") from error
 
     def limits(self, defaults: Limits) -> Limits:
-        """How often and how long items of this kind are tried."""
+        """Return this kind's limits, taking unset ones from `defaults`."""
         return Limits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
 
 
-def _faults_of(kind: Kind[Payload]) -> dict[str, str]:
-    rules = {
-        "name": (_is_name(kind.name), "a-z, 0-9 and _, at most 64, a letter first"),
-        "payload": (
-            _is_closed(kind.payload),
-            'a class of Payload that forbids other fields (extra="forbid")',
-        ),
-        "lane": (isinstance(kind.lane, Lane), "one of Lane"),
-        "priority": (_is_whole(kind.priority, PRIORITIES), "a whole number from -1000 to 1000"),
-        "lease": (_is_time(kind.lease, *_LEASES), "a timedelta from 30 seconds to one hour"),
-        "timeout": (
-            kind.timeout is None or _is_time(kind.timeout, *TIMEOUTS),
-            "a timedelta from one second to seven days",
-        ),
-        "max_attempts": (
-            kind.max_attempts is None or _is_whole(kind.max_attempts, ATTEMPTS),
-            "a whole number from 1 to 20",
-        ),
-    }
-    return {field: rule for field, (holds, rule) in rules.items() if not holds}
+def _require_closed(payload: type[Payload]) -> type[Payload]:
+    if payload.model_config.get("extra") != "forbid":
+        raise ValueError('The payload class must keep extra="forbid".')
+    return payload
 
 
-# Packages are not type-checked by us: what a kind is given may be anything.
+class _KindFields(StrictModel):
+    """Runtime validation of a kind, since third-party packages may not be type-checked."""
 
-
-def _is_name(value: object) -> bool:
-    return isinstance(value, str) and _NAME.fullmatch(value) is not None
-
-
-def _is_closed(value: object) -> bool:
-    return (
-        isinstance(value, type) and issubclass(value, Payload) and value.model_config.get("extra") == "forbid"
-    )
-
-
-def _is_whole(value: object, allowed: range) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value in allowed
-
-
-def _is_time(value: object, least: timedelta, most: timedelta) -> bool:
-    return isinstance(value, timedelta) and least <= value <= most
+    name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
+    payload: Annotated[type[Payload], AfterValidator(_require_closed)]
+    lane: Lane
+    priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
+    lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
+    timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
+    max_attempts: int | None = Field(ge=ATTEMPTS[0], le=ATTEMPTS[-1])
 
 
 # Ingestion
@@ -142,8 +110,8 @@ UPGRADE_INGEST_MODE: Final = Kind(name="upgrade_ingest_mode", payload=payloads.M
 # Evidence
 RENDER_DOC: Final = Kind(name="render_doc", payload=payloads.Document, priority=10)
 
-# Extraction: the lane is for what plans and reads. What judges and writes has a higher priority already, and
-# serves metadata as well: in the lane, a flood of it would take the very room that is reserved.
+# Extraction. Validating and committing stay in the general lane: they already have a higher priority and also
+# serve metadata ingestion, so a burst of them would fill the reserved slots.
 PLAN_EXTRACTION: Final = Kind(name="plan_extraction", payload=payloads.Revision, lane=Lane.EXTRACTION)
 EXTRACT_ASSERTIONS: Final = Kind(
     name="extract_assertions", payload=payloads.PlannedNode, lane=Lane.EXTRACTION
@@ -191,4 +159,4 @@ DOCUMENTED: Final[tuple[Kind[Payload], ...]] = (
     EXECUTE_REPROCESS_JOB,
     RECONCILE_LIVING_WIKI,
 )
-"""Every kind of the document, in its order."""
+"""All kinds in the specification, in its order."""

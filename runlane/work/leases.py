@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Leases while the work goes on: kept by renewal, given back by a worker that ends."""
+"""Renewal and release of work item leases. Expired leases are recovered in `runlane.work.claims`."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -13,7 +13,7 @@ from runlane.work.guards import found_work_may
 from runlane.work.model import AttemptOutcome, Held, Renewal, encode_progress
 from runlane.work.states import WorkStatus, WorkVerb
 
-# A lease that has run out is renewed as long as nobody has taken the item back.
+# An expired lease can still be renewed until it has been recovered.
 _RENEW: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.lease, r.progress
@@ -62,10 +62,10 @@ WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.COMPLETE)}
 
 
 async def renew(conn: Connection, renewals: Sequence[Renewal]) -> set[UUID]:
-    """Prolongs leases, and notes how far the work is; returns the items that their workers still have.
+    """Extend leases and store progress. Return the ids of the items that were renewed.
 
-    Never shortens a lease. An item that is not among them was taken back, is somebody else's, or is over:
-    `find_lost` tells. Harmless to repeat.
+    Idempotent, and never shortens a lease. For the other items, `find_lost_claims` shows whether to stop
+    working.
     """
     rows = await conn.fetch(
         _RENEW,
@@ -77,7 +77,7 @@ async def renew(conn: Connection, renewals: Sequence[Renewal]) -> set[UUID]:
 
 
 async def find_lost(conn: Connection, held: Sequence[Held]) -> set[Held]:
-    """Those of these claims under which nothing can be completed any more: whoever works on them can stop."""
+    """Return the claims that can no longer complete their items."""
     if not held:
         return set()
     rows = await conn.fetch(_STILL_OPEN, *columns(held))
@@ -85,9 +85,9 @@ async def find_lost(conn: Connection, held: Sequence[Held]) -> set[Held]:
 
 
 async def release(conn: Connection, held: Sequence[Held]) -> set[UUID]:
-    """Gives items back at once, uncharged, as a worker does that is to end; returns those that it had.
+    """Make items runnable again without counting a failure. Return the ids of those that were released.
 
-    Whose work is done all the same before anybody else has claimed it may still complete it.
+    The worker can still complete a released item until it is claimed again.
     """
     rows = await conn.fetch(_RELEASE, *columns(held))
     await outbox.insert(conn, [events.released(row, AttemptOutcome.RELEASED) for row in rows])
@@ -97,5 +97,5 @@ async def release(conn: Connection, held: Sequence[Held]) -> set[UUID]:
 
 
 def columns(held: Sequence[Held]) -> tuple[list[UUID], list[UUID], list[UUID]]:
-    """Workspaces, ids and tokens, for `unnest`."""
-    return [h.workspace_id for h in held], [h.id for h in held], [h.token for h in held]
+    """Return workspace ids, item ids and tokens as parallel arrays for `unnest`."""
+    return [ref.workspace_id for ref in held], [ref.id for ref in held], [ref.token for ref in held]

@@ -1,11 +1,4 @@
-"""Values of outside origin on their way into rows: bounded, and storable.
-
-What goes into the work queue and what comes out of it.
-
-What the attempts of an item have used, added up.
-
-The rows of the work queue: every change of an item, set-based. The caller's transaction decides.
-"""
+"""Inputs and results of work queue operations, and size limits for the untrusted values they carry."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,92 +11,49 @@ from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.events import scrub_text
+from runlane.work.effects import _MAX_AMOUNTS, MAX_AMOUNT
 from runlane.work.states import WorkStatus
+
+MAX_ITEMS: Final = 10_000
+"""Maximum number of items in one enqueue call."""
 
 MAX_PROVENANCE_BYTES: Final = 16 * 1024
 MAX_PROGRESS_BYTES: Final = 64 * 1024
 MAX_ERROR_CHARS: Final = 4_000
-
-_MAX_AMOUNTS: Final = 50
-_MAX_AMOUNT_NAME: Final = 100
-_MOST: Final = 1e15
-
-
-def encode_provenance(value: Mapping[str, object]) -> str:
-    """JSON text of where an item comes from.
-
-    Raises:
-        Invalid: `work.provenance`, it is too large.
-    """
-    text = encode_json(sanitize_json(dict(value)))
-    if len(text.encode()) > MAX_PROVENANCE_BYTES:
-        fault = f"has more than {MAX_PROVENANCE_BYTES} bytes"
-        raise Invalid(f"provenance {fault}", code="work.provenance", fields={"provenance": fault})
-    return text
-
-
-def encode_progress(value: Mapping[str, object] | None) -> str | None:
-    """JSON text of what a handler says of its progress; what is too large says nothing."""
-    if value is None:
-        return None
-    text = encode_json(sanitize_json(dict(value)))
-    return text if len(text.encode()) <= MAX_PROGRESS_BYTES else None
-
-
-def clean_error(error: str) -> str:
-    """The error as it is kept: what looks like a credential masked, cut, storable. Never empty."""
-    text = sanitize_json(scrub_text(error)[:MAX_ERROR_CHARS])
-    return str(text) or "no word"
-
-
-def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
-    """The amounts that are numbers and can be added up for a long time."""
-    return {
-        str(sanitize_json(str(name)))[:_MAX_AMOUNT_NAME]: amount
-        for name, amount in list(usage.items())[:_MAX_AMOUNTS]
-        if isinstance(amount, int | float) and abs(amount) < _MOST  # NaN is below nothing
-    }
-
-
-MAX_ITEMS: Final = 10_000
-"""Items of one call."""
+_MAX_USAGE_NAME_LENGTH: Final = 100
 
 
 class AttemptOutcome(StrEnum):
-    """How one claim of an item ended, as in `work_attempts.outcome`."""
+    """How an attempt ended, as stored in `work_attempts.outcome`."""
 
     DONE = "done"
-    LATE_DONE = "late_done"  # after its lease had been taken back, and nobody had the item yet
+    LATE_DONE = "late_done"  # Completed after the lease ended, but before another claim.
     FAILED = "failed"
-    RETRIED = "retried"  # a transient failure, with budget left
-    EXPIRED = "expired"  # the lease ran out without a word
-    RELEASED = "released"  # the worker gave the item back
+    RETRIED = "retried"  # A transient failure with attempts left.
+    EXPIRED = "expired"  # The lease expired without a report.
+    RELEASED = "released"  # The worker gave up the lease.
     CANCELLED = "cancelled"
 
 
 @dataclass(frozen=True, slots=True)
 class NewItem:
-    """An item to be enqueued. `payload`: JSON, as the registry checks it.
-
-    `after`: its dependencies, by id or by place in the same call. `key` names it to who asks for it; `source`
-    is what it is about, `provenance` where it comes from. It waits until `run_after`, else for `delay`.
-    """
+    """An item to enqueue."""
 
     kind: str
     lane: str
     priority: int
-    payload: str
-    key: str | None = None
-    source: str | None = None
-    run_after: datetime | None = None
+    payload: str  # JSON that the registry has validated.
+    key: str | None = None  # Idempotency key.
+    source: str | None = None  # The producer's label for the item's subject.
+    run_after: datetime | None = None  # Takes precedence over `delay`.
     delay: timedelta = timedelta(0)
-    after: tuple[UUID | int, ...] = ()
-    provenance: Mapping[str, object] = field(default_factory=dict)
+    after: tuple[UUID | int, ...] = ()  # Dependencies: item ids, or indexes in the same batch.
+    provenance: Mapping[str, object] = field(default_factory=dict)  # The parent item or API key.
 
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """What became of an item that was asked for; not new: it was there under the same key."""
+    """An enqueued item. `is_new` is False if its idempotency key already existed."""
 
     id: UUID
     status: WorkStatus
@@ -112,19 +62,16 @@ class Enqueued:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What one life of a worker would take. `room`: items by lane; that of `general` is for any lane.
-
-    `leases`: how long a claim holds, of each kind that the worker can do; it is given no other.
-    """
+    """A worker incarnation's request for items."""
 
     worker: str
-    room: Mapping[str, int]
-    leases: Mapping[str, timedelta]
+    room: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
+    leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """An item under one claim: whoever has the token has the item, until another claim."""
+    """One claim of an item. The token stays valid at most until the item is claimed again."""
 
     workspace_id: UUID
     id: UUID
@@ -133,9 +80,11 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """An item that is to be worked on now. `failures`: transient ones before this attempt."""
+    """An item that a worker has claimed. `failures` counts the earlier transient failures."""
 
-    held: Held
+    workspace_id: UUID
+    id: UUID
+    lease_token: UUID
     kind: str
     lane: str
     priority: int
@@ -149,10 +98,14 @@ class Claimed:
     epoch: int
     lease_expires_at: datetime
 
+    @property
+    def held(self) -> Held:
+        return Held(self.workspace_id, self.id, self.lease_token)
+
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """A claim that is to hold for so long from now. `progress`: how far its work is, None: no news."""
+    """A request to keep a claim for `lease` from now. Without `progress`, the stored value is kept."""
 
     held: Held
     lease: timedelta
@@ -161,7 +114,7 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """An item whose work is done, what that used, and what follows from it."""
+    """A worker's report that an attempt succeeded."""
 
     held: Held
     usage: Mapping[str, float] = field(default_factory=dict)
@@ -170,9 +123,10 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """An attempt that failed. A transient one is charged, and repeated after `delay` while budget is left.
+    """A worker's report that an attempt failed.
 
-    `reason`: why the item fails if it is not repeated, in a word; of a spent budget it is `budget`.
+    A transient failure is retried after `delay` while attempts are left. `reason` is stored for a permanent
+    failure.
     """
 
     held: Held
@@ -185,30 +139,30 @@ class Failed:
 
 
 class Settled(StrEnum):
-    """What a worker's word did to an item."""
+    """The effect of a worker's report on its item."""
 
     DONE = "done"
     LATE_DONE = "late_done"
     RETRIED = "retried"
     FAILED = "failed"
-    REFUSED = "refused"
+    REFUSED = "rejected"
 
 
 class Refusal(StrEnum):
-    """Why a worker's word counts for nothing."""
+    """The reason why a worker's report was rejected."""
 
-    UNKNOWN = "unknown"  # no such item, or a token that was never its own
-    NEWER = "newer"  # somebody else has claimed it since
-    ENDED = "ended"  # this attempt has ended, by another word of its worker
-    RESET = "reset"  # a person has had it tried again since
-    DONE = "done"  # another attempt has done it
+    UNKNOWN = "unknown"  # The item does not exist or never had this token.
+    NEWER = "newer"  # The item has been claimed again.
+    ENDED = "ended"  # The worker has already reported on this attempt.
+    RESET = "reset"  # An operator has retried the item.
+    DONE = "done"  # Another attempt completed the item.
     FAILED = "failed"
     CANCELLED = "cancelled"
 
 
 @dataclass(frozen=True, slots=True)
 class Settlement:
-    """What became of an item about which a worker said something. `enqueued`: its follow-ups, in order."""
+    """The result of a worker's report. `enqueued` lists the item's follow-ups in order."""
 
     id: UUID
     settled: Settled
@@ -218,7 +172,7 @@ class Settlement:
 
 @dataclass(frozen=True, slots=True)
 class Which:
-    """Which items of a workspace. None: whatever it is."""
+    """Conditions that select work items. None matches any value."""
 
     ids: tuple[UUID, ...] | None = None
     status: WorkStatus | None = None
@@ -226,29 +180,37 @@ class Which:
     lane: str | None = None
     source: str | None = None
 
-    @property
-    def is_all(self) -> bool:
-        """Whether nothing is said: then it is every item."""
-        return self == Which()
+
+def encode_provenance(value: Mapping[str, object]) -> str:
+    """Sanitize and serialize an item's provenance.
+
+    Raises:
+        Invalid: It is too large (`work.provenance`).
+    """
+    text = encode_json(sanitize_json(dict(value)))
+    if (size := len(text.encode())) > MAX_PROVENANCE_BYTES:
+        detail = f"The provenance must be at most {MAX_PROVENANCE_BYTES} bytes, but is {size}."
+        raise Invalid(detail, code="work.provenance", fields={"provenance": detail})
+    return text
 
 
-_ADD: Final = """
-UPDATE work_item_details d
-SET usage = d.usage || (
-  SELECT jsonb_object_agg(u.key, coalesce((d.usage ->> u.key)::numeric, 0) + u.value::numeric)
-  FROM jsonb_each_text(a.usage) AS u)
-FROM unnest($1::uuid[], $2::uuid[], $3::jsonb[]) AS a (workspace_id, id, usage)
-WHERE d.workspace_id = a.workspace_id AND d.item_id = a.id
-"""
+def encode_progress(value: Mapping[str, object] | None) -> str | None:
+    """Sanitize and serialize a progress report. Return None if it is missing or too large."""
+    if value is None:
+        return None
+    text = encode_json(sanitize_json(dict(value)))
+    return text if len(text.encode()) <= MAX_PROGRESS_BYTES else None
 
 
-async def add_usage(conn: Connection, ended: Sequence[Record]) -> None:
-    """Adds what ended attempts used to what their items have used so far."""
-    used = [row for row in ended if row["usage"]]
-    if used:
-        await conn.execute(
-            _ADD,
-            [row["workspace_id"] for row in used],
-            [row["id"] for row in used],
-            [row["usage"] for row in used],
-        )
+def clean_error(error: str) -> str:
+    """Mask credentials in an error message, then truncate and sanitize it. The result is never empty."""
+    return str(sanitize_json(scrub_text(error)[:MAX_ERROR_CHARS])) or "The error has no message."
+
+
+def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
+    """Keep only the amounts that are finite numbers and small enough to accumulate."""
+    return {
+        str(sanitize_json(str(name)))[:_MAX_USAGE_NAME_LENGTH]: amount
+        for name, amount in list(usage.items())[:_MAX_AMOUNTS]
+        if isinstance(amount, int | float) and abs(amount) < MAX_AMOUNT  # False for NaN.
+    }

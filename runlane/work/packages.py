@@ -1,57 +1,38 @@
-"""Kinds and handlers of installed packages, found by the entry point group `runlane.work_kinds`.
-
-An entry point names a function that is given the registry. Imports the packages and nothing else: what a
-package needs to do its work it opens in its handlers.
-"""
-
 from collections.abc import Iterable
 from importlib.metadata import EntryPoint, entry_points
 from typing import Final
 
 from runlane.core.errors import Invalid, RunlaneError
+from runlane.work.failures import format_error
 from runlane.work.registry import Registry
 
 ENTRY_POINTS: Final = "runlane.work_kinds"
-"""Group of the entry points of packages with kinds or handlers."""
+"""Entry point group of packages with kinds or handlers. Each entry is a function that takes the registry."""
 
 
 def load_registry() -> Registry:
-    """The registry with everything that installed packages bring.
+    """Build a registry from all installed packages.
 
     Raises:
-        Invalid: one of them cannot be used (`kind.package`); `fields` has each of these by name. A process
-            that left one out would refuse, or fail, work that others take.
+        Invalid: A package failed to load (`kind.package`); `fields` lists each one. Skipping it would make
+            this
+            process reject work that other processes accept.
     """
     registry = Registry()
-    faults: dict[str, str] = {}
-    for found in _in_order(entry_points(group=ENTRY_POINTS)):
-        if fault := _register(found, registry):
-            faults[_title(found)] = fault
-    if faults:
-        said = "; ".join(f"{title}: {fault}" for title, fault in faults.items())
-        raise Invalid(f"kinds of work cannot be loaded: {said}", code="kind.package", fields=faults)
+    errors: dict[str, str] = {}
+    for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value)):
+        title = f"{entry.name} ({entry.dist.name} {entry.dist.version})" if entry.dist else entry.name
+        try:
+            if callable(register := entry.load()):
+                register(registry)
+            else:
+                errors[title] = f"{entry.value} must be a function that takes the registry."
+        except RunlaneError as error:
+            errors[title] = format_error(error)
+        except Exception as error:  # noqa: BLE001  # Third-party code; all failures are reported together.
+            errors[title] = f"{entry.value}: {type(error).__name__}: {error!s:.300}"
+    if errors:
+        summary = "; ".join(f"{title}: {message}" for title, message in errors.items())
+        detail = f"Cannot load work kinds. Fix or uninstall these packages: {summary}"
+        raise Invalid(detail, code="kind.package", fields=errors)
     return registry
-
-
-def _in_order(found: Iterable[EntryPoint]) -> list[EntryPoint]:
-    return sorted(found, key=lambda each: (each.name, each.value))
-
-
-def _register(found: EntryPoint, registry: Registry) -> str:
-    """Lets a package add what it has; returns what is wrong with it."""
-    try:
-        register = found.load()
-        if not callable(register):
-            return f"{found.value} is no function that takes the registry"
-        register(registry)
-    except RunlaneError as error:
-        return f"{error.code}: {error.detail}" + "".join(
-            f"; {name}: {rule}" for name, rule in error.fields.items()
-        )
-    except Exception as error:  # noqa: BLE001  # code of others; all that is wrong is told at once, and ends the start
-        return f"{found.value}: {type(error).__name__}: {error!s:.300}"
-    return ""
-
-
-def _title(found: EntryPoint) -> str:
-    return f"{found.name} ({found.dist.name} {found.dist.version})" if found.dist else found.name

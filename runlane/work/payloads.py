@@ -1,6 +1,6 @@
-"""What work items of the documented kinds carry: ids of what they are about, never the thing itself. Pure.
+"""Payloads of the built-in work kinds. They carry record ids, never the records themselves.
 
-The stages themselves are the kinds' handlers. Source: Work queue, Active Work Kinds.
+Source: work queue specification, "Active Work Kinds".
 """
 
 from typing import Annotated, Final, Literal
@@ -8,87 +8,87 @@ from typing import Annotated, Final, Literal
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 MAX_REFS: Final = 1_000
-"""Ids in one list of a payload; what is about more is several items."""
+"""Maximum number of ids in one list. Split larger sets across several items."""
 
 Ref = Annotated[str, StringConstraints(pattern=r"^[\x21-\x7e]{1,200}$")]
-"""Id of a record: printable ASCII without blanks, such as `doc_node:0192f3…`."""
+"""A record id: printable ASCII without spaces, such as `doc_node:0192f3…`."""
 
 Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 
 
 class Payload(BaseModel):
-    """Base of every payload: a value of plain JSON, of exactly the declared fields and types."""
+    """Base class of payloads: immutable JSON with exactly the declared fields and types."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
 class SourceStub(Payload):
-    """A source that is known of and not read yet."""
+    """A source that has been discovered but not yet ingested."""
 
     source_id: Ref
-    """Id that the record gets: a second run finds it there."""
+    """The id of the record to create, chosen in advance so that retries are idempotent."""
     uri: Annotated[str, StringConstraints(min_length=1, max_length=2_000)]
 
 
 class Source(Payload):
-    """A source that has its record."""
+    """An existing source record."""
 
     source_id: Ref
 
 
 class ModeUpgrade(Payload):
-    """A source that is to be read further than its metadata."""
+    """A source to upgrade from metadata-only ingestion."""
 
     source_id: Ref
     mode: Literal["retrieval", "graph"]
 
 
 class Document(Payload):
-    """A document that gets a revision."""
+    """A document to render into a revision."""
 
     doc_id: Ref
 
 
 class Revision(Payload):
-    """A rendered revision, with its tree of nodes."""
+    """A rendered revision and its node tree."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """One node that a plan has selected."""
+    """A document node selected by an extraction plan."""
 
     plan_id: Ref
     doc_node_id: Ref
 
 
 class ArtifactBundle(Payload):
-    """Staged artifacts that are judged and written together."""
+    """Staged artifacts that are validated and committed together."""
 
     bundle_id: Ref
 
 
 class ResolutionPatches(Payload):
-    """Patches of the older way to resolve."""
+    """Patches for the legacy resolution path."""
 
     patch_ids: Refs
 
 
 class OutboxEvents(Payload):
-    """Events whose claims are put into groups."""
+    """Outbox events whose claims are grouped by value."""
 
     event_ids: Refs
 
 
 class ClaimSet(Payload):
-    """The claims of a slot, as they were when the conflict was found."""
+    """A slot's claims at the time the conflict was detected."""
 
     slot_id: Ref
     claim_ids: Refs
 
 
 class ResolvedSlot(Payload):
-    """A resolution, and the claims it holds for: others meanwhile make it void."""
+    """A resolution that applies only while the slot still has exactly these claims."""
 
     slot_id: Ref
     claim_ids: Refs
@@ -96,22 +96,22 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """Slots to compute anew."""
+    """Slots to recompute."""
 
     slot_ids: Refs
 
 
 class Everything(Payload):
-    """Nothing in particular: the item is about the whole workspace."""
+    """An empty payload for work that covers the whole workspace."""
 
 
 class ReprocessJob(Payload):
-    """A batch that is read again."""
+    """A batch reprocessing job."""
 
     reprocess_job_id: Ref
 
 
 class WikiGrant(Payload):
-    """The grant under which articles are kept."""
+    """The service grant under which wiki articles are reconciled."""
 
     grant_id: Ref

@@ -1,24 +1,24 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Ageing: what is due and waits gains priority, up to a ceiling, so that a busy queue starves nothing.
+"""Work queue sweeps: priority aging and archiving.
 
-The row's priority is raised, so a claim costs the same with and without ageing. The bound is a priority and
-no number of steps: a backlog that is ahead ages as well, and would stay ahead for ever.
+Aging raises the stored priority of items that have been due for long, so claims cost the same with or without
+it. It stops at a ceiling. A limit on the number of steps would not prevent starvation, because the backlog
+ahead of an item ages too.
 
-Archive: what an item was about and how it went leaves the tables of what is under way.
-
-The item itself stays, with its id, its key and its place among the dependencies of others; what failed stays
-a barrier. A retry by hand brings everything back.
+Archiving moves an ended item's details and attempts out of the active tables. The item's row, key and edges
+stay, so a failed item remains a barrier. A manual retry restores everything.
 """
 
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.work.guards import work_may
 from runlane.work.states import Ageing, WorkVerb
 
-# $1 seconds of one step, $2 ceiling
+# $1: seconds per priority step, $2: ceiling
 _GAIN: Final = """least(
   floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $1::int) - w.aged,
   $2::int - w.priority)"""
@@ -46,18 +46,15 @@ RETURNING w.id
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int, rule: Ageing) -> list[UUID]:
-    """Items behind an id, in order, that have waited long enough to rise; none while ageing is off."""
+    """Return the next page of ids whose priority should rise. Empty if aging is disabled."""
     if not rule.step_s:
         return []
-    return [row["id"] for row in await conn.fetch(_FIND, rule.step_s, rule.ceiling, after, limit)]
+    return await query.fetch_values(conn, _FIND, rule.step_s, rule.ceiling, after, limit)
 
 
 async def age(conn: Connection, ids: Sequence[UUID], rule: Ageing) -> list[UUID]:
-    """Gives these items the priority that they have waited for; returns those that rose.
-
-    Never waits for a claim. Harmless to repeat: what an item has gained is counted on its row.
-    """
-    return [row["id"] for row in await conn.fetch(_AGE, rule.step_s, rule.ceiling, ids)]
+    """Raise priorities and return the ids that changed. Idempotent, and skips locked rows."""
+    return await query.fetch_values(conn, _AGE, rule.step_s, rule.ceiling, ids)
 
 
 # Index: work_items_archival.
@@ -65,7 +62,8 @@ _IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $1) A
 
 _FIND_ARCHIVING: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
 
-# The attempts that are deleted are still there for the statement that deletes them, and have an index.
+# Attempts are aggregated from the table, not from RETURNING: the statement still sees them and can use the
+# index.
 _ARCHIVE: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT workspace_id, id FROM work_items WHERE {_IS_OLD} AND id = ANY($2::uuid[])
@@ -91,13 +89,10 @@ RETURNING w.id
 
 
 async def find_ended(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Items behind an id, in order, that ended more than so many days ago and are not archived."""
-    return [row["id"] for row in await conn.fetch(_FIND_ARCHIVING, days, after, limit)]
+    """Return the next page of ids of unarchived items that ended more than `days` ago."""
+    return await query.fetch_values(conn, _FIND_ARCHIVING, days, after, limit)
 
 
 async def archive(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Archives those of these items that ended more than so many days ago; returns them.
-
-    Never waits for whoever is changing one of them. Harmless to repeat.
-    """
-    return [row["id"] for row in await conn.fetch(_ARCHIVE, days, ids)]
+    """Archive the items that are old enough and return their ids. Idempotent, and skips locked rows."""
+    return await query.fetch_values(conn, _ARCHIVE, days, ids)

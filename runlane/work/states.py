@@ -1,7 +1,6 @@
-"""The state machine of work items, and the numbers that go with it. Pure: SQL guards, docs and tests read it.
+"""The work item state machine, its time limits and the SQL conditions derived from it.
 
-Waiting `pending`, `runnable` · working `running` · ended `done`, `failed`, `cancelled`. A failed item stays
-as it is until a person has it tried again; the other two are final. Source: Work queue, Work Item Lifecycle.
+Source: work queue specification, "Work Item Lifecycle".
 """
 
 from dataclasses import dataclass
@@ -13,28 +12,26 @@ from runlane.core.state_machine import StateMachine
 
 
 class WorkStatus(StrEnum):
-    """State of a work item, as in the `work_items` table."""
+    """The status stored in `work_items`."""
 
-    PENDING = "pending"  # written by enqueue while a dependency is not done; a failed one is a barrier
-    RUNNABLE = "runnable"  # every dependency is done; waits for its time and for a worker
-    RUNNING = "running"  # set by the claim, under a lease that expires
-    DONE = "done"  # set by the worker whose token was the last one
-    FAILED = (
-        "failed"  # a permanent failure, the lifecycle's limit, or a spent budget; left by a retry by hand
-    )
-    CANCELLED = "cancelled"  # set by a person; a later finish is refused
+    PENDING = "pending"  # At least one dependency is not done.
+    RUNNABLE = "runnable"  # Waiting for its `run_after` time and a worker.
+    RUNNING = "running"  # Claimed under a lease.
+    DONE = "done"
+    FAILED = "failed"  # A permanent error, a timeout or no attempts left. Needs a manual retry.
+    CANCELLED = "cancelled"
 
 
 class WorkVerb(StrEnum):
-    """What may happen to a work item."""
+    """A transition of a work item."""
 
-    READY = "ready"  # its last dependency is done
+    READY = "ready"  # The last dependency is done.
     CLAIM = "claim"
-    COMPLETE = "complete"  # from runnable too: the last holder finished after its lease was taken back
+    COMPLETE = "complete"  # Also allowed from runnable, if the worker finishes after losing its lease.
     FAIL = "fail"
-    RELEASE = "release"  # the lease ran out, or the worker gave it back: nobody's fault
-    RETRY = "retry"  # a transient failure, and budget is left
-    RESET = "reset"  # a person has a failed item tried again
+    RELEASE = "release"  # The lease expired or was given up. Does not count as a failure.
+    RETRY = "retry"  # A transient failure with attempts left.
+    RESET = "reset"  # A manual retry.
     CANCEL = "cancel"
 
 
@@ -58,25 +55,25 @@ WORK_ITEMS: Final = StateMachine(
 )
 
 ENDED: Final = WORK_ITEMS.terminal | {WorkStatus.FAILED}
-"""States with an `ended_at`: nothing works on the item any more, and it may be archived."""
+"""Statuses in which an item has an `ended_at` time and can be archived."""
 
 LEASE: Final = timedelta(seconds=300)
-"""How long a claim holds without being renewed. Source: Work queue, Lease-Based Claiming."""
+"""Source: work queue specification, "Lease-Based Claiming"."""
 
 GRACE: Final = timedelta(seconds=60)
-"""How long past its end a lease is left alone. Source: Work queue, Expired Lease Recovery."""
+"""Time between a lease's expiry and its recovery. Source: same section, "Expired Lease Recovery"."""
 
 MAX_LOSSES: Final = 3
-"""Lives of workers in a row that may end without a word while they have an item, until it is quarantined."""
+"""An item is quarantined after this many worker incarnations in a row have let its lease expire."""
 
 QUARANTINED: Final = "quarantined"
-"""Reason of an item that failed because it seems to end the workers that have it."""
+"""Failure reason of an item that appears to crash its workers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ageing:
-    """A work item that is due gains one priority for each `step_s` that it waits; 0: priority is strict."""
+    """A due item gains one priority level per `step_s` seconds of waiting. Zero disables aging."""
 
     step_s: int = 0
     ceiling: int = 10
-    """No item rises above it. The highest priority of the document. Source: Work queue, Priority."""
+    """Aging stops here. The default is the highest priority in the specification."""

@@ -1,1 +1,1 @@
-"""The processes of a worker that run handlers of work items, and what keeps the items theirs meanwhile."""
+"""The queue worker's runtime: handler processes, lease renewal and batched result writing."""

@@ -1,10 +1,8 @@
-"""One attempt at an item inside a child: the context that its handler is given, and how it ended.
+"""The handler process, which runs one attempt at a time for its parent worker.
 
-A process that runs handlers, one item after the other, for the worker that has started it.
-
-Each attempt has an event loop of its own. A thread hears what the worker says, so that a handler that blocks
-its loop learns that it is to stop; and it ends this process, with all that handlers have started, when the
-worker is gone. Whatever a handler prints goes to where errors go.
+Each attempt gets its own event loop. A thread listens to the worker, so a stop request arrives even if the
+handler blocks its loop. That thread kills the process and its descendants when the worker disappears.
+Handlers' standard output is redirected to standard error.
 """
 
 import asyncio
@@ -17,6 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from types import FrameType
 from typing import Any, BinaryIO, Final
@@ -47,66 +46,62 @@ from runlane.work.runner.ipc import (
     tell_progress,
 )
 
-Speaker = Callable[[Told | Extend], None]
+_STDIN, _STDOUT, _STDERR = 0, 1, 2
+_STOPS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Attempt:
-    """One attempt; `stop` and `answer` are called by the thread that hears the worker."""
+    """One run of a handler. The listener thread calls `stop` and `resolve_extension`."""
 
-    def __init__(self, order: Order, say: Speaker) -> None:
+    def __init__(self, order: Order, say: Callable[[Told | Extend], None]) -> None:
         self.order = order
         self._say = say
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
-        self._is_stopped = False
+        self.is_stopped = False
         self._has_ended = False
         self._asked: deque[asyncio.Future[bool]] = deque()
 
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the worker wants no more of it."""
-        return self._is_stopped
-
     def stop(self) -> None:
-        """Asks the handler to stop: by its flag, and where it awaits something."""
+        """Set the handler's cancellation flag and cancel its task."""
         with self._lock:
-            self._is_stopped = True
+            self.is_stopped = True
             if self._loop is not None and self._task is not None:
                 self._loop.call_soon_threadsafe(self._task.cancel)
 
     def answer(self, *, is_held: bool) -> None:
-        """Answers the oldest question whether the item is still ours."""
+        """Deliver the worker's reply to the oldest pending lease extension."""
         with self._lock:
             if self._asked and self._loop is not None:
                 self._loop.call_soon_threadsafe(_settle, self._asked.popleft(), is_held)
 
     def say(self, word: Told | Extend) -> bool:
-        """Tells the worker, unless the attempt has ended: what is left of it would speak for the next."""
+        """Send a message unless the attempt has ended, when it would be attributed to the next attempt."""
         with self._lock:
             if not self._has_ended:
                 self._say(word)
             return not self._has_ended
 
     async def ask(self, duration: timedelta) -> bool:
-        """Has the worker hold the item for so long; answers whether it is still ours."""
+        """Request a lease extension and return whether the worker still holds the item."""
         seconds = min(max(duration.total_seconds(), 0.0), MAX_EXTENSION_S)
         asked = asyncio.get_running_loop().create_future()
         self._asked.append(asked)
         return self.say(Extend(duration_s=seconds)) and await asked
 
     async def run(self, registry: Registry) -> Done | Broke:
-        """Runs the handler; answers what is to be said of its end."""
+        """Run the handler and return the message that reports its result."""
         effects = Effects(registry)
         with self._lock:
             self._loop = asyncio.get_running_loop()
             self._task = self._loop.create_task(self._handle(registry, effects))
-            if self._is_stopped:
+            if self.is_stopped:
                 self._task.cancel()
         try:
             await self._task
             return Done(usage=dict(effects.usage), follow_ups=tuple(map(tell_follow_up, effects.follow_ups)))
-        except BaseException as error:  # noqa: BLE001  # code of others; whatever it raises is how the attempt ended
+        except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
             return tell_of_error(error, effects.usage)
         finally:
             with self._lock:
@@ -121,17 +116,13 @@ class Attempt:
         await handler.run(_Context(item, self, effects))
 
 
+@dataclass(frozen=True, eq=False)
 class _Context:
-    """What a handler is given."""
+    """The implementation of `HandlerContext`."""
 
-    def __init__(self, item: Item[Payload], attempt: Attempt, effects: Effects) -> None:
-        self._item = item
-        self._attempt = attempt
-        self._effects = effects
-
-    @property
-    def item(self) -> Item[Payload]:
-        return self._item
+    item: Item[Payload]
+    _attempt: Attempt
+    _effects: Effects
 
     @property
     def is_cancelled(self) -> bool:
@@ -162,13 +153,8 @@ def _settle(asked: "asyncio.Future[bool]", is_held: bool) -> None:
         asked.set_result(is_held)
 
 
-_STDIN, _STDOUT, _STDERR = 0, 1, 2
-_EXIT_CLOSED: Final = 0
-_STOPS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
 class Channel:
-    """Both ends of what is said to the worker and heard from it."""
+    """The pipes to and from the worker."""
 
     def __init__(self, hears: BinaryIO, says: BinaryIO) -> None:
         self._hears = hears
@@ -176,17 +162,14 @@ class Channel:
         self._lock = threading.Lock()
 
     def say(self, word: Word) -> None:
-        """Tells the worker; a handler may have threads that do so at once.
-
-        That the worker is gone is no error of a handler: whoever listens ends this process.
-        """
+        """Send a message. Thread-safe, and ignores a closed pipe because the listener handles that case."""
         piece = frame(word.model_dump_json().encode())
         with self._lock, suppress(ConnectionError):
             self._says.write(piece)
             self._says.flush()
 
     def hear(self) -> dict[str, Any] | None:
-        """The next message; None when the worker is gone."""
+        """Block until the next message arrives. Return None if the worker is gone."""
         head = self._hears.read(HEAD.size)
         if len(head) < HEAD.size:
             return None
@@ -199,11 +182,11 @@ class Channel:
 
 
 def listen(channel: Channel, attempts: "queue.SimpleQueue[Attempt]") -> None:
-    """Obeys the worker until it is gone; then nothing of this process group may go on."""
+    """Dispatch the worker's messages until it is gone, then kill this process group."""
     current: Attempt | None = None
     while (message := channel.hear()) is not None:
         if "run" in message:
-            current = Attempt(read_order(message["run"]), channel.say)
+            current = Attempt(Order.model_validate(message["run"]), channel.say)
             attempts.put(current)
         elif current is not None and "held" in message:
             current.answer(is_held=bool(message["held"]))
@@ -214,21 +197,21 @@ def listen(channel: Channel, attempts: "queue.SimpleQueue[Attempt]") -> None:
 
 
 def end_what_was_started() -> None:
-    """Ends processes that a handler has left behind, in whatever group or session they are.
+    """Kill the processes that a handler left behind, in any process group or session.
 
-    Nothing is looked for when there is none: that is asked after each attempt.
+    This runs after every attempt, so it returns early if there are no children.
     """
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
     except ChildProcessError:
         return
-    kill_descendants()  # one with an environment of its own has no mark
+    kill_descendants()  # Also finds processes that dropped the marker from their environment.
     kill_marked(names.HANDLER_MARKER_ENV, os.environ.get(names.HANDLER_MARKER_ENV, ""))
 
 
 def take_channel() -> Channel:
-    """Makes our standard input and output the channel, and leaves handlers others."""
+    """Take over stdin and stdout for the channel. Handlers get /dev/null and stderr instead."""
     hears, says = os.dup(_STDIN), os.dup(_STDOUT)
     nothing = os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, _STDIN)
@@ -238,7 +221,7 @@ def take_channel() -> Channel:
 
 
 def serve(channel: Channel, registry: Registry) -> None:
-    """Runs what the worker asks for, until the listener ends the process."""
+    """Run attempts until the listener thread kills the process."""
     attempts: queue.SimpleQueue[Attempt] = queue.SimpleQueue()
     threading.Thread(target=listen, args=(channel, attempts), daemon=True).start()
     channel.say(Ready())
@@ -250,9 +233,9 @@ def serve(channel: Channel, registry: Registry) -> None:
 
 
 def go_on_when_told_to_stop() -> None:
-    """Leaves it to the worker when to end: a terminal, a container or a service manager tells all at once.
+    """Ignore stop signals, which service managers send to all processes, so that the worker can drain.
 
-    Signals that are ignored would be so by programs that handlers start, too; those with a handler are not.
+    Uses a no-op handler, because programs that handlers start would inherit SIG_IGN.
     """
     for each in _STOPS:
         signal.signal(each, _go_on)
@@ -263,9 +246,9 @@ def _go_on(_signal: int, _frame: FrameType | None) -> None:
 
 
 def let_forks_be_stopped() -> None:
-    """Has forks of handlers end when they are told to: `multiprocessing` would wait for them for ever.
+    """Restore default signal handling in forks, or `multiprocessing` could not terminate them.
 
-    Signals are held back during a fork, or one that comes before it has begun would be lost.
+    Signals are blocked during the fork so that an early one is not lost.
     """
     forking = threading.local()
 
@@ -284,15 +267,13 @@ def let_forks_be_stopped() -> None:
     os.register_at_fork(before=hold_back, after_in_parent=let_through, after_in_child=obey)
 
 
-def main() -> int:
-    """Serves the worker at the other ends of standard input and output."""
+def main() -> None:
     go_on_when_told_to_stop()
     let_forks_be_stopped()
     adopt_orphans()
     channel = take_channel()
     serve(channel, load_registry())
-    return _EXIT_CLOSED
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

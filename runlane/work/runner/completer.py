@@ -1,6 +1,7 @@
-"""Writes how attempts ended. What comes in while one write is under way goes together in the next.
+"""Batched writing of attempt results.
 
-No end holds up another: one that cannot be written is found by halving what is written together.
+Results that arrive during one write form the next batch. A batch that fails is bisected, so one bad result
+does not block the others.
 """
 
 import asyncio
@@ -21,17 +22,16 @@ from runlane.work.runner.in_flight import Hand, unwritable
 log = structlog.get_logger(__name__)
 
 MOST: Final = 500
-"""Ends of one write."""
 
 LINGER_S: Final = 0.02
-"""Pause when a few ends came during a write: more are about to, and all cost one transaction."""
+"""Time to let a partial batch fill up, so that more results share one transaction."""
 
 PUT_OFF_S: Final = 60.0
-"""How long an end waits that takes longer than one statement may: others come first."""
+"""Time to postpone a result that hit the statement timeout, so that others can be written first."""
 
 
 class Desk:
-    """Ends of attempts on their way into rows; `over` is called with each that is there, or given up."""
+    """A buffer of attempt results. `on_done` is called once an item's result is written or abandoned."""
 
     def __init__(self, pool: Pool, worker: str, over: Callable[[Hand], None]) -> None:
         self._pool = pool
@@ -41,14 +41,14 @@ class Desk:
         self._has_some = asyncio.Event()
 
     def put(self, hand: Hand) -> None:
-        """Has the end of an attempt written, in turn."""
+        """Queue an item's result for writing."""
         self._waiting[hand] = None
         self._has_some.set()
 
     async def run(self) -> None:
-        """Writes for ever; a database that is away is asked until it answers.
+        """Write batches forever, retrying while the database is unavailable.
 
-        A write whose answer was lost is made again, and is refused then: harmless.
+        Repeating a write whose response was lost is harmless.
         """
         backoff = new_backoff()
         most = MOST
@@ -56,14 +56,15 @@ class Desk:
             await self._has_some.wait()
             batch = list(islice(self._waiting, most))
             try:
-                async with self._pool.acquire() as conn:  # no end is to blame if there is none to be had
+                # Acquired here so that no item is blamed for an outage.
+                async with self._pool.acquire() as conn:
                     await self._write(conn, [hand for hand in batch if isinstance(hand.end, Finished)])
                     await self._write(conn, [hand for hand in batch if isinstance(hand.end, Failed)])
                 backoff.reset()
                 most = min(2 * most, MOST)
             except DRIVER_ERRORS as error:
                 most = 1 if is_overlong(error) else most
-                self._log.warning("work_not_written", items=len(self._waiting), error=type(error).__name__)
+                self._log.warning("work_write_failed", items=len(self._waiting), error=type(error).__name__)
                 await asyncio.sleep(backoff.next().total_seconds())
             if not self._waiting:
                 self._has_some.clear()
@@ -71,11 +72,7 @@ class Desk:
                 await asyncio.sleep(LINGER_S)
 
     async def _write(self, conn: Connection, hands: Sequence[Hand]) -> None:
-        """Writes ends together, else each half by itself.
-
-        Raises:
-            OSError, asyncpg.PostgresError, asyncpg.InterfaceError: the database is away, and no end to blame.
-        """
+        """Write results in one transaction, bisecting on failure. Errors of an outage are re-raised."""
         if not hands:
             return
         ends = [hand.end for hand in hands if hand.end is not None]
@@ -92,8 +89,10 @@ class Desk:
             await self._write(conn, hands[half:])
         else:
             for hand, end, settlement in zip(hands, ends, settlements, strict=True):
-                if hand.end is end:  # else its item was claimed anew meanwhile, and it is said again
-                    self._note(hand, settlement)
+                if hand.end is end:  # Otherwise the item was claimed again; write it next time.
+                    outcome = settlement.refusal or settlement.settled
+                    self._log.info("work_ended", **hand.ending(outcome))
+                    self._close(hand)
 
     async def _settle(self, conn: Connection, ends: Sequence[Finished | Failed]) -> list[Settlement]:
         finished = [end for end in ends if isinstance(end, Finished)]
@@ -102,21 +101,17 @@ class Desk:
             return [*await complete(conn, finished), *await fail(conn, failed)]
 
     def _blame(self, hand: Hand, error: Exception) -> None:
-        """Puts off an end that takes too long, has an item fail whose end is refused, or lets go of it."""
+        """Postpone a result that timed out, turn an invalid one into a failure, and abandon any other."""
         facts = {**hand.facts, "error": type(error).__name__}
         if is_overlong(error):
-            self._log.warning("work_end_takes_long", **facts)
+            self._log.warning("work_result_postponed", **facts)
             del self._waiting[hand]
             asyncio.get_running_loop().call_later(PUT_OFF_S, self.put, hand)
         elif isinstance(hand.end, Finished) and (isinstance(error, RunlaneError) or is_of_values(error)):
             hand.end = unwritable(hand, error)
-        else:  # its lease runs out, and it is tried again
-            self._log.error("work_end_unwritable", **facts)
+        else:  # The lease will expire and the item will run again.
+            self._log.error("work_result_abandoned", **facts)
             self._close(hand)
-
-    def _note(self, hand: Hand, settlement: Settlement) -> None:
-        self._log.info("work_ended", **hand.ending(settlement.refusal or settlement.settled))
-        self._close(hand)
 
     def _close(self, hand: Hand) -> None:
         hand.end = None

@@ -1,11 +1,7 @@
-"""The host of handlers: claims items for the room it has, has them worked on, keeps them, writes their ends.
+"""The executor, which claims work items, runs them in handler processes and records their results.
 
-Whoever asks it to claim may go away at any moment: what was claimed is in its hands, under a lease that it
-renews as long as the handler lives, also while that blocks.
-
-How many items a worker has at once, and how many of them are kept free for extraction. Pure.
-
-Asks for a pump when something is due that there is room for and nobody pumps. Sleeps otherwise.
+Once claimed, an item belongs to the executor even if the poll activity that triggered the claim is cancelled.
+Its lease is renewed for as long as the handler lives, even if the handler blocks.
 """
 
 import asyncio
@@ -36,13 +32,22 @@ from runlane.work.runner.lease_renewal import Keeper
 from runlane.work.runner.notifier import Bell, hear_notices
 from runlane.work.runner.pool import Child, ChildLost, Crew
 
+ResultT = TypeVar("ResultT")
+log = structlog.get_logger(__name__)
+
+STOP_GRACE: Final = timedelta(seconds=10)  # Time between asking a handler to stop and killing it.
+LAST_WORDS: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
+LOOK: Final = timedelta(seconds=30)  # Fallback for lost notifications.
+AGAIN: Final = timedelta(seconds=5)  # Time to wait for a requested poll before requesting it again.
+LEAST: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
+
 
 @dataclass(frozen=True, slots=True)
 class Slots:
-    """Items at once; `extraction` of them are for that lane alone, which may use the rest too.
+    """A worker's concurrency. `extraction` slots are reserved for that lane, which may also use the rest.
 
     Raises:
-        Invalid: nothing would be left for other work (`work.slots`).
+        Invalid: No slot is left for other lanes (`work.slots`).
     """
 
     total: int
@@ -50,24 +55,18 @@ class Slots:
 
     def __post_init__(self) -> None:
         if not 0 <= self.extraction < self.total:
-            raise Invalid(
-                f"of {self.total} slots, {self.extraction} are for extraction: nothing is left for the rest",
-                code="work.slots",
-            )
+            detail = f"Cannot reserve {self.extraction} of {self.total} slots for extraction."
+            raise Invalid(f"{detail} Choose a number from 0 to {self.total - 1}.", code="work.slots")
 
     @classmethod
     def share(cls, total: int, extraction: int | None) -> "Slots":
-        """As many for extraction as are asked for; None: a few, and one at least for the rest.
-
-        Raises:
-            Invalid: as many cannot be (`work.slots`).
-        """
+        """Apply the default reservation if `extraction` is None, always leaving one general slot."""
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
     def room(self, lane: str, extracting: int, others: int, alive: int | None = None) -> int:
-        """How many more may be claimed into the room of a lane, while so many are in hand.
+        """Return how many more items a lane may claim, given the numbers that are running.
 
-        `alive`: slots that have a process, if not all have one; of these too, one at least is for the rest.
+        `alive` is the number of slots that have a live process. At least one of them stays unreserved.
         """
         alive = self.total if alive is None else alive
         reserved = max(0, min(self.extraction, alive - 1) - extracting)
@@ -75,22 +74,9 @@ class Slots:
         return min(reserved, free) if lane == Lane.EXTRACTION else max(0, free - reserved)
 
 
-ResultT = TypeVar("ResultT")
-log = structlog.get_logger(__name__)
-
-STOP_GRACE: Final = timedelta(seconds=10)
-"""How long a handler that was asked to stop may take for that."""
-
-STOPPED: Final = "stopped"
-"""Outcome in the log of an attempt whose end is nobody's business any more."""
-
-LAST_WORDS: Final = timedelta(seconds=10)
-"""How long a host that ends waits until what it has to say is written."""
-
-
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a host does. `worker`: name of this life of the process; `leases`: of the kinds it can do."""
+    """An executor's settings. `worker` names this incarnation; `leases` lists the kinds it can run."""
 
     worker: str
     registry: Registry
@@ -101,44 +87,39 @@ class Plan:
 
 
 class Host:
-    """Has a warm process for each slot."""
+    """A runner of work items with one pre-started handler process per slot."""
 
     def __init__(self, pool: Pool, plan: Plan) -> None:
         self._pool = pool
         self._plan = plan
         self._log = log.bind(worker=plan.worker)
-        self._kept: set[Hand] = set()
-        """Items that are ours until their ends are written."""
-        self._busy: set[Hand] = set()
-        """Those whose handlers have not ended, which take room."""
-        self._waiting: deque[Hand] = deque()
-        """Those of them that no process has yet."""
+        self._kept: set[Hand] = set()  # Claimed, and the result is not yet written.
+        self._busy: set[Hand] = set()  # Of those, the items that occupy a slot.
+        self._waiting: deque[Hand] = deque()  # Of those, the items that have no process yet.
         self._crew = Crew(self._on_crew)
         self._claiming = asyncio.Lock()
         self._is_draining = False
-        self._left: set[Hand] = set()
-        """Those whose handlers have not ended when a drain has waited long enough."""
+        self._left: set[Hand] = set()  # Still running when the drain's grace period ended.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._desk = Desk(pool, plan.worker, self._forget)
         least = min(plan.leases.values(), default=timedelta(minutes=1))
         self._keeper = Keeper(pool, self._kept, self._stop, least)
-        self.bell = Bell()
-        """Rings when there is more room, or more work."""
+        self.bell = Bell()  # Signals new work or free capacity.
 
     @classmethod
     @asynccontextmanager
     async def open(cls, pool: Pool, plan: Plan) -> AsyncIterator["Host"]:
-        """A host whose processes are ready. At the end of the block they are ended, whatever they do.
+        """Start an executor and its processes, and kill them when the block exits.
 
         Raises:
-            Unavailable: a process for handlers does not start (`work.child`).
+            Unavailable: A handler process failed to start (`work.child`).
         """
         host = cls(pool, plan)
         children = await host._crew.start(plan.slots.total)
         parts: dict[str, Callable[[], Awaitable[None]]] = {
-            "desk": host._desk.run,
-            "keeper": host._keeper.run,
-            "notices": partial(hear_notices, pool, host.bell, host._keeper.look),
+            "completer": host._desk.run,
+            "lease_renewer": host._keeper.run,
+            "listener": partial(hear_notices, pool, host.bell, host._keeper.look),
         }
         for name, part in parts.items():
             host._spawn(keep_going(name, part))
@@ -159,28 +140,28 @@ class Host:
 
     @property
     def kinds(self) -> list[str]:
-        """What can be done here."""
+        """The kinds that this executor can run."""
         return list(self._plan.leases)
 
     @property
     def busy(self) -> int:
-        """Items whose handlers have not ended."""
+        """The number of occupied slots."""
         return len(self._busy)
 
     def room(self, lane: str) -> int:
-        """How many items may be claimed into the room of a lane now."""
+        """Return how many items a lane may claim now."""
         if self._is_draining:
             return 0
         extracting = sum(hand.is_extraction for hand in self._busy)
         return self._plan.slots.room(lane, extracting, len(self._busy) - extracting, self._crew.alive)
 
     async def claim(self, lane: str) -> int:
-        """Claims what there is room for and has it worked on; answers how many.
+        """Claim and start items up to the lane's capacity, and return their number.
 
-        Whoever asked may be cancelled meanwhile: what is claimed is worked on all the same.
+        Claimed items run even if the caller is cancelled.
 
         Raises:
-            OSError, asyncpg.PostgresError: the database is away.
+            OSError, asyncpg.PostgresError: The database is unavailable.
         """
         return await asyncio.shield(self._spawn(self._claim(lane)))
 
@@ -198,11 +179,11 @@ class Host:
                 self._begin()
                 return len(taken)
         finally:
-            if self._is_draining:  # somebody waits for this
+            if self._is_draining:  # drain() is waiting for this claim to finish.
                 self.bell.ring()
 
     def _take(self, claimed: Claimed, known: Hand | None) -> None:
-        if known is not None:  # it was taken back from us, and nobody else has it
+        if known is not None:  # This worker's lease expired, and it claimed the item again.
             if known.hold_anew(claimed):
                 return
             self._stop(known)
@@ -213,7 +194,7 @@ class Host:
         self._waiting.append(hand)
 
     def _begin(self) -> None:
-        """Gives what waits to processes that are free; nothing begins in a host that is to end."""
+        """Assign waiting items to idle processes, or release them if the executor is draining."""
         if self._is_draining:
             self._give_back_waiting(len(self._waiting))
         while self._waiting and (child := self._crew.take()):
@@ -222,23 +203,23 @@ class Host:
             self._spawn(self._work(hand, child))
 
     def _on_crew(self) -> None:
-        """A process has come, or cannot be made: what would wait for it is better off elsewhere."""
+        """Start items on a new process, and release those for which no process could be started."""
         self._begin()
         self._give_back_waiting(len(self._busy) - self._crew.alive)
         self.bell.ring()
 
     async def drain(self, grace: timedelta) -> None:
-        """Claims nothing more, lets handlers end for so long, and gives back what is left, uncharged."""
+        """Stop claiming, wait up to `grace` for the handlers, then kill the rest and release their items."""
         self._is_draining = True
         self._begin()
-        await self._until(lambda: not self._busy and not self._claiming.locked(), grace)
+        await self.bell.wait_until(lambda: not self._busy and not self._claiming.locked(), grace)
         self._left = {hand for hand in self._busy if hand.child is not None}
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_WORDS.total_seconds()):
                 await asyncio.gather(*(self._end_handler(hand) for hand in self._left))
-                await self._until(lambda: self._busy.isdisjoint(self._left), LAST_WORDS)
+                await self.bell.wait_until(lambda: self._busy.isdisjoint(self._left), LAST_WORDS)
                 await self._give_back([hand for hand in self._left if hand.end is None])
-                await self._until(lambda: not self._kept and not self._claiming.locked(), LAST_WORDS)
+                await self.bell.wait_until(lambda: not self._kept and not self._claiming.locked(), LAST_WORDS)
         self._log.info("work_drained", stopped=len(self._left), unwritten=len(self._kept))
 
     async def _end_handler(self, hand: Hand) -> None:
@@ -247,38 +228,31 @@ class Host:
             await hand.child.end()
 
     def _give_back_waiting(self, count: int) -> None:
-        """Gives back the last ones that wait."""
+        """Release the `count` most recently claimed items that have no process."""
         hands = [self._waiting.pop() for _ in range(min(count, len(self._waiting)))]
         if hands:
             self._spawn(self._give_back(hands))
 
     async def _give_back(self, hands: Collection[Hand]) -> None:
-        """Lets others have items at once, uncharged."""
+        """Release leases without counting a failure, so that other workers can claim the items at once."""
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 await release(conn, [hand.claimed.held for hand in hands])
-        except DRIVER_ERRORS as error:  # their leases run out
-            self._log.warning("work_not_given_back", items=len(hands), error=type(error).__name__)
+        except DRIVER_ERRORS as error:  # The leases will expire instead.
+            self._log.warning("work_release_failed", items=len(hands), error=type(error).__name__)
         for hand in hands:
             self._log.info("work_ended", **hand.ending(AttemptOutcome.RELEASED))
             self._busy.discard(hand)
             self._forget(hand)
 
-    async def _until(self, holds: Callable[[], bool], most: timedelta) -> None:
-        with suppress(TimeoutError), self.bell.heard() as changed:
-            async with asyncio.timeout(most.total_seconds()):
-                while not holds():
-                    changed.clear()
-                    await changed.wait()
-
     async def _work(self, hand: Hand, child: Child) -> None:
-        """Has one item done by a process, which is free afterwards."""
+        """Run one item in a process, then return the process to the pool."""
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
             if not hand.is_stopped:
                 hand.end = await self._attempt(hand, child)
-        except Exception:  # a defect of ours costs this item its lease, and no other anything
+        except Exception:  # A bug here must affect only this item, whose lease will expire.
             log.exception("work_attempt_failed", worker=self.worker, **hand.facts)
         hand.child = None
         hand.seconds = clock() - began
@@ -287,7 +261,7 @@ class Host:
         if hand.end is not None:
             self._desk.put(hand)
         elif hand not in self._left:
-            self._log.info("work_ended", **hand.ending(STOPPED))
+            self._log.info("work_ended", **hand.ending("stopped"))
             self._kept.discard(hand)
         self._begin()
         self.bell.ring()
@@ -298,13 +272,17 @@ class Host:
 
     async def _attempt(self, hand: Hand, child: Child) -> Finished | Failed | None:
         claimed = hand.claimed
-        held = claimed.held
-        payload = encode_json(claimed.payload)
-        order = Order(held.id, held.workspace_id, claimed.kind, payload, claimed.attempt)
+        order = Order(
+            id=claimed.id,
+            workspace_id=claimed.workspace_id,
+            kind=claimed.kind,
+            payload=encode_json(claimed.payload),
+            attempt=claimed.attempt,
+        )
 
         def hear(word: Told | Extend) -> None:
             if isinstance(word, Told):
-                hand.progress = word.model_dump(exclude={"say"}, exclude_none=True)
+                hand.progress = word.model_dump(exclude={"type"}, exclude_none=True)
                 self._keeper.look_soon()
             else:
                 self._spawn(self._extend(hand, child, timedelta(seconds=word.duration_s)))
@@ -317,7 +295,7 @@ class Host:
             return timed_out(hand)
         except ChildLost:
             how = await child.end()
-            self._log.warning("work_child_lost", **hand.facts, how=how)
+            self._log.warning("work_child_lost", **hand.facts, exit_status=how)
             return crashed(hand, how)
 
     async def _extend(self, hand: Hand, child: Child, duration: timedelta) -> None:
@@ -326,7 +304,7 @@ class Host:
             child.say_whether_held(is_held=is_held)
 
     def _stop(self, hand: Hand) -> None:
-        """Asks the handler of an item that is no longer ours to stop, and sees to it."""
+        """Ask the handler of a lost item to stop, and kill it after the grace period."""
         if hand.is_stopped or hand not in self._busy:
             return
         hand.is_stopped = True
@@ -346,59 +324,39 @@ class Host:
         return task
 
 
-LOOK: Final = timedelta(seconds=30)
-"""How often rows are looked at when nobody calls: a notice may get lost."""
-
-AGAIN: Final = timedelta(seconds=5)
-"""How long it waits for a pump that it has asked for before it asks again."""
-
-LEAST: Final = timedelta(milliseconds=50)
-"""Between two looks: many notices at once are one."""
-
-Ask = Callable[[str], Awaitable[None]]
-IsPumping = Callable[[str], bool]
-
-
+@dataclass(frozen=True, slots=True)
 class Watch:
-    """Watches over one lane of a host. `ask` has the lane pumped here, or raises `Unavailable`."""
+    """A monitor that requests a poll when a lane has due items and free capacity but is not being polled."""
 
-    def __init__(self, pool: Pool, host: Host, ask: Ask, is_pumping: IsPumping) -> None:
-        self._pool = pool
-        self._host = host
-        self._ask = ask
-        self._is_pumping = is_pumping
+    pool: Pool
+    executor: Host
+    request_poll: Callable[[str], Awaitable[None]]  # May raise `Unavailable`.
+    is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
-        """Watches for ever."""
-        with self._host.bell.heard() as heard:
+        """Watch one lane forever."""
+        notifier = self.executor.bell
+        with notifier.heard() as wakeup:
             while True:
-                heard.clear()
-                wait = await self._look(lane)
-                if wait is None:
-                    await self._until_pumped(lane)
+                wakeup.clear()
+                delay = await self._check(lane)
+                if delay is None:
+                    await notifier.wait_until(lambda: self.is_polling(lane), AGAIN)
                 else:
-                    await pause(wait, heard)
+                    await pause(delay, wakeup)
                     await asyncio.sleep(LEAST.total_seconds())
 
-    async def _look(self, lane: str) -> timedelta | None:
-        """How long nothing is to be done; None: a pump was asked for."""
-        if self._is_pumping(lane) or not self._host.room(lane):
+    async def _check(self, lane: str) -> timedelta | None:
+        """Return the time until the next check, or None if a poll was requested."""
+        if self.is_polling(lane) or not self.executor.room(lane):
             return LOOK
         try:
-            async with self._pool.acquire() as conn:
-                due = await next_due(conn, self._host.worker, lane, self._host.kinds)
+            async with self.pool.acquire() as conn:
+                due = await next_due(conn, self.executor.worker, lane, self.executor.kinds)
             if due is None or due > timedelta(0):
                 return min(due or LOOK, LOOK)
-            await self._ask(lane)
+            await self.request_poll(lane)
         except (*DRIVER_ERRORS, Unavailable) as error:
-            log.warning("work_not_watched", lane=lane, error=type(error).__name__)
+            log.warning("work_lane_check_failed", lane=lane, error=type(error).__name__)
             return AGAIN
         return None
-
-    async def _until_pumped(self, lane: str) -> None:
-        """Until the pump that was asked for is there; if it does not come, for `AGAIN`."""
-        with suppress(TimeoutError), self._host.bell.heard() as heard:
-            async with asyncio.timeout(AGAIN.total_seconds()):
-                while not self._is_pumping(lane):
-                    heard.clear()
-                    await heard.wait()

@@ -1,4 +1,4 @@
-"""Items in hand: what is known of each while its handler runs, and how its end is to be written. Pure."""
+"""The state of a claimed item inside a worker, and the result to write for each way an attempt can end."""
 
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -7,83 +7,72 @@ from typing import Final
 from runlane.core import names
 from runlane.core.errors import RunlaneError
 from runlane.events import scrub_text
-from runlane.work.failures import LifecycleTimeout, Transient, backoff
+from runlane.work.failures import LifecycleTimeout, Transient, format_error
+from runlane.work.retry_backoff import backoff
 from runlane.work.kinds import Lane, Limits
 from runlane.work.model import Claimed, Failed, Finished, NewItem, Renewal
 from runlane.work.runner.ipc import Broke, Done, Following
 from runlane.work.runner.pool import Child
 
-TIMED_OUT: Final = "timeout"
-"""Reason of an item whose attempt took too long."""
-
-UNWRITABLE: Final = "work.unwritable"
-"""Code of an item whose end the database refuses."""
-
 _MAX_MESSAGE: Final = 2_000
-"""Characters of an error's message that are kept, so that there is room for its places."""
+"""Leaves space for the traceback within the stored error's size limit."""
 
 
 @dataclass(slots=True, eq=False)
 class Hand:
-    """An item that a worker has claimed. `limits`: how often and how long it is tried."""
+    """A claimed item whose result has not been written yet."""
 
     claimed: Claimed
     lease: timedelta
     limits: Limits
     child: Child | None = None
-    is_stopped: bool = False
-    """Whether its handler was asked to stop: the item was cancelled, or is no longer ours."""
-    progress: dict[str, object] | None = None
-    """The last word about how far it is, until that is written."""
-    end: Finished | Failed | None = None
-    """How its attempt ended, until that is written."""
-    seconds: float = 0.0
-    """How long its handler took."""
+    is_stopped: bool = False  # The item was cancelled or lost, and its handler was asked to stop.
+    progress: dict[str, object] | None = None  # The latest report, until it is written.
+    end: Finished | Failed | None = None  # Cleared once it is written.
+    seconds: float = 0.0  # The handler's run time.
 
     @property
     def facts(self) -> dict[str, object]:
-        """What log lines say of it: the ids that its rows have as well."""
-        held = self.claimed.held
+        """Log fields that identify the item's rows."""
         return {
-            "item": f"{names.WORK_ID_PREFIX}{held.id}",
-            "workspace": str(held.workspace_id),
+            "item": f"{names.WORK_ID_PREFIX}{self.claimed.id}",
+            "workspace": str(self.claimed.workspace_id),
             "kind": self.claimed.kind,
             "attempt": self.claimed.attempt,
         }
 
     @property
     def is_extraction(self) -> bool:
-        """Whether room is reserved for it."""
         return self.claimed.lane == Lane.EXTRACTION
 
     def ending(self, outcome: str) -> dict[str, object]:
-        """What the log line about the end of its attempt says."""
+        """Return the fields of the `work_ended` log event."""
         return self.facts | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def hold_anew(self, claimed: Claimed) -> bool:
-        """Goes on under a later claim of its item; False if somebody else had that in between, or it stops.
+        """Continue this attempt under a new claim that the same worker made after its lease expired.
 
-        Its lease had been taken back, and nobody but its own worker has claimed it since.
+        Return False if the attempt is stopping or another claim came in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
         if (claimed.failures, claimed.epoch) != (self.claimed.failures, self.claimed.epoch):
-            return False  # its failure is written, though we have not heard so: this is the next try
+            return False  # The failure was committed, though not confirmed to us. This claim is its retry.
         self.claimed = claimed
         if self.end is not None:
             self.end = replace(self.end, held=claimed.held)
         return True
 
     def renewal(self, at_least: timedelta = timedelta(0)) -> Renewal:
-        """Its next renewal, with what was told of its progress since the last one."""
+        """Build the next lease renewal, moving any unwritten progress into it."""
         progress, self.progress = self.progress, None
         return Renewal(self.claimed.held, max(self.lease, at_least), progress)
 
 
 def ended(hand: Hand, end: Done | Broke) -> Finished | Failed | None:
-    """What is to be written of an attempt's end. None: it was asked to stop, and has.
+    """Convert a handler's last message to a result. Return None if it raised after being asked to stop.
 
-    One that was asked and has done all the same may count: nobody need have claimed the item since.
+    A success is reported even after a stop request, because it counts unless the item was claimed again.
     """
     if isinstance(end, Done):
         return Finished(hand.claimed.held, end.usage, tuple(map(_new_item, end.follow_ups)))
@@ -93,32 +82,31 @@ def ended(hand: Hand, end: Done | Broke) -> Finished | Failed | None:
 
 
 def crashed(hand: Hand, how: str) -> Failed | None:
-    """Likewise of one whose process ended: tried again, and charged, for it may be the item that ends it."""
+    """Treat the death of a handler process as a transient failure, since the item may have caused it."""
     if hand.is_stopped:
         return None
-    error = f"{Transient.default_code}: the process of the handler ended ({how})"
+    error = f"{Transient.default_code}: The handler process exited unexpectedly ({how})."
     return _failed(hand, Broke(usage={}, message=error, code=Transient.default_code, is_transient=True))
 
 
 def timed_out(hand: Hand) -> Failed:
-    """Likewise of one that took too long."""
-    error = f"{LifecycleTimeout.default_code}: longer than {hand.limits.timeout.total_seconds():g} s"
-    return replace(_final(hand, error), reason=TIMED_OUT)
+    """Treat a timeout as a permanent failure."""
+    detail = f"The handler exceeded its timeout of {hand.limits.timeout.total_seconds():g} s."
+    return replace(_final(hand, f"{LifecycleTimeout.default_code}: {detail}"), reason="timeout")
 
 
 def unwritable(hand: Hand, fault: Exception) -> Failed:
-    """Likewise of one whose end is refused, or what follows from it: the handler would say the same again."""
+    """Treat a rejected result or follow-up as a permanent failure, since a retry would produce it again."""
     if isinstance(fault, RunlaneError):
-        fields = "".join(f"; {name}: {rule}" for name, rule in fault.fields.items())
         usage = hand.end.usage if hand.end is not None else {}
-        return replace(_final(hand, f"{fault.code}: {fault.detail}{fields}"), usage=usage)
-    return _final(hand, f"{UNWRITABLE}: PostgreSQL refuses what was said of its end ({type(fault).__name__})")
+        return replace(_final(hand, format_error(fault)), usage=usage)
+    return _final(hand, f"work.unwritable: PostgreSQL rejected the result ({type(fault).__name__}).")
 
 
 def _failed(hand: Hand, broke: Broke) -> Failed:
     claimed = hand.claimed
     asked = timedelta(seconds=broke.delay_s)
-    message = scrub_text(broke.message)[:_MAX_MESSAGE]  # in this order: half a credential is not recognised
+    message = scrub_text(broke.message)[:_MAX_MESSAGE]  # Mask first: truncating can split a credential.
     return Failed(
         claimed.held,
         "\n".join([message, *(f"  {place}" for place in broke.places)]),
@@ -134,13 +122,4 @@ def _final(hand: Hand, error: str) -> Failed:
 
 
 def _new_item(each: Following) -> NewItem:
-    return NewItem(
-        kind=each.kind,
-        lane=each.lane,
-        priority=each.priority,
-        payload=each.payload,
-        key=each.key,
-        source=each.source,
-        delay=timedelta(seconds=each.delay_s),
-        after=each.after,
-    )
+    return NewItem(**each.model_dump(exclude={"delay_s"}), delay=timedelta(seconds=each.delay_s))

@@ -1,12 +1,9 @@
-"""What a worker and its children say to each other: JSON, each piece after its length in four bytes.
+"""The protocol between a queue worker and its handler processes: JSON frames with a four-byte length prefix.
 
-To a child: `{"run": order}`, `{"stop": true}`, `{"held": bool}`. From it: `runlane.work.runner.ipc`.
-
-What a child tells of progress, errors and follow-ups, made of whatever a handler has said.
-
-What a child says to its worker. A handler may write anything to the same pipe, so nothing else is taken.
-
-`Ready` once, then for each order any number of `Told` and `Extend`, and at last `Done` or `Broke`.
+The worker sends `{"run": request}`, `{"stop": true}` and `{"held": bool}`. The child sends `ReadyMessage`
+once. For each request it then sends any number of `ProgressMessage` and `ExtendMessage`, followed by
+`SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe, so the child's messages are
+strictly validated.
 """
 
 import json
@@ -22,19 +19,26 @@ from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
 
+from runlane.core.validation import StrictModel
 from runlane.work.effects import MAX_AFTER, MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_KEY, MAX_WAIT, FollowUp
-from runlane.work.failures import MAX_ASKED_DELAY, Permanent, Verdict, classify
+from runlane.work.failures import Permanent, Verdict, classify
+from runlane.work.retry_backoff import MAX_ASKED_DELAY
 from runlane.work.kinds import PRIORITIES, Lane
 
 HEAD: Final = struct.Struct(">I")
+MAX_FRAME: Final = 64 * 1024 * 1024  # Eight times the follow-up payload limit, to allow for escaping.
+MAX_NOTE: Final = 500
+MAX_COUNT: Final = 2**53  # The largest integer that every JSON parser reads exactly.
+MAX_EXTENSION_S: Final = 3600.0  # The same as the longest lease of a kind.
+MAX_MESSAGE: Final = 20_000  # Truncated further after credentials are masked.
+MAX_PLACES: Final = 20  # The innermost frames are kept.
+MAX_PLACE: Final = 300
+MAX_CODE: Final = 100
+_MAX_MEMBERS: Final = 10
 
-MAX_FRAME: Final = 64 * 1024 * 1024
-"""Bytes of one piece: eight times the payloads of all follow-ups, which are escaped in it."""
 
-
-@dataclass(frozen=True, slots=True)
-class Order:
-    """One attempt at an item. `payload`: JSON."""
+class Order(BaseModel):
+    """A request to run one attempt. `payload` is JSON text."""
 
     id: UUID
     workspace_id: UUID
@@ -42,51 +46,35 @@ class Order:
     payload: str
     attempt: int
 
-    def message(self) -> dict[str, object]:
-        """As it is told to a child."""
-        return {
-            "id": str(self.id),
-            "workspace_id": str(self.workspace_id),
-            "kind": self.kind,
-            "payload": self.payload,
-            "attempt": self.attempt,
-        }
-
-
-def read_order(message: Mapping[str, Any]) -> Order:
-    """The order that a message tells of."""
-    ids = UUID(message["id"]), UUID(message["workspace_id"])
-    return Order(*ids, message["kind"], message["payload"], message["attempt"])
-
 
 def encode(message: Mapping[str, object]) -> bytes:
-    """A message to a child as it is written."""
+    """Serialize and frame a message for a child."""
     return frame(json.dumps(message, separators=(",", ":")).encode())
 
 
 def frame(body: bytes) -> bytes:
-    """A piece after its length."""
+    """Prefix a message with its length."""
     return HEAD.pack(len(body)) + body
 
 
 class Frames:
-    """Puts pieces together again, however they were cut on their way."""
+    """A decoder that reassembles frames from a byte stream."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """What is complete with this, in order.
+        """Buffer `data` and return the frames that are now complete.
 
         Raises:
-            ValueError: a piece is longer than any that a child has to say.
+            ValueError: A frame exceeds `MAX_FRAME_BYTES`.
         """
         self._buffer += data
         whole = []
         while len(self._buffer) >= HEAD.size:
             (size,) = HEAD.unpack_from(self._buffer)
             if size > MAX_FRAME:
-                raise ValueError("too long")
+                raise ValueError(f"A frame of {size} bytes exceeds the limit of {MAX_FRAME}.")
             end = HEAD.size + size
             if len(self._buffer) < end:
                 break
@@ -95,24 +83,6 @@ class Frames:
         return whole
 
 
-MAX_NOTE: Final = 500
-"""Characters of a note about progress."""
-
-MAX_COUNT: Final = 2**53
-"""Most of anything that progress is told of: what every reader of JSON can count."""
-
-MAX_EXTENSION_S: Final = 3600.0
-"""Longest time that an item may stay with a worker that is gone, as with the lease of a kind."""
-
-MAX_MESSAGE: Final = 20_000
-"""Characters of an error's message. Fewer are kept, but only once credentials are masked in it."""
-
-MAX_PLACES: Final = 20
-"""Lines of code of an error: the innermost ones."""
-
-MAX_PLACE: Final = 300
-MAX_CODE: Final = 100
-
 Text = Annotated[str, Field(max_length=MAX_KEY)]
 Place = Annotated[str, Field(max_length=MAX_PLACE)]
 Ordinal = Annotated[int, Field(ge=0, lt=MAX_FOLLOW_UPS)]
@@ -120,34 +90,30 @@ Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
-class _Word(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+class Ready(StrictModel):
+    """The child has imported all handler packages."""
+
+    type: Literal["ready"] = "ready"
 
 
-class Ready(_Word):
-    """All packages are imported."""
+class Told(StrictModel):
+    """A handler's progress report."""
 
-    say: Literal["ready"] = "ready"
-
-
-class Told(_Word):
-    """How far the handler is."""
-
-    say: Literal["told"] = "told"
+    type: Literal["progress"] = "progress"
     note: Annotated[str, Field(max_length=MAX_NOTE)]
     done: Count | None = None
     total: Count | None = None
 
 
-class Extend(_Word):
-    """The item is to be held for at least so long."""
+class Extend(StrictModel):
+    """A request to extend the lease."""
 
-    say: Literal["extend"] = "extend"
+    type: Literal["extend"] = "extend"
     duration_s: Annotated[float, Field(ge=0, le=MAX_EXTENSION_S)]
 
 
-class Following(_Word):
-    """An item that is to follow. `after`: ids, and places among those that follow the same one."""
+class Following(StrictModel):
+    """A follow-up item. `after` contains item ids and indexes of its sibling follow-ups."""
 
     kind: str
     lane: Lane
@@ -159,18 +125,18 @@ class Following(_Word):
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_AFTER)]
 
 
-class Done(_Word):
+class Done(StrictModel):
     """The handler returned."""
 
-    say: Literal["done"] = "done"
+    type: Literal["success"] = "success"
     usage: Usage
     follow_ups: Annotated[tuple[Following, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
 
 
-class Broke(_Word):
-    """The handler raised. `places`: where; `delay_s`: least time until the next attempt."""
+class Broke(StrictModel):
+    """The handler raised an exception. `delay_s` is the minimum time until the next attempt."""
 
-    say: Literal["broke"] = "broke"
+    type: Literal["failure"] = "failure"
     usage: Usage
     message: Annotated[str, Field(max_length=MAX_MESSAGE)]
     places: Annotated[tuple[Place, ...], Field(max_length=MAX_PLACES)] = ()
@@ -181,28 +147,21 @@ class Broke(_Word):
 
 Word = Ready | Told | Extend | Done | Broke
 
-_WORDS: Final[TypeAdapter[Word]] = TypeAdapter(Annotated[Word, Field(discriminator="say")])
+_WORDS: Final[TypeAdapter[Word]] = TypeAdapter(Annotated[Word, Field(discriminator="type")])
 
 
 def read_word(body: bytes) -> Word:
-    """The word that a frame holds.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a child's frame, or raise `ValueError` if it is not a valid message."""
     return _WORDS.validate_json(body)
 
 
-_MAX_MEMBERS: Final = 10
-
-
 def tell_progress(note: object, done: object, total: object) -> Told:
-    """How far a handler is. What is no count is left out: telling people is no reason to fail."""
+    """Build a progress report. Invalid counts are omitted so that reporting cannot fail the handler."""
     return Told(note=_storable(str(note)[:MAX_NOTE]), done=_count(done), total=_count(total))
 
 
 def tell_follow_up(each: FollowUp) -> Following:
-    """An item that is to follow, as `Effects` has let it pass."""
+    """Convert a validated follow-up to its wire format."""
     kind, options = each.work.kind, each.options
     return Following(
         kind=kind.name,
@@ -217,14 +176,13 @@ def tell_follow_up(each: FollowUp) -> Following:
 
 
 def tell_of_error(error: BaseException, usage: Mapping[str, float]) -> Broke:
-    """What is kept of an error: its type and message, and where it was raised; no values of variables."""
+    """Describe an exception by its type, message and traceback, without the values of variables."""
     verdict = _judge(error)
+    lines = tuple(_place(frame, line) for frame, line in traceback.walk_tb(error.__traceback__))
     return Broke(
         usage=dict(usage),
         message=_whole_words(_storable(_describe(error))),
-        places=tuple(_place(frame, line) for frame, line in traceback.walk_tb(error.__traceback__))[
-            -MAX_PLACES:
-        ],
+        places=lines[-MAX_PLACES:],
         code=_storable(str(verdict.code))[:MAX_CODE],
         is_transient=bool(verdict.is_transient),
         delay_s=verdict.delay.total_seconds(),
@@ -234,12 +192,12 @@ def tell_of_error(error: BaseException, usage: Mapping[str, float]) -> Broke:
 def _judge(error: BaseException) -> Verdict:
     try:
         return classify(error)
-    except Exception:  # noqa: BLE001  # code of others: of such an error nothing is known
+    except Exception:  # noqa: BLE001  # Inspecting a third-party exception can itself raise.
         return Verdict(is_transient=False, code=Permanent.default_code, delay=timedelta(0))
 
 
 def _describe(error: BaseException) -> str:
-    """As a traceback ends; of a group, its members as well."""
+    """Format an exception's type and message, including the members of a group."""
     lines = traceback.format_exception_only(error)
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions[:_MAX_MEMBERS]:
@@ -248,12 +206,12 @@ def _describe(error: BaseException) -> str:
 
 
 def _whole_words(text: str) -> str:
-    """The text, cut between words: half of a credential is not recognised as one."""
+    """Truncate between words, because a partial credential would escape masking."""
     return text if len(text) <= MAX_MESSAGE else text[:MAX_MESSAGE].rpartition(" ")[0]
 
 
 def _place(frame: FrameType, line: int) -> str:
-    """A line of code: its file within the package that it is of, wherever that is installed."""
+    """Format a traceback entry with a path relative to its top-level package."""
     code = frame.f_code
     path = PurePath(code.co_filename)
     depth = str(frame.f_globals.get("__name__")).count(".") + 1 + (path.name == "__init__.py")
@@ -265,5 +223,5 @@ def _count(value: object) -> int | None:
 
 
 def _storable(text: str) -> str:
-    """Half a surrogate is no character, and nothing that is written could hold it."""
+    """Replace lone surrogates, which cannot be encoded as UTF-8."""
     return text.encode(errors="replace").decode()

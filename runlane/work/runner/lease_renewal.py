@@ -1,4 +1,4 @@
-"""Keeps what is in hand: renews all leases at once, and says which items are no longer ours."""
+"""Periodic renewal of a worker's leases in one batch, and detection of lost items."""
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
@@ -16,20 +16,15 @@ from runlane.work.runner.in_flight import Hand
 
 log = structlog.get_logger(__name__)
 
-RENEWALS: Final = 3
-"""Renewals within one lease: two may fail."""
-
+RENEWALS: Final = 3  # Two renewals in a row may fail.
 AGAIN: Final = timedelta(seconds=1)
-"""Until a renewal that failed is made again."""
-
-NEWS_S: Final = 1.0
-"""Until progress is written: all that handlers tell meanwhile is one renewal."""
+NEWS_S: Final = 1.0  # Progress reports within this time share one renewal.
 
 
 class Keeper:
-    """Renews leases of hands; `lost` is called with each whose end would be refused for sure.
+    """A background task that renews leases and calls `on_lost` for items whose results would be rejected.
 
-    An item that was taken back, and that nobody has claimed since, is none of them: its late end counts.
+    An expired item that has not been claimed again is not lost, because a late result still counts.
     """
 
     def __init__(
@@ -44,18 +39,18 @@ class Keeper:
         self._news_at = 0.0
 
     def look(self) -> None:
-        """Has the next renewal made now: something may have been cancelled."""
+        """Trigger a renewal immediately, to detect cancelled items."""
         self._look.set()
 
     def look_soon(self) -> None:
-        """Has a renewal made within `NEWS_S`: a handler has told how far it is."""
+        """Schedule a renewal within `PROGRESS_DELAY_S`, to store a progress report."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._news_at:
             self._news_at = loop.time() + NEWS_S
             loop.call_at(self._news_at, self.look)
 
     async def run(self) -> None:
-        """Renews for ever."""
+        """Renew leases forever."""
         wait = self._every
         while True:
             await pause(wait, self._look)
@@ -70,7 +65,7 @@ class Keeper:
             async with self._one_at_a_time:
                 lost = await self._renew(hands)
         except DRIVER_ERRORS as error:
-            log.warning("leases_not_renewed", items=len(hands), error=type(error).__name__)
+            log.warning("lease_renewal_failed", items=len(hands), error=type(error).__name__)
             return False
         for hand in hands:
             if hand.claimed.held in lost:
@@ -78,9 +73,10 @@ class Keeper:
         return True
 
     async def extend(self, hand: Hand, duration: timedelta) -> bool:
-        """Holds one item for at least so long; answers whether it is still ours, as far as can be told.
+        """Extend one lease. Return False only if the item's result is certain to be rejected.
 
-        No only if its end would be refused: a handler that gives up by returning would have it done by half.
+        A handler may react to False by returning early. If that result were accepted, unfinished work would
+        count as done.
         """
         try:
             async with self._one_at_a_time:
@@ -90,9 +86,9 @@ class Keeper:
         return not hand.is_stopped and hand.claimed.held not in lost
 
     async def _renew(self, hands: Sequence[Hand], at_least: timedelta = timedelta(0)) -> set[Held]:
-        """Renews leases; answers which are lost for good.
+        """Renew leases and return the lost claims.
 
-        What is told of progress is written in order: no two of these go on at once.
+        The caller holds the lock, which keeps progress in order.
         """
         told = {hand: hand.progress for hand in hands}
         renewals = [hand.renewal(at_least) for hand in hands]

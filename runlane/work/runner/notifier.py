@@ -1,8 +1,9 @@
-"""Rings when there may be something to do: a notice of the database, or room that is free again."""
+"""Wake-ups for the tasks that wait for new work or free capacity."""
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 
 from runlane.core import names
 from runlane.core.tasks import new_backoff
@@ -11,19 +12,19 @@ from runlane.db.listener import Handler, listen_forever
 
 
 class Bell:
-    """Heard by any number of listeners, each by an event of its own, which it clears before it looks."""
+    """A broadcast signal. Each subscriber has its own event and clears it before checking its condition."""
 
     def __init__(self) -> None:
         self._heard: set[asyncio.Event] = set()
 
     def ring(self) -> None:
-        """Sets the events of all listeners."""
+        """Wake all subscribers."""
         for event in self._heard:
             event.set()
 
     @contextmanager
     def heard(self) -> Iterator[asyncio.Event]:
-        """An event that each ring sets, for the length of the block."""
+        """Yield an event that every `notify` sets until the block exits."""
         event = asyncio.Event()
         self._heard.add(event)
         try:
@@ -31,11 +32,19 @@ class Bell:
         finally:
             self._heard.discard(event)
 
+    async def wait_until(self, condition: Callable[[], bool], max_wait: timedelta) -> None:
+        """Recheck a condition after each notification until it holds or `max_wait` has passed."""
+        with suppress(TimeoutError), self.heard() as changed:
+            async with asyncio.timeout(max_wait.total_seconds()):
+                while not condition():
+                    changed.clear()
+                    await changed.wait()
+
 
 async def hear_notices(pool: Pool, bell: Bell, look: Callable[[], None]) -> None:
-    """Rings for each notice of work, and calls `look` when something may have been taken from us; for ever.
+    """Forward PostgreSQL notifications forever: new work to `notifier`, cancellations to `check_leases`.
 
-    What is said while the connection is away is made up for when it is back.
+    Both are also triggered after each reconnect, because notifications may have been missed.
     """
 
     def catch_up() -> None:

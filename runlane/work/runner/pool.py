@@ -1,7 +1,4 @@
-"""The worker's side of one child: starts it, has it run an item, ends it with all that it has started.
-
-The processes of a host: one for each of its slots, each replaced when it ends.
-"""
+"""The pool of handler processes: one per slot, replaced whenever it exits."""
 
 import asyncio
 import os
@@ -19,9 +16,8 @@ from runlane.core.processes import kill_marked, python_argv
 from runlane.core.tasks import new_backoff
 from runlane.work.runner.ipc import Broke, Done, Extend, Frames, Order, Ready, Told, Word, encode, read_word
 
+log = structlog.get_logger(__name__)
 START_S: Final = 60.0
-"""Longest time until a child has imported all packages."""
-
 _OURS: Final = "RUNLANE_"
 _LAST_WORDS_S: Final = 1.0
 _DEATH_S: Final = 10.0
@@ -29,20 +25,19 @@ _STDIN, _STDOUT = 0, 1
 
 
 class ChildLost(Exception):
-    """The child ended, or said something that cannot be."""
+    """A handler process exited or violated the protocol."""
 
 
 Heard = Callable[[Told | Extend], None]
 
 
 class Child(asyncio.SubprocessProtocol):
-    """A process that runs handlers, in a session of its own."""
+    """The worker's handle to one handler process, which runs in its own session."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.mark = uuid4().hex
-        self.lost: asyncio.Future[None] = loop.create_future()
-        """Done when nothing can be expected of it any more."""
+        self.lost: asyncio.Future[None] = loop.create_future()  # Resolved once the process is unusable.
         self._exited: asyncio.Future[None] = loop.create_future()
         self._frames = Frames()
         self._ready: asyncio.Future[None] = loop.create_future()
@@ -52,18 +47,18 @@ class Child(asyncio.SubprocessProtocol):
 
     @classmethod
     async def start(cls) -> "Child":
-        """Starts a child and waits until it has imported all that handlers need.
+        """Start a process and wait until it has imported all handler packages.
 
-        It gets none of our settings: no address, no secret.
+        It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets.
 
         Raises:
-            Unavailable: there is no room for it, it ends, or is not ready in time (`work.child`).
+            Unavailable: The process cannot be created, exits, or is not ready in time (`work.child`).
         """
         child = cls()
         try:
             await asyncio.get_running_loop().subprocess_exec(
                 lambda: child,
-                # unbuffered: a child is ended by a kill, and what handlers printed would go with it
+                # Children are always killed, which would discard buffered output.
                 *python_argv("runlane.work.runner.child", unbuffered=True),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
@@ -72,8 +67,8 @@ class Child(asyncio.SubprocessProtocol):
                 env={name: value for name, value in os.environ.items() if not name.startswith(_OURS)}
                 | {names.HANDLER_MARKER_ENV: child.mark},
             )
-        except (OSError, RuntimeError) as error:  # no memory, no process, no thread that waits for it
-            raise Unavailable("a process for handlers cannot be made", code="work.child") from error
+        except (OSError, RuntimeError) as error:  # Out of memory, processes or threads.
+            raise Unavailable("Cannot create a handler process.", code="work.child") from error
         is_ready = False
         try:
             async with asyncio.timeout(START_S):
@@ -81,50 +76,48 @@ class Child(asyncio.SubprocessProtocol):
             is_ready = True
         except (ChildLost, TimeoutError) as error:
             how = await child.end()
-            raise Unavailable(f"a process for handlers does not start ({how})", code="work.child") from error
+            raise Unavailable(f"A handler process failed to start ({how}).", code="work.child") from error
         finally:
-            if not is_ready:  # it may be cancelled while it is being ended, when another does not start
+            if not is_ready:  # Also covers cancellation, which happens when another child fails to start.
                 await child.end()
         return child
 
     @property
     def pid(self) -> int:
-        """Id of the process, and of its group."""
+        """The process id, which is also the process group id."""
         return self._transport.get_pid()
 
     @property
     def is_alive(self) -> bool:
-        """Whether something can be expected of it, as far as is known."""
         return not self.lost.done()
 
     async def run(self, order: Order, hear: Heard) -> Done | Broke:
-        """Has an item worked on until its handler ends; `hear` is called with what is said meanwhile.
+        """Run one attempt, passing progress and extension messages to `on_message`.
 
         Raises:
-            ChildLost: the process ended before its handler did.
+            HandlerProcessLost: The process ended before the handler did.
         """
         if not self.is_alive:
             raise ChildLost
         self._hear = hear
         self._answer = asyncio.get_running_loop().create_future()
-        self._write({"run": order.message()})
+        self._write({"run": order.model_dump(mode="json")})
         try:
             return await self._answer
         finally:
             self._answer = None
 
     def ask_to_stop(self) -> None:
-        """Asks the handler to stop."""
         self._write({"stop": True})
 
     def say_whether_held(self, *, is_held: bool) -> None:
-        """Answers whether the item is still ours."""
+        """Reply to a lease extension request."""
         self._write({"held": is_held})
 
     async def end(self) -> str:
-        """Ends the process and all that it has started; answers how it ended. Harmless to repeat."""
+        """Kill the process and its descendants, and describe its exit status. Idempotent."""
         self._lose()
-        if not self._is_ended:  # later its id may be somebody else's
+        if not self._is_ended:  # Signal only once: the pid may be reused later.
             self._is_ended = True
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
@@ -133,15 +126,14 @@ class Child(asyncio.SubprocessProtocol):
         code = self._transport.get_returncode()
         self._transport.close()
         if code is None:
-            return "it does not end"
+            return "still running after SIGKILL"
         return f"signal {-code}" if code < 0 else f"exit code {code}"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The process is there."""
         self._transport = cast("asyncio.SubprocessTransport", transport)
 
     def pipe_data_received(self, fd: int, data: bytes | str) -> None:
-        """It says something. What cannot be is its own loss: a handler may write to its worker, too."""
+        """Dispatch the child's messages. Invalid data, which a handler can write, marks the child as lost."""
         try:
             for body in self._frames.feed(cast("bytes", data)):
                 self._take(read_word(body))
@@ -149,12 +141,11 @@ class Child(asyncio.SubprocessProtocol):
             self._lose()
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        """It will say nothing more."""
         if fd == _STDOUT:
             self._lose()
 
     def process_exited(self) -> None:
-        """It has ended. What it said last may still come; what it has started may keep its pipe for ever."""
+        """Wait briefly for remaining output. A descendant may keep the pipe open, so EOF may never come."""
         if not self._exited.done():
             self._exited.set_result(None)
         asyncio.get_running_loop().call_later(_LAST_WORDS_S, self._lose)
@@ -169,7 +160,7 @@ class Child(asyncio.SubprocessProtocol):
             case Done() | Broke() if asked is not None and not asked.done():
                 asked.set_result(word)
             case _:
-                raise ValueError("nobody has asked for that")
+                raise ValueError(f"Unexpected {word.type} message from a handler process.")
 
     def _lose(self) -> None:
         if not self.lost.done():
@@ -184,11 +175,8 @@ class Child(asyncio.SubprocessProtocol):
             pipe.write(encode(message))
 
 
-log = structlog.get_logger(__name__)
-
-
 class Crew:
-    """Children that are free for an item, or have one. `changed`: there is another, or none could be made."""
+    """A set of handler processes. `on_change` is called after each attempt to replace one."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self._changed = changed
@@ -197,11 +185,11 @@ class Crew:
 
     @property
     def alive(self) -> int:
-        """How many there are."""
+        """The number of usable processes."""
         return sum(child.is_alive for child in self._members)
 
     def take(self) -> Child | None:
-        """One that is free; None: all have an item, or are being replaced."""
+        """Take an idle process, or return None if all are busy or being replaced."""
         while self._free:
             child = self._free.pop()
             if child.is_alive:
@@ -209,15 +197,15 @@ class Crew:
         return None
 
     def put(self, child: Child) -> None:
-        """Makes one free again; it may have ended."""
+        """Return a process to the pool, unless it has died."""
         if child.is_alive:
             self._free.append(child)
 
     async def start(self, size: int) -> list[Child]:
-        """Starts so many at once.
+        """Start `size` processes concurrently.
 
         Raises:
-            Unavailable: one of them does not start (`work.child`).
+            Unavailable: One of them failed to start (`work.child`).
         """
         try:
             async with asyncio.TaskGroup() as starts:
@@ -228,14 +216,14 @@ class Crew:
         return [each.result() for each in started]
 
     async def keep(self, child: Child) -> None:
-        """Sees to it for ever that there is another one when this has ended."""
+        """Replace a process, and then each replacement, whenever it is lost."""
         while True:
             await asyncio.wait({child.lost})
             await self._end(child)
             child = await self._replace()
 
     async def end(self) -> None:
-        """Ends all, whatever they do."""
+        """Kill all processes, including busy ones."""
         await asyncio.gather(*map(self._end, list(self._members)))
 
     async def _start(self) -> Child:

@@ -16,7 +16,8 @@ from pydantic import BaseModel, ValidationError
 
 from runlane.core.errors import Conflict, Defect, Invalid, Unavailable
 from runlane.work import Permanent, Transient
-from runlane.work.failures import LifecycleTimeout, backoff, classify
+from runlane.work.failures import LifecycleTimeout, classify
+from runlane.work.retry_backoff import backoff
 
 
 class Page(BaseModel):

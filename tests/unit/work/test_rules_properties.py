@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from runlane.core.errors import Invalid
 from runlane.work import Context, FollowUp, Kind, Options, Payload, Registry, handler
 from runlane.work.effects import Effects
-from runlane.work.failures import BASE_DELAY, MAX_ASKED_DELAY, MAX_DELAY, backoff, classify
+from runlane.work.failures import classify
+from runlane.work.retry_backoff import BASE_DELAY, MAX_ASKED_DELAY, MAX_DELAY, backoff
 from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
 
 PHRASES = st.sampled_from(
