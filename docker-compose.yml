@@ -286,8 +286,8 @@ services:
     environment:
       <<: *addresses
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
-      RUNLANE_WORK_AGEING_INTERVAL_S: ${RUNLANE_WORK_AGEING_INTERVAL_S:-0}
-      RUNLANE_WORK_AGEING_MAX_PRIORITY: ${RUNLANE_WORK_AGEING_MAX_PRIORITY:-10}
+      RUNLANE_WORK_AGING_INTERVAL_S: ${RUNLANE_WORK_AGING_INTERVAL_S:-0}
+      RUNLANE_WORK_AGING_MAX_PRIORITY: ${RUNLANE_WORK_AGING_MAX_PRIORITY:-10}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
     # It sends to integrations as well, which are outside.
     networks: [servers, outside]

@@ -10,23 +10,23 @@ from temporalio import activity
 from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.core.backoff import pause
-from runlane.work.runner.executor import Host
+from runlane.work.runner.executor import WorkExecutor
 
-TURN_S: Final = 60.0  # After this, the poll returns and the workflow starts another.
-IDLE_S: Final = 5.0  # After this long without work, polling stops until the lane watcher requests it.
-LEAST_S: Final = 0.05  # Delay after an empty claim, which coalesces bursts of notifications.
-POLL_S: Final = 1.0  # Delayed items become due without a notification.
+MAX_POLL_DURATION_S: Final = 60.0  # After this, the poll returns and the workflow starts another.
+IDLE_TIMEOUT_S: Final = 5.0  # After this long without work, polling stops until the lane watcher requests it.
+MIN_CLAIM_INTERVAL_S: Final = 0.05  # Delay after an empty claim, which coalesces bursts of notifications.
+RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notification.
 
 
 @dataclass
-class PumpTurn:
+class WorkPollInput:
     """The lane to poll."""
 
     lane: str
 
 
 @dataclass
-class PumpAnswer:
+class WorkPollResult:
     """The number of items claimed, and whether to poll again immediately."""
 
     claimed: int = 0
@@ -36,51 +36,56 @@ class PumpAnswer:
 class WorkActivities:
     """A queue worker's activities, served on its own task queue."""
 
-    def __init__(self, host: Host, turn_s: float = TURN_S, idle_s: float = IDLE_S) -> None:
-        self._host = host
-        self._turn_s = turn_s
+    def __init__(
+        self,
+        executor: WorkExecutor,
+        max_duration_s: float = MAX_POLL_DURATION_S,
+        idle_s: float = IDLE_TIMEOUT_S,
+    ) -> None:
+        self._executor = executor
+        self._max_duration_s = max_duration_s
         self._idle_s = idle_s
-        self._pumps: dict[str, object] = {}  # A token for the newest poll of each lane.
+        self._polls: dict[str, object] = {}  # A token for the newest poll of each lane.
 
-    def is_pumping(self, lane: str) -> bool:
-        return lane in self._pumps
+    def is_polling(self, lane: str) -> bool:
+        return lane in self._polls
 
     @activity.defn
-    async def pump(self, turn: PumpTurn) -> PumpAnswer:
+    async def poll(self, request: WorkPollInput) -> WorkPollResult:
         """Claim items for a lane until it is idle or the poll has run for its maximum duration.
 
         Safe to repeat. Handlers keep running after the poll returns. A new poll supersedes the lane's
         previous one, whose workflow may have stopped waiting for it.
         """
         async with send_heartbeats(), translate_errors():
-            token = self._pumps[turn.lane] = object()
-            self._host.bell.ring()
+            token = self._polls[request.lane] = object()
+            self._executor.notifier.notify()
             try:
-                return await self._pump(turn.lane, token)
+                return await self._poll(request.lane, token)
             finally:
-                if self._pumps.get(turn.lane) is token:
-                    del self._pumps[turn.lane]
-                self._host.bell.ring()
+                if self._polls.get(request.lane) is token:
+                    del self._polls[request.lane]
+                self._executor.notifier.notify()
 
-    async def _pump(self, lane: str, token: object) -> PumpAnswer:
+    async def _poll(self, lane: str, token: object) -> WorkPollResult:
         clock = asyncio.get_running_loop().time
-        answer = PumpAnswer()
-        ends_at, idle_at = clock() + self._turn_s, clock() + self._idle_s
-        claims_at = 0.0
-        with self._host.bell.heard() as heard:
+        result = WorkPollResult()
+        ends_at, idle_at = clock() + self._max_duration_s, clock() + self._idle_s
+        next_claim_at = 0.0
+        with self._executor.notifier.subscribe() as wakeup:
             while clock() < ends_at:
-                await asyncio.sleep(claims_at - clock())
-                if self._pumps.get(lane) is not token:
-                    return answer
-                heard.clear()
-                has_room = self._host.room(lane) > 0
-                if has_room and (claimed := await self._host.claim(lane)):
-                    answer.claimed += claimed
+                await asyncio.sleep(next_claim_at - clock())
+                if self._polls.get(lane) is not token:
+                    return result
+                wakeup.clear()
+                has_capacity = self._executor.capacity(lane) > 0
+                if has_capacity and (claimed := await self._executor.claim(lane)):
+                    result.claimed += claimed
                     idle_at = clock() + self._idle_s
                     continue
                 if clock() >= idle_at:
-                    return answer
-                claims_at = clock() + LEAST_S if has_room else 0.0
-                await pause(timedelta(seconds=POLL_S), heard)
-        answer.again = True
-        return answer
+                    return result
+                next_claim_at = clock() + MIN_CLAIM_INTERVAL_S if has_capacity else 0.0
+                await pause(timedelta(seconds=RECHECK_INTERVAL_S), wakeup)
+        result.again = True
+        return result

@@ -23,7 +23,7 @@ from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from runlane.work import Registry
+from runlane.work import KindRegistry
 from runlane.work.packages import load_registry
 from runlane.workspaces.api_keys import check_pepper
 from workflows.dispatcher import DispatchLimits
@@ -58,7 +58,7 @@ class Resources:
     notifications: FeedHub
     transports: Mapping[IntegrationKind, Transport]
     """They judge how an endpoint is configured; nothing is sent from here."""
-    registry: Registry
+    registry: KindRegistry
     """Kinds of work that may be asked for; their handlers are not called here."""
     downloads: asyncio.Semaphore
     """Held while a result is read for a download."""

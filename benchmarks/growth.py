@@ -226,7 +226,7 @@ def _calls(scene: Scene) -> Mapping[str, Call]:
     return {
         CLAIM: lambda conn: claim_jobs(conn, request),
         "sweep silent_workers": lambda conn: workers.find_silent(conn, _START, _PAGE),
-        "sweep missing_polls": lambda conn: workers.find_idle(conn, _START, _PAGE, 60),
+        "sweep missing_polls": lambda conn: workers.find_not_polling(conn, _START, _PAGE, 60),
         "sweep late_nudges": lambda conn: recovery.repeat_nudges(conn, _PAGE),
         "sweep lost_workflows": lambda conn: recovery.find_open_runs(conn, _START, _PAGE),
         "sweep orphaned_jobs": _orphans,

@@ -3,7 +3,7 @@
 import time
 from typing import Final
 
-from runlane.work import Context, Kind, Payload, Registry, handler
+from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
 
 
 class Nothing(Payload):
@@ -12,17 +12,17 @@ class Nothing(Payload):
     requested_at: float | None = None
 
 
-NOOP: Final = Kind(name="noop", payload=Nothing)
+NOOP: Final = WorkKind(name="noop", payload=Nothing)
 
 
 @handler(NOOP)
-async def noop(context: Context[Nothing]) -> None:
+async def noop(context: HandlerContext[Nothing]) -> None:
     """Says how long after the request it began, if that is asked."""
     if requested_at := context.item.payload.requested_at:
         context.use(waited_ms=1000 * (time.time() - requested_at))
 
 
-def register(registry: Registry) -> None:
+def register(registry: KindRegistry) -> None:
     """Tells Runlane of the kind and its handler."""
     registry.declare(NOOP)
     registry.add(noop)

@@ -12,7 +12,7 @@ import httpx2
 from benchmarks.work_kinds import NOOP
 from runlane.bus.queries import count_unpublished
 from runlane.db.connection import Pool
-from runlane.work.enqueue import MAX_ASKED
+from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK
 from tests.support.waiting import until
 
@@ -96,9 +96,9 @@ class Loads:
 
     async def round(self) -> Round:
         """Enqueues `ITEMS`, has them done, and then runs the bare loop."""
-        items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ASKED
+        items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
         began = time.perf_counter()
-        ids = [each for _ in range(ITEMS // MAX_ASKED) for each in await self._enqueue(items)]
+        ids = [each for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST) for each in await self._enqueue(items)]
         enqueued = ITEMS / (time.perf_counter() - began)
         await self._rest()
         pumped = await self.pool.fetchval(_DONE_PER_S, ids)
@@ -120,8 +120,8 @@ class Loads:
 
     async def reads_ms(self, *paths: str) -> list[float]:
         """Median time of a read of each path, while the worker has all that it can do."""
-        for _ in range(ITEMS // MAX_ASKED):
-            await self._enqueue([{"kind": NOOP.name}] * MAX_ASKED)
+        for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST):
+            await self._enqueue([{"kind": NOOP.name}] * MAX_ITEMS_PER_REQUEST)
         return [statistics.median([await self._read_ms(path) for _ in range(_READS)]) for path in paths]
 
     async def fill_archive(self, items: int) -> None:

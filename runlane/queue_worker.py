@@ -16,10 +16,10 @@ from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.core.tasks import keep_going
 from runlane.settings import Settings
-from runlane.work.claims import PLANNER
-from runlane.work.kinds import Lane
+from runlane.work.claims import PLANNER_SETTINGS
+from runlane.work.kinds import ClaimLane
 from runlane.work.packages import load_registry
-from runlane.work.runner.executor import Host, Plan, Slots, Watch
+from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
 from runlane.worker import GRACE, connect_database, connect_temporal
 from workflows.starters import request_poll
 
@@ -27,11 +27,11 @@ log = structlog.get_logger(__name__)
 
 CALL_TIMEOUT_S: Final = 10.0
 
-PUMPS: Final = 2 * len(Lane)
+MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
 """Per lane: the current poll, and one that Temporal has abandoned but that is still finishing."""
 
 
-async def run_work(settings: Settings, stop: asyncio.Event) -> None:
+async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     """Process work items until `stop` is set, then drain.
 
     Raises:
@@ -39,18 +39,18 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
         Unavailable: A handler process failed to start (`work.child`).
     """
     registry = load_registry()
-    slots = Slots.share(settings.work_slots, settings.work_extraction_slots)
+    slots = WorkerSlots.with_defaults(settings.work_slots, settings.work_extraction_slots)
     if not registry.leases:
         log.warning("no_work_handlers", reason="No installed package provides a handler for any work kind.")
         await stop.wait()
         return
     client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-work", PLANNER)
-    life = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
-    plan = Plan(life, registry, slots, registry.leases, settings.work_limits)
-    queue = names.work_queue(life)
+    pool = await connect_database(settings, "runlane-work", PLANNER_SETTINGS)
+    incarnation = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
+    config = ExecutorConfig(incarnation, registry, slots, registry.leases, settings.work_limits)
+    queue = names.work_queue(incarnation)
 
-    async def ask(lane: str) -> None:
+    async def start_poll(lane: str) -> None:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await request_poll(client, lane, queue)
@@ -58,26 +58,26 @@ async def run_work(settings: Settings, stop: asyncio.Event) -> None:
             raise Unavailable("Temporal is unavailable.") from error
 
     try:
-        async with Host.open(pool, plan) as host:
-            activities = WorkActivities(host)
+        async with WorkExecutor.open(pool, config) as executor:
+            activities = WorkActivities(executor)
             worker = Worker(
                 client,
                 task_queue=queue,
-                activities=[activities.pump],
-                max_concurrent_activities=PUMPS,
+                activities=[activities.poll],
+                max_concurrent_activities=MAX_CONCURRENT_POLLS,
                 graceful_shutdown_timeout=GRACE,
             )
-            watch = Watch(pool, host, ask, activities.is_pumping)
+            watcher = LaneWatcher(pool, executor, start_poll, activities.is_polling)
             async with worker:
                 log.info("worker_started", worker="work", slots=slots.total, kinds=len(registry.leases))
-                watching = [
-                    asyncio.create_task(keep_going(f"watch_{lane}", partial(watch.run, lane)))
-                    for lane in Lane
+                watch_tasks = [
+                    asyncio.create_task(keep_going(f"watch_{lane}", partial(watcher.run, lane)))
+                    for lane in ClaimLane
                 ]
                 await stop.wait()
-                for task in watching:
+                for task in watch_tasks:
                     task.cancel()
-                await host.drain(timedelta(seconds=settings.work_drain_timeout_s))
+                await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
         log.info("worker_stopped", worker="work")
     finally:
         await pool.close()

@@ -14,7 +14,7 @@ from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSett
 
 from runlane.core import names
 from runlane.events.redaction.scrub import Redaction
-from runlane.maintenance.model import Bounds, Retention
+from runlane.maintenance.model import Retention, SweepConfig
 from runlane.work.kinds import (
     ATTEMPTS,
     EXTRACTION_SLOTS,
@@ -22,9 +22,9 @@ from runlane.work.kinds import (
     MAX_ATTEMPTS,
     PRIORITIES,
     TIMEOUTS,
-    Limits,
+    AttemptLimits,
 )
-from runlane.work.states import Ageing
+from runlane.work.states import AgingPolicy
 
 _PREFIX = "RUNLANE_"
 
@@ -207,18 +207,18 @@ class Settings(BaseSettings):
         le=86_400,
         description="Seconds that a stopping queue worker waits before releasing unfinished items.",
     )
-    work_ageing_interval_s: int = Field(
+    work_aging_interval_s: int = Field(
         0,
         ge=0,
         le=2_592_000,
         description="A due work item gains one priority level each time it has waited this many seconds. 0 "
-        "disables ageing.",
+        "disables aging.",
     )
-    work_ageing_max_priority: int = Field(
-        Ageing().ceiling,
+    work_aging_max_priority: int = Field(
+        AgingPolicy().ceiling,
         ge=PRIORITIES[0],
         le=PRIORITIES[-1],
-        description="Highest priority that a work item can reach through ageing.",
+        description="Highest priority that a work item can reach through aging.",
     )
 
     # Retention
@@ -280,9 +280,9 @@ class Settings(BaseSettings):
         }
 
     @property
-    def work_limits(self) -> Limits:
+    def work_limits(self) -> AttemptLimits:
         """Default attempt limit and timeout for work kinds that set none."""
-        return Limits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
+        return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
     def gateway_address(self) -> str:
@@ -295,12 +295,12 @@ class Settings(BaseSettings):
         return self.container_engine_url or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
 
     @property
-    def sweep_bounds(self) -> Bounds:
-        """Retention periods, poll timeout and ageing policy for the sweeps."""
-        return Bounds(
+    def sweep_bounds(self) -> SweepConfig:
+        """Retention periods, poll timeout and aging policy for the sweeps."""
+        return SweepConfig(
             self.retention,
             self.worker_poll_timeout_s,
-            Ageing(self.work_ageing_interval_s, self.work_ageing_max_priority),
+            AgingPolicy(self.work_aging_interval_s, self.work_aging_max_priority),
         )
 
     @property

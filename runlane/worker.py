@@ -17,7 +17,7 @@ from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
-from activities.sweeps import Buckets, SweepActivities
+from activities.sweeps import SweepActivities, SweepBuckets
 from runlane.core import names
 from runlane.core.backoff import Backoff
 from runlane.core.crypto import Keyring
@@ -135,7 +135,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-sweeps")
     config = StorageConfig(**settings.bucket)
-    buckets = Buckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
+    buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     worker = Worker(
         client,
         task_queue=names.SWEEP_QUEUE,

@@ -174,7 +174,7 @@ def build_schedule(sweep: Sweep) -> Schedule:
             id=names.sweep_schedule_id(sweep.name),
             task_queue=names.CORE_QUEUE,
             execution_timeout=EXECUTION_TIMEOUT,
-            static_summary=f"sweep: {sweep.sentence}",
+            static_summary=f"sweep: {sweep.description}",
         ),
         spec=ScheduleSpec(
             intervals=[ScheduleIntervalSpec(every=sweep.every, offset=sweep.at)],

@@ -12,9 +12,9 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_exception
 
 with workflow.unsafe.imports_passed_through():
-    from activities.sweeps import SweepActivities, SweepAnswer, SweepTurn
+    from activities.sweeps import SweepActivities, SweepPartInput, SweepPartResult
     from runlane.core import names
-    from runlane.maintenance.model import Report
+    from runlane.maintenance.model import SweepCounts
 
 MAX_ITERATIONS: Final = 500
 """Turns of one part: what is left then is for the next sweep, and the history stays small."""
@@ -80,9 +80,9 @@ class SweepWorkflow:
 
     async def _sweep(self, part: str) -> None:
         report = self._result.parts[part]
-        request = SweepTurn(part)
+        request = SweepPartInput(part)
         while report.iterations < MAX_ITERATIONS:
-            result: SweepAnswer = await workflow.execute_activity_method(
+            result: SweepPartResult = await workflow.execute_activity_method(
                 SweepActivities.sweep,
                 request,
                 task_queue=names.SWEEP_QUEUE,
@@ -92,12 +92,12 @@ class SweepWorkflow:
                 summary=f"{part}, turn {report.iterations + 1}",
             )
             report.iterations += 1
-            done = Report(report.examined, report.changed, report.failed)
-            done += Report(result.examined, result.changed, result.failed)
+            done = SweepCounts(report.examined, report.changed, report.failed)
+            done += SweepCounts(result.examined, result.changed, result.failed)
             report.examined, report.changed, report.failed = done.examined, done.changed, done.failed
             if not result.cursor:
                 return
-            request = SweepTurn(part, result.cursor)
+            request = SweepPartInput(part, result.cursor)
             self._show()
 
     def _show(self) -> None:

@@ -14,7 +14,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
 with workflow.unsafe.imports_passed_through():
-    from activities.work import PumpTurn, WorkActivities
+    from activities.work import WorkActivities, WorkPollInput
     from runlane.core import names
 
 MAX_POLLS: Final = 200
@@ -96,8 +96,8 @@ class WorkLane:
     async def _poll(self, queue: str) -> None:
         try:
             result = await workflow.execute_activity_method(
-                WorkActivities.pump,
-                PumpTurn(self._lane),
+                WorkActivities.poll,
+                WorkPollInput(self._lane),
                 task_queue=queue,
                 schedule_to_start_timeout=START_TIMEOUT,
                 start_to_close_timeout=POLL_TIMEOUT,

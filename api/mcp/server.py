@@ -62,7 +62,7 @@ class McpEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope)
-        _require_no_page(request)
+        _reject_browser(request)
         principal = admitted(request)
         if not any(principal.has(tool.scope) for tool in TOOLS.values()):
             raise Forbidden(
@@ -75,7 +75,7 @@ class McpEndpoint:
             await manager.handle_request(scope, receive, send)
 
 
-def _require_no_page(request: Request) -> None:
+def _reject_browser(request: Request) -> None:
     """Reject requests from web pages, which could reach this host through DNS rebinding.
 
     Browsers send `Origin` with every POST and agents never do, so no list of allowed host names is needed.
@@ -88,18 +88,18 @@ def _require_no_page(request: Request) -> None:
 
 
 async def _list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams | None) -> ListToolsResult:
-    return ListToolsResult(tools=[_described(name) for name in TOOLS])
+    return ListToolsResult(tools=[_describe_tool(name) for name in TOOLS])
 
 
 @cache  # The SDK lists all tools on every call, and generating their schemas is expensive.
-def _described(name: str) -> Tool:
+def _describe_tool(name: str) -> Tool:
     tool = TOOLS[name]
     return Tool(
         name=name,
         title=tool.title,
-        description=f"{inspect.getdoc(tool.act)}\n\nScope: {tool.scope}.",
-        input_schema=tool.asked.model_json_schema(),
-        output_schema=tool.answered.model_json_schema(mode="serialization"),
+        description=f"{inspect.getdoc(tool.run)}\n\nScope: {tool.scope}.",
+        input_schema=tool.arguments_type.model_json_schema(),
+        output_schema=tool.result_type.model_json_schema(mode="serialization"),
         annotations=ToolAnnotations(
             read_only_hint=tool.is_read_only,
             destructive_hint=False,
@@ -116,7 +116,7 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
         raise MCPError(INVALID_PARAMS, f"tool.unknown: Use one of {known}.", {"code": "tool.unknown"})
     request = cast(Request, context.request)  # Always set by the HTTP transport.
     try:
-        return _answer(await _call(tool, request, params.arguments or {}))
+        return _to_result(await _call(tool, request, params.arguments or {}))
     except Exception as error:  # noqa: BLE001  # The SDK would send the raw exception text to the client.
         problem = problem_of(error, names.MCP_PATH).as_json(request_id_of(request.scope))
         return CallToolResult(content=[_text(problem)], is_error=True)
@@ -127,14 +127,14 @@ async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, 
         async with open_access(request, principal_of(request), tool.scope) as access:
             return await tool.call(access, arguments)
     except ValidationError as error:
-        faults = [{**fault, "loc": ("arguments", *fault["loc"])} for fault in error.errors()]
-        raise RequestValidationError(faults) from error
+        errors = [{**item, "loc": ("arguments", *item["loc"])} for item in error.errors()]
+        raise RequestValidationError(errors) from error
 
 
-def _answer(answer: Answer) -> CallToolResult:
-    said = answer.model_dump(mode="json")
-    return CallToolResult(content=[_text(said)], structured_content=said)
+def _to_result(response: Answer) -> CallToolResult:
+    content = response.model_dump(mode="json")
+    return CallToolResult(content=[_text(content)], structured_content=content)
 
 
-def _text(said: Mapping[str, object]) -> TextContent:
-    return TextContent(text=orjson.dumps(said).decode())
+def _text(content: Mapping[str, object]) -> TextContent:
+    return TextContent(text=orjson.dumps(content).decode())

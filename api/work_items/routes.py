@@ -8,22 +8,22 @@ from api.dependencies import AppResources, IdempotencyKey, ReadWorkItems, WriteW
 from api.problems import problems
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
 from api.work_items.schemas import (
+    CancelWorkItemsRequest,
     EnqueuedItems,
-    FailedWork,
     ItemId,
-    LettersOfWork,
     NewWorkItems,
-    OpenWork,
+    RetryWorkItemsRequest,
     WorkCounts,
+    WorkDeadLetter,
+    WorkDeadLetterQuery,
     WorkItem,
     WorkItemChanged,
     WorkItemDetail,
     WorkItemsChanged,
-    WorkKind,
-    WorkLetter,
+    WorkKindInfo,
     WorkQuery,
 )
-from api.work_items.validation import kinds_of, new_items
+from api.work_items.validation import _describe_kinds, _validate_items
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import Answer
@@ -39,7 +39,7 @@ ItemPath = Annotated[ItemId, Path(description="The item's UUID, with or without 
 @router.get("/work-items")
 async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
     """List work items, newest first. The sort key is `created_at`."""
-    page = await work_queries.list_items(access.conn, access.workspace_id, query.wanted, query.page)
+    page = await work_queries.list_items(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[WorkItem].model_validate(page, from_attributes=True)
 
 
@@ -50,14 +50,14 @@ async def enqueue_work_items(
     """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
-    async def ask() -> Answer:
-        items = new_items(opened.registry, body.items, access)
-        made = await enqueue.ask(conn, access.workspace_id, items, access.act(body.reason))
-        answer = EnqueuedItems.model_validate({"items": made}, from_attributes=True)
-        return Answer(201, answer.model_dump(mode="json"))
+    async def create() -> Answer:
+        items = _validate_items(opened.registry, body.items, access)
+        results = await enqueue.enqueue_with_audit(conn, access.workspace_id, items, access.act(body.reason))
+        result = EnqueuedItems.model_validate({"items": results}, from_attributes=True)
+        return Answer(201, result.model_dump(mode="json"))
 
-    answer = await idempotency.once(conn, keyed(access, "POST /v1/work-items", key, body), ask)
-    return EnqueuedItems.model_validate(answer.response)
+    result = await idempotency.once(conn, keyed(access, "POST /v1/work-items", key, body), create)
+    return EnqueuedItems.model_validate(result.response)
 
 
 @router.get("/work-items/counts")
@@ -68,36 +68,36 @@ async def count_work_items(access: ReadWorkItems) -> WorkCounts:
 
 
 @router.get("/work-items/kinds")
-async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkKind]:
+async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkKindInfo]:
     """List the registered work kinds and whether each has a handler."""
-    return Items(items=kinds_of(opened.registry, opened.settings.work_limits))
+    return Items(items=_describe_kinds(opened.registry, opened.settings.work_limits))
 
 
 @router.get("/work-items/dead-letters")
 async def list_work_dead_letters(
-    access: ReadWorkItems, query: Annotated[LettersOfWork, Query()]
-) -> PageOf[WorkLetter]:
+    access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
+) -> PageOf[WorkDeadLetter]:
     """List the final failures of work items, newest first. To redrive one, retry its item."""
-    page = await dead_letters.list_letters(
+    page = await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )
-    return PageOf[WorkLetter].model_validate(page, from_attributes=True)
+    return PageOf[WorkDeadLetter].model_validate(page, from_attributes=True)
 
 
 @router.post("/work-items/retry")
-async def retry_work_items(access: WriteWorkItems, body: FailedWork) -> WorkItemsChanged:
+async def retry_work_items(access: WriteWorkItems, body: RetryWorkItemsRequest) -> WorkItemsChanged:
     """Retry the oldest 1,000 failed items that match a filter. Repeat the request for more."""
     audit = access.act(body.reason)
-    done = await admin.retry_many(access.conn, access.workspace_id, body.which, audit)
-    return WorkItemsChanged(items=len(done))
+    changed = await admin.retry_items(access.conn, access.workspace_id, body.selector, audit)
+    return WorkItemsChanged(items=len(changed))
 
 
 @router.post("/work-items/cancel")
-async def cancel_work_items(access: WriteWorkItems, body: OpenWork) -> WorkItemsChanged:
+async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest) -> WorkItemsChanged:
     """Cancel the oldest 1,000 unfinished items that match a filter. Repeat the request for more."""
     audit = access.act(body.reason)
-    done = await admin.cancel(access.conn, access.workspace_id, body.which, audit)
-    return WorkItemsChanged(items=len(done))
+    changed = await admin.cancel_items(access.conn, access.workspace_id, body.selector, audit)
+    return WorkItemsChanged(items=len(changed))
 
 
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
@@ -113,7 +113,7 @@ async def retry_work_item(
 ) -> WorkItemChanged:
     """Make a failed item runnable again, clearing its lease, error and failure count."""
     audit = access.act(reason_of(body))
-    await admin.retry(access.conn, access.workspace_id, item_id, audit)
+    await admin.retry_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
 
@@ -123,5 +123,5 @@ async def cancel_work_item(
 ) -> WorkItemChanged:
     """Cancel an unfinished item immediately. Its dependents stay pending."""
     audit = access.act(reason_of(body))
-    is_changed = await admin.cancel_one(access.conn, access.workspace_id, item_id, audit)
+    is_changed = await admin.cancel_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)

@@ -10,29 +10,28 @@ from pydantic import BeforeValidator, Field, StringConstraints
 from api.dependencies import PageQuery
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
 from runlane.core import names
-from runlane.work.admin import CHUNK
-from runlane.work.dead_letters import WorkLetters
-from runlane.work.effects import MAX_AFTER, MAX_KEY, MAX_WAIT
-from runlane.work.enqueue import MAX_ASKED
-from runlane.work.kinds import PRIORITIES, Lane
-from runlane.work.model import AttemptOutcome, Which
+from runlane.work.admin import CHUNK_SIZE
+from runlane.work.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
+from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
+from runlane.work.kinds import PRIORITIES, ClaimLane
+from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 
 
-def _bare(value: object) -> object:
+def _strip_prefix(value: object) -> object:
     return value.removeprefix(names.WORK_ID_PREFIX) if isinstance(value, str) else value
 
 
-_Written = Annotated[str, Field(pattern=f"^({names.WORK_ID_PREFIX})?[0-9a-fA-F-]{{36}}$")]
+_ItemIdText = Annotated[str, Field(pattern=f"^({names.WORK_ID_PREFIX})?[0-9a-fA-F-]{{36}}$")]
 
-ItemId = Annotated[UUID, BeforeValidator(_bare, json_schema_input_type=_Written)]
+ItemId = Annotated[UUID, BeforeValidator(_strip_prefix, json_schema_input_type=_ItemIdText)]
 """An item's UUID, optionally in the specification's form `work_item:<uuid>`."""
 
 KindName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_]*$")]
 ReasonName = Annotated[str, Field(max_length=64, pattern=r"^[a-z][a-z0-9_.]*$")]
-Text = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_KEY)]
-Place = Annotated[int, Field(ge=0, lt=MAX_ASKED, strict=True)]
+Text = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_KEY_LENGTH)]
+ItemIndex = Annotated[int, Field(ge=0, lt=MAX_ITEMS_PER_REQUEST, strict=True)]
 
 
 class WorkQuery(PageQuery):
@@ -40,19 +39,19 @@ class WorkQuery(PageQuery):
 
     status: WorkStatus | None = None
     kind: KindName | None = Field(None, description="Only items of this kind.")
-    lane: Lane | None = None
+    lane: ClaimLane | None = None
     source: Text | None = Field(None, description="Only items with this source label.")
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
     since: Moment | None = Field(None, description="Only items enqueued at or after this time.")
     until: Moment | None = Field(None, description="Only items enqueued before this time.")
 
     @property
-    def wanted(self) -> ItemFilter:
-        which = Which(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
+    def filters(self) -> ItemFilter:
+        which = ItemSelector(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
         return ItemFilter(which, self.key, self.since, self.until)
 
 
-class LettersOfWork(PageQuery):
+class WorkDeadLetterQuery(PageQuery):
     """Filters and pagination for listing dead letters."""
 
     kind: KindName | None = Field(None, description="Only items of this kind.")
@@ -60,40 +59,40 @@ class LettersOfWork(PageQuery):
     open: bool | None = Field(None, description="True for items not yet retried, false for retried ones.")
 
 
-class FailedWork(ReasonRequest):
+class RetryWorkItemsRequest(ReasonRequest):
     """A filter for the failed items to retry. At least one condition is required."""
 
-    ids: Annotated[list[ItemId], Field(max_length=CHUNK)] | None = None
+    ids: Annotated[list[ItemId], Field(max_length=CHUNK_SIZE)] | None = None
     kind: KindName | None = None
-    lane: Lane | None = None
+    lane: ClaimLane | None = None
     source: Text | None = None
 
     @property
-    def which(self) -> Which:
+    def selector(self) -> ItemSelector:
         ids = None if self.ids is None else tuple(self.ids)
-        return Which(ids=ids, kind=self.kind, lane=self.lane, source=self.source)
+        return ItemSelector(ids=ids, kind=self.kind, lane=self.lane, source=self.source)
 
 
-class OpenWork(FailedWork):
+class CancelWorkItemsRequest(RetryWorkItemsRequest):
     """A filter for the unfinished items to cancel. At least one condition is required."""
 
     status: Literal[WorkStatus.PENDING, WorkStatus.RUNNABLE, WorkStatus.RUNNING] | None = None
 
     @property
-    def which(self) -> Which:
-        return replace(super().which, status=self.status)
+    def selector(self) -> ItemSelector:
+        return replace(super().selector, status=self.status)
 
 
-class NewWork(Request):
+class NewWorkItem(Request):
     """A work item to enqueue."""
 
     kind: KindName
     payload: JsonObject = Field(
         default_factory=dict, description="Must match the kind's schema; 256 KiB at most."
     )
-    after: list[Place | ItemId] = Field(
+    after: list[ItemIndex | ItemId] = Field(
         default_factory=list,
-        max_length=MAX_AFTER,
+        max_length=MAX_DEPENDENCIES,
         description="Dependencies, as item ids or zero-based indexes in this request.",
     )
     key: Text | None = Field(None, description="Idempotency key. It never expires.")
@@ -102,13 +101,15 @@ class NewWork(Request):
         None, ge=PRIORITIES.start, lt=PRIORITIES.stop, description="Overrides the kind's; higher runs first."
     )
     run_after: Moment | None = Field(None, description="The earliest time at which the item may run.")
-    delay_s: float = Field(0, ge=0, le=MAX_WAIT.total_seconds(), description="Seconds until it may run.")
+    delay_s: float = Field(
+        0, ge=0, le=MAX_START_DELAY.total_seconds(), description="Seconds until it may run."
+    )
 
 
 class NewWorkItems(ReasonRequest):
     """Work items to enqueue atomically."""
 
-    items: list[NewWork] = Field(min_length=1, max_length=MAX_ASKED)
+    items: list[NewWorkItem] = Field(min_length=1, max_length=MAX_ITEMS_PER_REQUEST)
 
 
 class EnqueuedItem(Answer):
@@ -164,7 +165,7 @@ class WorkItem(Answer):
     archived_at: datetime | None
 
 
-class Neighbour(Answer):
+class RelatedWorkItem(Answer):
     """A dependency or dependent of a work item."""
 
     id: UUID
@@ -173,7 +174,7 @@ class Neighbour(Answer):
     satisfied_at: datetime | None = Field(description="When the dependency was completed.")
 
 
-class Blocker(Answer):
+class WorkItemBlocker(Answer):
     """An item that keeps another pending. A failed or cancelled blocker needs an operator's attention."""
 
     id: UUID
@@ -196,7 +197,7 @@ class WorkAttempt(Answer):
     usage: dict[str, float] | None
 
 
-class WorkLetterHead(Answer):
+class WorkDeadLetterSummary(Answer):
     """A final failure of a work item."""
 
     epoch: int
@@ -207,7 +208,7 @@ class WorkLetterHead(Answer):
     created_at: datetime
 
 
-class WorkLetter(WorkLetterHead):
+class WorkDeadLetter(WorkDeadLetterSummary):
     """A final failure, with the item it belongs to."""
 
     item_id: UUID
@@ -222,10 +223,12 @@ class WorkItemDetail(WorkItem):
     usage: dict[str, float] = Field(description="Usage totals over all attempts.")
     progress: dict[str, object] | None
     attempts: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
-    dead_letters: list[WorkLetterHead]
-    dependencies: list[Neighbour]
-    dependents: list[Neighbour] = Field(description="The first 1,000 items that depend on this one.")
-    blocked_by: list[Blocker] = Field(description="Direct and indirect dependencies that block this item.")
+    dead_letters: list[WorkDeadLetterSummary]
+    dependencies: list[RelatedWorkItem]
+    dependents: list[RelatedWorkItem] = Field(description="The first 1,000 items that depend on this one.")
+    blocked_by: list[WorkItemBlocker] = Field(
+        description="Direct and indirect dependencies that block this item."
+    )
 
 
 class WorkCount(Answer):
@@ -244,11 +247,11 @@ class WorkCounts(Answer):
     items: list[WorkCount]
 
 
-class WorkKind(Answer):
+class WorkKindInfo(Answer):
     """A work kind with its effective limits."""
 
     name: str
-    lane: Lane
+    lane: ClaimLane
     priority: int
     lease_s: float
     timeout_s: float

@@ -2,51 +2,51 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from api.dependencies import Access
-from api.work_items.schemas import NewWork, WorkKind
+from api.work_items.schemas import NewWorkItem, WorkKindInfo
 from runlane.core.errors import Invalid
-from runlane.work import Registry
-from runlane.work.kinds import Limits
+from runlane.work import KindRegistry
+from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
 
 
-def new_items(registry: Registry, items: Sequence[NewWork], access: Access) -> list[NewItem]:
+def _validate_items(registry: KindRegistry, items: Sequence[NewWorkItem], access: Access) -> list[NewItem]:
     """Validate requested items against the registry and convert them for enqueuing.
 
     Raises:
         Invalid: With the code of the first invalid item, and the errors of all items in `fields`.
     """
-    made: list[NewItem] = []
+    validated: list[NewItem] = []
     first: Invalid | None = None
-    faults: dict[str, str] = {}
-    for place, item in enumerate(items):
+    errors: dict[str, str] = {}
+    for index, item in enumerate(items):
         try:
-            made.append(_new_item(registry, item, access))
+            validated.append(_new_item(registry, item, access))
         except Invalid as error:
             first = first or error
-            faults |= _faults_at(place, error)
+            errors |= _item_errors(index, error)
     if first is not None:
-        raise Invalid(first.detail, code=first.code, fields=faults)
-    return made
+        raise Invalid(first.detail, code=first.code, fields=errors)
+    return validated
 
 
-def kinds_of(registry: Registry, defaults: Limits) -> list[WorkKind]:
-    done_here = registry.leases
+def _describe_kinds(registry: KindRegistry, defaults: AttemptLimits) -> list[WorkKindInfo]:
+    handled = registry.leases
     return [
-        WorkKind(
+        WorkKindInfo(
             name=kind.name,
             lane=kind.lane,
             priority=kind.priority,
             lease_s=kind.lease.total_seconds(),
             timeout_s=kind.limits(defaults).timeout.total_seconds(),
             max_attempts=kind.limits(defaults).max_attempts,
-            has_handler=kind.name in done_here,
+            has_handler=kind.name in handled,
             payload=kind.payload.model_json_schema(),
         )
         for kind in registry.kinds
     ]
 
 
-def _new_item(registry: Registry, item: NewWork, access: Access) -> NewItem:
+def _new_item(registry: KindRegistry, item: NewWorkItem, access: Access) -> NewItem:
     work = registry.check(item.kind, item.payload)
     return NewItem(
         kind=work.kind.name,
@@ -62,8 +62,8 @@ def _new_item(registry: Registry, item: NewWork, access: Access) -> NewItem:
     )
 
 
-def _faults_at(place: int, error: Invalid) -> dict[str, str]:
+def _item_errors(index: int, error: Invalid) -> dict[str, str]:
     if not error.fields:
-        return {f"items.{place}.kind": error.detail}
-    where = f"items.{place}.payload"
-    return {f"{where}.{path}" if path else where: fault for path, fault in error.fields.items()}
+        return {f"items.{index}.kind": error.detail}
+    prefix = f"items.{index}.payload"
+    return {f"{prefix}.{path}" if path else prefix: message for path, message in error.fields.items()}

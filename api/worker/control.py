@@ -18,7 +18,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
-from runlane.maintenance.workers import note_replica
+from runlane.maintenance.workers import record_replica_health
 from runlane.registry.fleet import presence
 from runlane.registry.fleet.service import Worker, stale_incarnation
 
@@ -196,7 +196,7 @@ class ControlHub:
             await self._confirm_own(conn)
             if self._healthy_since is None:
                 self._healthy_since = now
-            await note_replica(conn, self._replica, now - self._healthy_since)
+            await record_replica_health(conn, self._replica, now - self._healthy_since)
             if now - self._healthy_since > SILENT_S:
                 async with conn.transaction():
                     silent = await presence.disconnect_silent(conn, SILENT_S)

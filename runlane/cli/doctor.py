@@ -50,7 +50,9 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckR
         return [CheckResult("invariants", CheckLevel.OK, f"All {len(INVARIANTS)} invariants hold.")]
     return [
         CheckResult(
-            each.name, CheckLevel.FAIL, f"{each.count} violations: {each.sentence} ({', '.join(each.sample)})"
+            each.name,
+            CheckLevel.FAIL,
+            f"{each.count} violations: {each.description} ({', '.join(each.sample)})",
         )
         for each in violations
     ]

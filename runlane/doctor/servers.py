@@ -21,7 +21,12 @@ from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
-from runlane.maintenance.db_health import OpenTransaction, describe_role, oldest_transaction, sees_all
+from runlane.maintenance.db_health import (
+    OpenTransaction,
+    can_see_all_transactions,
+    describe_role,
+    oldest_transaction,
+)
 from runlane.settings import Settings
 
 MINIMUM_POSTGRES: Final = 18
@@ -47,9 +52,9 @@ async def _connect(url: str) -> AsyncIterator[Connection]:
 async def check_postgres(settings: Settings) -> list[CheckResult]:
     """Check the server version, the privileges of the three roles and the schema revision."""
     roles = await asyncio.gather(
-        _check_role("owner", settings.database_url, may_bypass=False),
-        _check_role("runlane_api", settings.database_api_url, may_bypass=False),
-        _check_role("runlane_system", settings.database_system_url, may_bypass=True),
+        _check_role("owner", settings.database_url, bypasses_rls=False),
+        _check_role("runlane_api", settings.database_api_url, bypasses_rls=False),
+        _check_role("runlane_system", settings.database_system_url, bypasses_rls=True),
     )
     return [*roles, *await _check_schema(settings)]
 
@@ -83,7 +88,7 @@ async def check_s3(settings: Settings) -> list[CheckResult]:
     ]
 
 
-async def _check_role(name: str, url: str, *, may_bypass: bool) -> CheckResult:
+async def _check_role(name: str, url: str, *, bypasses_rls: bool) -> CheckResult:
     title = f"postgres as {name}"
     if not url:
         return CheckResult(title, CheckLevel.FAIL, f"The database URL {UNSET}")
@@ -96,8 +101,8 @@ async def _check_role(name: str, url: str, *, may_bypass: bool) -> CheckResult:
         return CheckResult(
             title, CheckLevel.FAIL, f"Upgrade PostgreSQL {role.server_major} to {MINIMUM_POSTGRES}+."
         )
-    if role.may_bypass != may_bypass:
-        requirement = "must" if may_bypass else "must not"
+    if role.bypasses_rls != bypasses_rls:
+        requirement = "must" if bypasses_rls else "must not"
         return CheckResult(
             title, CheckLevel.FAIL, f"The role {requirement} bypass row-level security (BYPASSRLS)."
         )
@@ -204,7 +209,10 @@ async def check_transactions(settings: Settings) -> list[CheckResult]:
         return []
     try:
         async with _connect(settings.database_system_url) as connection:
-            oldest, all_visible = await oldest_transaction(connection), await sees_all(connection)
+            oldest, all_visible = (
+                await oldest_transaction(connection),
+                await can_see_all_transactions(connection),
+            )
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
     return [evaluate_transactions(oldest, has_hidden_sessions=not all_visible)]
@@ -212,7 +220,7 @@ async def check_transactions(settings: Settings) -> list[CheckResult]:
 
 def evaluate_transactions(oldest: OpenTransaction | None, *, has_hidden_sessions: bool) -> CheckResult:
     if oldest is not None and oldest.open_s >= LONG_TRANSACTION_S:
-        detail = f"Open for {oldest.open_s / 60:.0f} min: {oldest.who}. It blocks vacuum and slows dispatch."
+        detail = f"Open for {oldest.open_s / 60:.0f} min: {oldest.description}. It blocks vacuum and slows dispatch."
         return CheckResult(_TRANSACTION_CHECK, CheckLevel.WARN, detail)
     if has_hidden_sessions:
         detail = "Other roles' transactions are hidden. GRANT pg_read_all_stats to the system role."

@@ -39,30 +39,30 @@ async def oldest_transaction(conn: Connection) -> OpenTransaction | None:
     return await query.fetch_optional(conn, _OLDEST, OpenTransaction)
 
 
-async def sees_all(conn: Connection) -> bool:
+async def can_see_all_transactions(conn: Connection) -> bool:
     """Return whether this role can see the transactions of other roles."""
     return bool(await conn.fetchval("SELECT pg_has_role(current_user, 'pg_read_all_stats', 'USAGE')"))
 
 
 _DESCRIBE: Final = """
 SELECT current_setting('server_version_num')::int / 10000 AS major, version() AS version,
-       rolsuper OR rolbypassrls AS may_bypass
+       rolsuper OR rolbypassrls AS bypasses_rls
 FROM pg_roles
 WHERE rolname = current_user
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Role:
+class SessionRole:
     """The server version and role privileges of a session."""
 
     server_major: int
     server_version: str
     """For example, `PostgreSQL 18.1`."""
-    may_bypass: bool
+    bypasses_rls: bool
     """Whether the role bypasses row-level security."""
 
 
-async def describe_role(conn: Connection) -> Role:
+async def describe_role(conn: Connection) -> SessionRole:
     (row,) = await conn.fetch(_DESCRIBE)
-    return Role(row["major"], row["version"].partition(" on ")[0], row["may_bypass"])
+    return SessionRole(row["major"], row["version"].partition(" on ")[0], row["bypasses_rls"])

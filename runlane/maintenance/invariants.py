@@ -24,15 +24,15 @@ from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS, O
 from runlane.registry.runs.rerun import REMERGE_KEY
 from runlane.work.states import ENDED, WorkStatus
 
-SAMPLE: Final = 5
-_PAGE: Final = 1_000
+SAMPLE_SIZE: Final = 5
+_PAGE_SIZE: Final = 1_000
 
 
-class When(StrEnum):
+class InvariantScope(StrEnum):
     """The situations in which an invariant must hold."""
 
     ALWAYS = "always"  # In every committed snapshot.
-    REST = "rest"  # Once no work is in progress and all events have been consumed.
+    AT_REST = "rest"  # Once no work is in progress and all events have been consumed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,9 @@ class Invariant:
     """A consistency rule. `sql` returns one row per violation, with a single column named `offender`."""
 
     name: str
-    sentence: str
+    description: str
     sql: str
-    when: When = When.ALWAYS
+    when: InvariantScope = InvariantScope.ALWAYS
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,24 +50,24 @@ class Violation:
     """A violated invariant, with the number of offenders and up to `SAMPLE_SIZE` examples."""
 
     name: str
-    sentence: str
+    description: str
     count: int
     sample: tuple[str, ...]
 
 
-def _list(values: Iterable[str]) -> str:
+def _sql_list(values: Iterable[str]) -> str:
     return ", ".join(sorted(f"'{value}'" for value in values))
 
 
-_FINAL_JOB: Final = _list(JOBS.terminal)
-_FINAL_STEP: Final = _list(STEPS.terminal)
-_FINAL_RUN: Final = _list(RUNS.terminal)
-_VERDICTS: Final = _list(f"job.{status}" for status in JOBS.terminal)
+_FINAL_JOB: Final = _sql_list(JOBS.terminal)
+_FINAL_STEP: Final = _sql_list(STEPS.terminal)
+_FINAL_RUN: Final = _sql_list(RUNS.terminal)
+_TERMINAL_JOB_EVENTS: Final = _sql_list(f"job.{status}" for status in JOBS.terminal)
 _COMPLETED_OUTCOME: Final = f"'{Outcome.COMPLETED}'"
 _POLICY: Final = ", ".join(f"('{name}', {policy.persist})" for name, policy in sorted(EVENT_POLICY.items()))
 _LANES: Final = ", ".join(f"('{lane}')" for lane in Lane)
-_ENDED_WORK: Final = _list(ENDED)
-_WORK_ENDS: Final = _list(f"work_item.{status}" for status in ENDED)
+_ENDED_WORK: Final = _sql_list(ENDED)
+_TERMINAL_WORK_EVENTS: Final = _sql_list(f"work_item.{status}" for status in ENDED)
 
 INVARIANTS: Final = (
     Invariant(
@@ -88,11 +88,11 @@ INVARIANTS: Final = (
         """,
     ),
     Invariant(
-        "I2.one_verdict_one_event",
+        "I2.one_terminal_event",
         "A finished job has exactly one terminal event, which matches its status. Other jobs have none.",
         f"""
         SELECT j.id AS offender FROM jobs j
-        LEFT JOIN outbox o ON o.subject = '{names.JOB_PREFIX}' || j.id AND o.type IN ({_VERDICTS})
+        LEFT JOIN outbox o ON o.subject = '{names.JOB_PREFIX}' || j.id AND o.type IN ({_TERMINAL_JOB_EVENTS})
         WHERE j.completed_at IS NULL OR j.completed_at > clock_timestamp() - interval '{OUTBOX_DAYS} days'
         GROUP BY j.id, j.status
         HAVING count(o.id) <> (j.status IN ({_FINAL_JOB}))::int OR min(o.type) <> 'job.' || j.status
@@ -117,7 +117,7 @@ INVARIANTS: Final = (
         """,
     ),
     Invariant(
-        "I4.blame",
+        "I4.failure_count",
         f"A job's failure count equals its charged attempts and is at most {MAX_FAILURES}.",
         f"""
         SELECT j.id AS offender FROM jobs j
@@ -140,7 +140,7 @@ INVARIANTS: Final = (
         "I5.cancels_end",
         "Every bulk operation has finished.",
         "SELECT id AS offender FROM operations WHERE finished_at IS NULL",
-        When.REST,
+        InvariantScope.AT_REST,
     ),
     Invariant(
         "I5.closed_runs_have_no_open_steps",
@@ -155,7 +155,7 @@ INVARIANTS: Final = (
         "I5.runs_close",
         "Every run is closed, unless it is blocked and needs an operator.",
         "SELECT id AS offender FROM job_histories WHERE closed_at IS NULL AND blocked_reason IS NULL",
-        When.REST,
+        InvariantScope.AT_REST,
     ),
     Invariant(
         "I6.cause_before_effect",
@@ -180,7 +180,7 @@ INVARIANTS: Final = (
         """,
     ),
     Invariant(
-        "I7.steps_of_one",
+        "I7.contiguous_sequence",
         "Bus sequence numbers have no gaps or duplicates.",
         """
         SELECT min(bus_seq) || '..' || max(bus_seq) AS offender FROM outbox
@@ -195,7 +195,7 @@ INVARIANTS: Final = (
         SELECT id AS offender FROM outbox
         WHERE bus_seq IS NULL OR bus_seq > (SELECT published_seq FROM bus_state)
         """,
-        When.REST,
+        InvariantScope.AT_REST,
     ),
     Invariant(
         "I8.lanes_are_done",
@@ -207,7 +207,7 @@ INVARIANTS: Final = (
         CROSS JOIN (SELECT max(bus_seq) AS newest FROM outbox) AS bus
         WHERE c.last_seq IS DISTINCT FROM newest AND newest IS NOT NULL
         """,
-        When.REST,
+        InvariantScope.AT_REST,
     ),
     Invariant(
         "I8.audit_is_complete",
@@ -219,7 +219,7 @@ INVARIANTS: Final = (
         WHERE event_policy.persist AND a.event_id IS NULL
           AND NOT EXISTS (SELECT FROM dead_letters d WHERE d.lane = 'audit' AND d.event_id = o.event_id)
         """,
-        When.REST,
+        InvariantScope.AT_REST,
     ),
     Invariant(
         "I8.audit_keeps_order",
@@ -277,7 +277,7 @@ INVARIANTS: Final = (
         """,
     ),
     Invariant(
-        "I9.inside",
+        "I9.restricted_jobs",
         "A shared worker never claims a job that is restricted to the workspace's own workers.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
@@ -358,7 +358,7 @@ INVARIANTS: Final = (
         "A work item has one terminal event if it has ended, plus one for each manual retry.",
         f"""
         SELECT w.id AS offender FROM work_items w
-        LEFT JOIN outbox o ON o.subject = '{names.WORK_PREFIX}' || w.id AND o.type IN ({_WORK_ENDS})
+        LEFT JOIN outbox o ON o.subject = '{names.WORK_PREFIX}' || w.id AND o.type IN ({_TERMINAL_WORK_EVENTS})
         WHERE w.created_at > clock_timestamp() - interval '{OUTBOX_DAYS} days'
         GROUP BY w.id, w.status, w.epoch
         HAVING count(o.id) <> w.epoch + (w.status IN ({_ENDED_WORK}))::int
@@ -386,7 +386,7 @@ INVARIANTS: Final = (
         WHERE status = '{WorkStatus.RUNNING}'
           OR (status = '{WorkStatus.RUNNABLE}' AND run_after < clock_timestamp())
         """,
-        When.REST,
+        InvariantScope.AT_REST,
     ),
 )
 
@@ -399,57 +399,57 @@ async def check(
     `at_rest` adds the invariants of an idle system. If `redis` is also given, the streams are checked too,
     and the dead-letter streams must contain exactly `dead_letters` entries.
     """
-    found: list[Violation] = []
+    violations: list[Violation] = []
     for invariant in INVARIANTS:
-        if at_rest or invariant.when is When.ALWAYS:
-            found += await _check_one(conn, invariant)
+        if at_rest or invariant.when is InvariantScope.ALWAYS:
+            violations += await _check_one(conn, invariant)
     if at_rest and redis is not None:
-        found += await check_stream(conn, redis, dead_letters=dead_letters)
-    return found
+        violations += await check_stream(conn, redis, dead_letters=dead_letters)
+    return violations
 
 
 async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0) -> list[Violation]:
     """Check the Redis side of invariants I7 and I8, which holds only at rest."""
     newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox.c.bus_seq)))
-    found = await _check_bus(redis, newest)
+    violations = await _check_bus(redis, newest)
     pending = [lane for lane in Lane if newest is not None and await _is_pending(redis, lane)]
     if pending:
-        found.append(_violation("I8.nothing_pending", "No lane has unacknowledged entries.", pending))
+        violations.append(_violation("I8.nothing_pending", "No lane has unacknowledged entries.", pending))
     keys = {key: await redis.xlen(key) async for key in redis.scan_iter(match=f"{names.DLQ_PREFIX}*")}
     if sum(keys.values()) != dead_letters:
         sizes = [f"{_text(key)}: {size}" for key, size in keys.items()]
-        found.append(_violation("I8.dead_letters", f"Redis holds {dead_letters} dead letters.", sizes))
-    return found
+        violations.append(_violation("I8.dead_letters", f"Redis holds {dead_letters} dead letters.", sizes))
+    return violations
 
 
 async def _check_one(conn: Connection, invariant: Invariant) -> list[Violation]:
     rows = await conn.fetch(
-        f"SELECT offender::text, count(*) OVER () AS total FROM ({invariant.sql}) AS broken LIMIT {SAMPLE}"
+        f"SELECT offender::text, count(*) OVER () AS total FROM ({invariant.sql}) AS broken LIMIT {SAMPLE_SIZE}"
     )
     if not rows:
         return []
     sample = tuple(row["offender"] for row in rows)
-    return [Violation(invariant.name, invariant.sentence, rows[0]["total"], sample)]
+    return [Violation(invariant.name, invariant.description, rows[0]["total"], sample)]
 
 
 async def _check_bus(redis: Redis, newest: int | None) -> list[Violation]:
     offenders: list[str] = []
     last: int | None = None
-    async for entry_id, sequence in _walk(redis):
+    async for entry_id, sequence in _scan_stream(redis):
         if sequence is None or (last is not None and sequence != last + 1):
             offenders.append(f"{entry_id}: {last} before {sequence}")
         last = sequence
     if newest is not None and last != newest:
         offenders.append(f"the stream ends at {last}, the outbox at {newest}")
-    sentence = "The stream has consecutive sequence numbers and ends where the outbox ends."
-    return [_violation("I7.stream_is_the_outbox", sentence, offenders)] if offenders else []
+    description = "The stream has consecutive sequence numbers and ends where the outbox ends."
+    return [_violation("I7.stream_is_the_outbox", description, offenders)] if offenders else []
 
 
-async def _walk(redis: Redis) -> AsyncIterator[tuple[str, int | None]]:
+async def _scan_stream(redis: Redis) -> AsyncIterator[tuple[str, int | None]]:
     """Yield the entry id and sequence number of every stream entry, oldest first."""
     after = "-"
     while True:
-        reply = await redis.xrange(names.EVENT_STREAM, after, "+", count=_PAGE)
+        reply = await redis.xrange(names.EVENT_STREAM, after, "+", count=_PAGE_SIZE)
         # The reply has this shape in both RESP2 and RESP3.
         page = cast("list[tuple[bytes | str, Mapping[bytes | str, bytes | str]]]", reply)
         for entry_id, fields in page:
@@ -470,8 +470,10 @@ async def _is_pending(redis: Redis, lane: Lane) -> bool:
     return cast("Mapping[str, object]", reply)["pending"] != 0
 
 
-def _violation(name: str, sentence: str, offenders: list[str] | list[Lane]) -> Violation:
-    return Violation(name, sentence, len(offenders), tuple(str(each) for each in offenders[:SAMPLE]))
+def _violation(name: str, description: str, offenders: list[str] | list[Lane]) -> Violation:
+    return Violation(
+        name, description, len(offenders), tuple(str(offender) for offender in offenders[:SAMPLE_SIZE])
+    )
 
 
 def _text(value: bytes | str) -> str:

@@ -10,10 +10,10 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
-from runlane.work.states import Ageing
+from runlane.work.states import AgingPolicy
 
 
-class Part(StrEnum):
+class SweepPart(StrEnum):
     """One task of a sweep."""
 
     SILENT_WORKERS = "silent_workers"
@@ -23,10 +23,10 @@ class Part(StrEnum):
     ORPHANED_JOBS = "orphaned_jobs"
     SLOW_BATCHES = "slow_batches"
     FAILED_MERGES = "failed_merges"
-    FAR_OFF = "far_future"
+    FAR_FUTURE = "far_future"
     STALLED_RUNS = "stalled_runs"
     LATE_DELIVERIES = "late_deliveries"
-    MISSED_FIRES = "missed_firings"
+    MISSED_FIRINGS = "missed_firings"
     OLD_JOBS = "old_jobs"
     STAGED_RESULTS = "staged_results"
     STAGED_OBJECTS = "staged_objects"
@@ -45,8 +45,8 @@ class Sweep:
 
     name: str
     every: timedelta
-    parts: tuple[Part, ...]
-    sentence: str
+    parts: tuple[SweepPart, ...]
+    description: str
     at: timedelta = timedelta(0)
     """Offset from the start of each interval. For a daily sweep, the approximate UTC time."""
 
@@ -59,65 +59,65 @@ _ALL: Final = (
     Sweep(
         "workers",
         MINUTE,
-        (Part.SILENT_WORKERS, Part.MISSING_POLLS),
+        (SweepPart.SILENT_WORKERS, SweepPart.MISSING_POLLS),
         "Mark silent or non-polling scan workers as offline and release their jobs.",
     ),
     Sweep(
         "stuck",
         MINUTE,
         (
-            Part.LATE_NUDGES,
-            Part.LOST_WORKFLOWS,
-            Part.ORPHANED_JOBS,
-            Part.SLOW_BATCHES,
-            Part.FAILED_MERGES,
-            Part.LATE_DELIVERIES,
+            SweepPart.LATE_NUDGES,
+            SweepPart.LOST_WORKFLOWS,
+            SweepPart.ORPHANED_JOBS,
+            SweepPart.SLOW_BATCHES,
+            SweepPart.FAILED_MERGES,
+            SweepPart.LATE_DELIVERIES,
         ),
         "Recover lost workflows, orphaned jobs, slow batches, failed merges and overdue deliveries.",
     ),
     Sweep(
         "stalled",
         2 * MINUTE,
-        (Part.FAR_OFF, Part.STALLED_RUNS),
+        (SweepPart.FAR_FUTURE, SweepPart.STALLED_RUNS),
         "Reschedule work delayed by a clock jump, and nudge open runs that have no unfinished jobs.",
     ),
-    Sweep("firings", 2 * MINUTE, (Part.MISSED_FIRES,), "Record missed firings and resync schedules."),
-    Sweep("ageing", MINUTE, (Part.WAITING_WORK,), "Raise the priority of waiting work items."),
-    Sweep("work", HOUR, (Part.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
-    Sweep("outbox", HOUR, (Part.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
-    Sweep("uploads", 10 * MINUTE, (Part.UPLOADS,), "Delete expired uploads that were never staged."),
-    Sweep("jobs", DAY, (Part.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
+    Sweep("firings", 2 * MINUTE, (SweepPart.MISSED_FIRINGS,), "Record missed firings and resync schedules."),
+    Sweep("aging", MINUTE, (SweepPart.WAITING_WORK,), "Raise the priority of waiting work items."),
+    Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
+    Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
+    Sweep("uploads", 10 * MINUTE, (SweepPart.UPLOADS,), "Delete expired uploads that were never staged."),
+    Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(
         "results",
         DAY,
-        (Part.STAGED_RESULTS, Part.STAGED_OBJECTS),
+        (SweepPart.STAGED_RESULTS, SweepPart.STAGED_OBJECTS),
         "Delete staged results and objects that are no longer needed.",
         at=3 * HOUR + 20 * MINUTE,
     ),
     Sweep(
         "screenshots",
         DAY,
-        (Part.SCREENSHOTS,),
+        (SweepPart.SCREENSHOTS,),
         "Delete screenshots that were never merged or whose runs are gone.",
         at=3 * HOUR + 30 * MINUTE,
     ),
-    Sweep("audit", DAY, (Part.AUDIT_EVENTS,), "Archive old audit events.", at=3 * HOUR + 40 * MINUTE),
-    Sweep("rows", DAY, (Part.OLD_ROWS,), "Delete expired rows from all other tables.", at=4 * HOUR),
+    Sweep("audit", DAY, (SweepPart.AUDIT_EVENTS,), "Archive old audit events.", at=3 * HOUR + 40 * MINUTE),
+    Sweep("rows", DAY, (SweepPart.OLD_ROWS,), "Delete expired rows from all other tables.", at=4 * HOUR),
 )
 
 SWEEPS: Final[Mapping[str, Sweep]] = MappingProxyType({sweep.name: sweep for sweep in _ALL})
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SweepCounts:
     """Numbers of rows examined, changed and failed. The next sweep retries the failed ones."""
 
     examined: int = 0
     changed: int = 0
     failed: int = 0
 
-    def __add__(self, other: "Report") -> "Report":
-        return Report(
+    def __add__(self, other: "SweepCounts") -> "SweepCounts":
+        return SweepCounts(
             self.examined + other.examined, self.changed + other.changed, self.failed + other.failed
         )
 
@@ -138,10 +138,10 @@ class Retention:
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class SweepConfig:
     """The operator's settings for sweeps."""
 
-    keep: Retention = Retention()
+    retention: Retention = Retention()
     poll_s: float = 60.0
     """How long a scan worker may leave eligible work unclaimed."""
-    ageing: Ageing = field(default_factory=Ageing)
+    aging: AgingPolicy = field(default_factory=AgingPolicy)

@@ -32,27 +32,27 @@ from runlane.tools import FanOut
 CAUSE: Final = "sweep"
 """The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""
 
-_WANTED: Final = f"h.status <> '{RunStatus.CANCELLED}' AND s.status <> '{StepStatus.CANCELLED}'"
+_NOT_CANCELLED: Final = f"h.status <> '{RunStatus.CANCELLED}' AND s.status <> '{StepStatus.CANCELLED}'"
 
 # Skips jobs whose target or asset has been deleted, because they could never be claimed.
-_FIND: Final = f"""
+_FIND_FAILED_MERGES: Final = f"""
 SELECT j.id FROM jobs j
 JOIN targets t ON t.id = j.target_id AND t.deleted_at IS NULL
 JOIN tools k ON k.id = j.tool_id
 JOIN run_steps s ON s.run_id = j.run_id AND s.step_id = j.step_id
 JOIN job_histories h ON h.id = j.run_id
-WHERE j.retryable AND j.id > $1 AND j.failures_before + j.failures < {MAX_FAILURES} AND {_WANTED}
+WHERE j.retryable AND j.id > $1 AND j.failures_before + j.failures < {MAX_FAILURES} AND {_NOT_CANCELLED}
   AND (j.asset_id IS NOT NULL OR k.fans_out = '{FanOut.TARGETS}')
 ORDER BY j.id LIMIT $2
 """
 
-_LOCK: Final = f"""
+_LOCK_FAILED_JOBS: Final = f"""
 SELECT j.id, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id, j.asset_id, j.attempt,
        h.closed_at IS NULL AND s.status = '{StepStatus.RUNNING}' AS is_open
 FROM jobs j
 JOIN run_steps s ON s.run_id = j.run_id AND s.step_id = j.step_id
 JOIN job_histories h ON h.id = j.run_id
-WHERE j.id = ANY($1::uuid[]) AND j.retryable AND {_WANTED}
+WHERE j.id = ANY($1::uuid[]) AND j.retryable AND {_NOT_CANCELLED}
 ORDER BY j.id
 FOR UPDATE OF j FOR NO KEY UPDATE OF s, h
 """
@@ -85,10 +85,10 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Find jobs whose merge failed and that have retries left. Index: `jobs_retryable`."""
-    return await query.fetch_values(conn, _FIND, after, limit)
+    return await query.fetch_values(conn, _FIND_FAILED_MERGES, after, limit)
 
 
-async def rerun(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
+async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     """Copy failed jobs into new pending jobs that inherit their failure counts. Return the original ids.
 
     The copies join their step if it is still open; otherwise each step gets one new run. Cancelled runs and
@@ -98,22 +98,22 @@ async def rerun(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
     runs = select(job_histories.c.id).where(job_histories.c.id.in_(run_ids)).order_by(job_histories.c.id)
     await query.execute(conn, runs.with_for_update(key_share=True))
-    rows = await conn.fetch(_LOCK, job_ids)
+    rows = await conn.fetch(_LOCK_FAILED_JOBS, job_ids)
     steps: dict[tuple[UUID, str], list[Record]] = defaultdict(list)
     for row in rows:
         steps[row["run_id"], row["step_id"]].append(row)
     events: list[Envelope] = []
     for (run_id, step_id), failed in steps.items():
         ids = [job["id"] for job in failed]
-        into = run_id if failed[0]["is_open"] else await _new_run(conn, run_id, step_id, ids)
-        copies = await copy_jobs(conn, ids, CopyOptions(into, CAUSE, inherit_failures=True))
+        destination = run_id if failed[0]["is_open"] else await _create_run(conn, run_id, step_id, ids)
+        copies = await copy_jobs(conn, ids, CopyOptions(destination, CAUSE, inherit_failures=True))
         events += [
-            lifecycle_events.job_created_event(copies[job["id"]], into, job, CAUSE)
+            lifecycle_events.job_created_event(copies[job["id"]], destination, job, CAUSE)
             for job in failed
             if job["id"] in copies
         ]
-        events += [_reset(job, copies[job["id"]]) for job in failed if job["id"] in copies]
-        if into == run_id:
+        events += [_reset_event(job, copies[job["id"]]) for job in failed if job["id"] in copies]
+        if destination == run_id:
             await commands.nudge(conn, [names.run_workflow_id(run_id)])
     done = [row["id"] for row in rows]
     await query.execute(conn, update(jobs).where(query.any_of(jobs.c.id, done)).values(retryable=False))
@@ -121,16 +121,16 @@ async def rerun(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     return done
 
 
-async def _new_run(conn: Connection, run_id: UUID, step_id: str, job_ids: list[UUID]) -> UUID:
-    made: UUID = await conn.fetchval(_NEW_RUN, run_id, step_id)
-    await conn.execute(_NEW_TARGETS, job_ids, made)
-    await conn.execute(_NEW_STEP, run_id, step_id, made, len(job_ids))
-    workspace = select(job_histories.c.workspace_id).where(job_histories.c.id == made)
-    await write_start(conn, await query.fetch_value(conn, workspace), made)
-    return made
+async def _create_run(conn: Connection, run_id: UUID, step_id: str, job_ids: list[UUID]) -> UUID:
+    new_run_id: UUID = await conn.fetchval(_NEW_RUN, run_id, step_id)
+    await conn.execute(_NEW_TARGETS, job_ids, new_run_id)
+    await conn.execute(_NEW_STEP, run_id, step_id, new_run_id, len(job_ids))
+    workspace = select(job_histories.c.workspace_id).where(job_histories.c.id == new_run_id)
+    await write_start(conn, await query.fetch_value(conn, workspace), new_run_id)
+    return new_run_id
 
 
-def _reset(job: Record, retry_job_id: UUID) -> Envelope:
+def _reset_event(job: Record, retry_job_id: UUID) -> Envelope:
     payload = JobResetStuck(
         job_id=job["id"],
         run_id=job["run_id"],
@@ -148,87 +148,87 @@ def _reset(job: Record, retry_job_id: UUID) -> Envelope:
     )
 
 
-MOST_S: Final = 600
+MAX_DELAY_S: Final = 600
 """Longer than any legitimate delay: job back-off (144 s), command back-off (60 s) and trigger debouncing."""
 
-_IS_FAR: Final = f"""j.{LIVE_JOB} AND j.dispatch_id IS NULL AND j.status = {PENDING}
-  AND j.due_at > clock_timestamp() + interval '{MOST_S} s'"""
+_IS_FAR_FUTURE: Final = f"""j.{LIVE_JOB} AND j.dispatch_id IS NULL AND j.status = {PENDING}
+  AND j.due_at > clock_timestamp() + interval '{MAX_DELAY_S} s'"""
 
-_FIND_FAR_OFF: Final = f"""
+_FIND_FAR_FUTURE: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.id > $1 AND h.closed_at IS NULL AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_FAR})
+WHERE h.id > $1 AND h.closed_at IS NULL AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_FAR_FUTURE})
 ORDER BY h.id LIMIT $2
 """
 
-_WHICH: Final = f"""
-j.run_id = ANY($1::uuid[]) AND {_IS_FAR} AND NOT EXISTS (
+_IS_MISSCHEDULED: Final = f"""
+j.run_id = ANY($1::uuid[]) AND {_IS_FAR_FUTURE} AND NOT EXISTS (
   SELECT FROM unnest($2::uuid[], $3::timestamptz[]) AS w (workspace_id, until)
   WHERE w.workspace_id = j.workspace_id AND w.until = j.due_at)
 """
 
-_RUNS: Final = f"SELECT DISTINCT j.run_id FROM jobs j WHERE {_WHICH}"
+_MISSCHEDULED_RUNS: Final = f"SELECT DISTINCT j.run_id FROM jobs j WHERE {_IS_MISSCHEDULED}"
 
-_BRING_BACK: Final = f"""
+_RESCHEDULE_JOBS: Final = f"""
 UPDATE jobs SET due_at = clock_timestamp()
-WHERE (id, workspace_id) IN (SELECT j.id, j.workspace_id FROM jobs j WHERE {_WHICH} FOR UPDATE SKIP LOCKED)
+WHERE (id, workspace_id) IN (SELECT j.id, j.workspace_id FROM jobs j WHERE {_IS_MISSCHEDULED} FOR UPDATE SKIP LOCKED)
 """
 
 # Deliveries are excluded because their back-off can legitimately last a day.
-_BRING_BACK_COMMANDS: Final = f"""
+_RESCHEDULE_COMMANDS: Final = f"""
 UPDATE commands SET due_at = clock_timestamp()
 WHERE id IN (
   SELECT id FROM commands
   WHERE done_at IS NULL AND kind <> '{CommandKind.DELIVER}'
-    AND due_at > clock_timestamp() + interval '{MOST_S} s'
+    AND due_at > clock_timestamp() + interval '{MAX_DELAY_S} s'
   LIMIT $1 FOR UPDATE SKIP LOCKED
 )
 """
 
 
-async def find_far_off(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Find open runs with jobs due far in the future. Indexes: `job_histories_open`, `jobs_dispatchable`."""
-    return await query.fetch_values(conn, _FIND_FAR_OFF, after, limit)
+    return await query.fetch_values(conn, _FIND_FAR_FUTURE, after, limit)
 
 
-async def bring_back(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
+async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Make far-future jobs due now, unless an open blackout window delays them. Return the nudged runs.
 
     This repairs the effect of a clock jump. If a window does cover a job, its run postpones it again.
     """
     workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
-    held = [
+    window_ends = [
         (workspace_id, window.until)
         for workspace_id in await query.fetch_values(conn, workspaces.distinct())
         for window in await blackouts.list_open_windows(conn, workspace_id)
     ]
-    windows = [workspace_id for workspace_id, _ in held], [until for _, until in held]
-    found = await query.fetch_values(conn, _RUNS, list(run_ids), *windows)
+    windows = [workspace_id for workspace_id, _ in window_ends], [until for _, until in window_ends]
+    found = await query.fetch_values(conn, _MISSCHEDULED_RUNS, list(run_ids), *windows)
     if found:
         await commands.nudge_runs(conn, found)  # Lock order: runs before jobs.
-        await conn.execute(_BRING_BACK, found, *windows)
+        await conn.execute(_RESCHEDULE_JOBS, found, *windows)
     return found
 
 
-async def bring_back_commands(conn: Connection, limit: int) -> int:
+async def reschedule_commands(conn: Connection, limit: int) -> int:
     """Make up to `limit` far-future commands due now, and return their number."""
-    return await query.execute(conn, _BRING_BACK_COMMANDS, limit)
+    return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
 
-LATE_S: Final = 30  # An unacknowledged nudge is repeated after this.
-YOUNG_S: Final = 60  # The workflow of a younger run may not have started yet.
+NUDGE_TIMEOUT_S: Final = 30  # An unacknowledged nudge is repeated after this.
+START_GRACE_S: Final = 60  # The workflow of a younger run may not have started yet.
 ORPHANED_S: Final = 120  # A batch is orphaned once its dispatch or shard has been closed this long.
 
 STALLED_S: Final = 120
 LOOKBACK_DAYS: Final = 7  # From the specification, as is the limit of 50 runs per sweep.
-STALLED_AT_ONCE: Final = 50
+MAX_STALLED_RUNS: Final = 50
 
-_TOLD: Final = f"SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.NUDGE}'"
+_PENDING_NUDGE: Final = f"SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.NUDGE}'"
 
-_REPEAT: Final = f"""
+_REPEAT_NUDGES: Final = f"""
 WITH late_runs AS (
   SELECT id FROM job_histories h
-  WHERE closed_at IS NULL AND nudged_at < clock_timestamp() - interval '{LATE_S} s'
-    AND NOT EXISTS ({_TOLD} AND c.workflow_id = '{names.RUN_PREFIX}' || h.id)
+  WHERE closed_at IS NULL AND nudged_at < clock_timestamp() - interval '{NUDGE_TIMEOUT_S} s'
+    AND NOT EXISTS ({_PENDING_NUDGE} AND c.workflow_id = '{names.RUN_PREFIX}' || h.id)
   LIMIT $1 FOR UPDATE SKIP LOCKED
 ), runs AS (
   UPDATE job_histories SET nudged_at = clock_timestamp()
@@ -237,8 +237,8 @@ WITH late_runs AS (
 ), late_shards AS (
   SELECT s.run_id, s.step_id, s.number FROM job_histories h
   JOIN run_shards s ON s.run_id = h.id AND s.closed_at IS NULL
-    AND s.nudged_at < clock_timestamp() - interval '{LATE_S} s'
-  WHERE h.closed_at IS NULL AND NOT EXISTS ({_TOLD} AND c.workflow_id = s.workflow_id)
+    AND s.nudged_at < clock_timestamp() - interval '{NUDGE_TIMEOUT_S} s'
+  WHERE h.closed_at IS NULL AND NOT EXISTS ({_PENDING_NUDGE} AND c.workflow_id = s.workflow_id)
   LIMIT $1 FOR UPDATE OF s SKIP LOCKED
 ), shards AS (
   UPDATE run_shards SET nudged_at = clock_timestamp()
@@ -253,23 +253,23 @@ WITH late_runs AS (
 SELECT count(*), pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
-_UNSTARTED: Final = f"""
+_NO_START_PENDING: Final = f"""
 h.closed_at IS NULL AND NOT EXISTS (
   SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.START_RUN}'
     AND c.workflow_id = '{names.RUN_PREFIX}' || h.id)
 """
 
-_OPEN: Final = f"""
+_FIND_OPEN_RUNS: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.id > $1 AND h.created_at < clock_timestamp() - interval '{YOUNG_S} s' AND {_UNSTARTED}
+WHERE h.id > $1 AND h.created_at < clock_timestamp() - interval '{START_GRACE_S} s' AND {_NO_START_PENDING}
 ORDER BY h.id LIMIT $2
 """
 
-_START: Final = f"""
+_RESTART_RUNS: Final = f"""
 WITH written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
   SELECT h.workspace_id, '{CommandKind.START_RUN}', '{names.RUN_PREFIX}' || h.id FROM job_histories h
-  WHERE h.id = ANY($1::uuid[]) AND {_UNSTARTED}
+  WHERE h.id = ANY($1::uuid[]) AND {_NO_START_PENDING}
   RETURNING split_part(workflow_id, '/', 2)::uuid AS id
 )
 SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
@@ -316,7 +316,7 @@ SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.created_at > clock_timestamp() - interval '{LOOKBACK_DAYS} days'
   AND h.created_at < clock_timestamp() - interval '{STALLED_S} s'
   AND NOT EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND j.completed_at IS NULL)
-ORDER BY random() LIMIT {STALLED_AT_ONCE}
+ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 """
 
 
@@ -325,17 +325,17 @@ async def repeat_nudges(conn: Connection, limit: int) -> int:
 
     A signal can be lost along with its workflow. A nudge that has not been sent yet is not duplicated.
     """
-    return int(await conn.fetchval(_REPEAT, limit))
+    return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
 
 async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Find open runs that should have a workflow by now. Index: `job_histories_open`."""
-    return await query.fetch_values(conn, _OPEN, after, limit)
+    return await query.fetch_values(conn, _FIND_OPEN_RUNS, after, limit)
 
 
-async def start_again(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
+async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Queue a start command for each open run that has none pending. Harmless if the workflow is running."""
-    return await query.fetch_values(conn, _START, run_ids)
+    return await query.fetch_values(conn, _RESTART_RUNS, run_ids)
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
@@ -349,7 +349,7 @@ async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]
     return await query.fetch_values(conn, _ORPHANED, after, limit)
 
 
-async def runs_of(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
+async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
     """Return the runs that have unfinished jobs in these dispatches."""
     unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
     return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
@@ -360,7 +360,7 @@ async def find_stalled(conn: Connection) -> list[UUID]:
     return await query.fetch_values(conn, _STALLED)
 
 
-async def nudge(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
+async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Nudge runs. Only the length of the result is exact: the number of runs that had no nudge pending."""
-    asked = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
-    return list(run_ids[:asked])
+    nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
+    return list(run_ids[:nudged])

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 import asyncpg
-from sqlalchemy import ColumnElement, and_, delete, exists, func, or_, select, update
+from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
 from runlane.bus import outbox
 from runlane.bus.outbox import LANE_DEAD_AFTER
@@ -27,7 +27,7 @@ from runlane.maintenance.model import Retention
 OUTBOX_DAYS: Final = 7
 """The database function that drops partitions enforces the same minimum age."""
 
-_DAYS: Final = f"""
+_OLD_PARTITIONS: Final = f"""
 SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
 WHERE i.inhparent = 'outbox'::regclass AND c.relname ~ '^outbox_[0-9]{{8}}$'
   AND c.relname < 'outbox_' || to_char(clock_timestamp() - interval '{OUTBOX_DAYS} days', 'YYYYMMDD')
@@ -35,7 +35,7 @@ ORDER BY 1
 """
 
 # The default partition holds events written before their day's partition existed, and is never dropped.
-_STRAYS: Final = f"""
+_PRUNE_DEFAULT_PARTITION: Final = f"""
 WITH handled AS (
   SELECT least(published_seq, (SELECT min(last_seq) FROM lane_checkpoints
                                WHERE heartbeat_at > clock_timestamp() - $2::interval)) AS seq
@@ -54,7 +54,7 @@ WITH handled AS (
 SELECT count(*) FROM gone
 """
 
-_AUDIT: Final = """
+_OLDEST_AUDIT_EVENTS: Final = """
 SELECT audit_id, workspace_id, event_id, bus_seq, type, subject, actor_id, actor_type, outcome, severity,
        data, occurred_at, recorded_at, recorded_at < clock_timestamp() - make_interval(days => $2) AS is_old
 FROM audit_events ORDER BY audit_id LIMIT $1
@@ -62,7 +62,7 @@ FROM audit_events ORDER BY audit_id LIMIT $1
 
 
 @dataclass(frozen=True, slots=True)
-class Archived:
+class ArchivedRange:
     """A range of audit events and the object in which they are archived."""
 
     first_id: int
@@ -72,12 +72,12 @@ class Archived:
     sha256: bytes
 
 
-async def old_days(conn: Connection) -> list[str]:
+async def find_old_partitions(conn: Connection) -> list[str]:
     """Return the outbox partitions that are old enough to drop, oldest first."""
-    return await query.fetch_values(conn, _DAYS)
+    return await query.fetch_values(conn, _OLD_PARTITIONS)
 
 
-async def drop_day(conn: Connection, partition: str) -> bool | None:
+async def drop_partition(conn: Connection, partition: str) -> bool | None:
     """Drop an outbox partition. Return False if a lane still needs it, or None if it is locked."""
     try:
         async with conn.transaction():
@@ -86,19 +86,19 @@ async def drop_day(conn: Connection, partition: str) -> bool | None:
         return None
 
 
-async def drop_strays(conn: Connection, limit: int) -> int:
+async def prune_default_partition(conn: Connection, limit: int) -> int:
     """Delete up to `limit` old events from the default partition, and return their number."""
-    return int(await conn.fetchval(_STRAYS, limit, LANE_DEAD_AFTER))
+    return int(await conn.fetchval(_PRUNE_DEFAULT_PARTITION, limit, LANE_DEAD_AFTER))
 
 
-async def oldest_audit(conn: Connection, limit: int, days: int) -> Sequence[Record]:
+async def find_old_audit_events(conn: Connection, limit: int, days: int) -> Sequence[Record]:
     """Return the oldest audit events in id order, stopping at the first that is younger than `days`."""
-    rows = await conn.fetch(_AUDIT, limit, days)
-    young = next((at for at, row in enumerate(rows) if not row["is_old"]), len(rows))
-    return rows[:young]
+    rows = await conn.fetch(_OLDEST_AUDIT_EVENTS, limit, days)
+    old_count = next((index for index, row in enumerate(rows) if not row["is_old"]), len(rows))
+    return rows[:old_count]
 
 
-async def drop_audit(conn: Connection, archived: Archived) -> None:
+async def delete_audit_events(conn: Connection, archived: ArchivedRange) -> None:
     """Delete archived audit events and record the archive's location.
 
     Raises:
@@ -138,7 +138,7 @@ async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> li
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class PruneRule:
     """A table and the SQL condition, on the alias `r`, that selects its expired rows."""
 
     table: str
@@ -146,7 +146,7 @@ class Rule:
     watermark_sql: str = ""  # Runs before the deletion, to record how far it reaches.
 
 
-def rules(keep: Retention) -> tuple[Rule, ...]:
+def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
     """Return a rule for every growing table that has no sweep of its own."""
 
     def older(column: str, days: int) -> str:
@@ -156,7 +156,7 @@ def rules(keep: Retention) -> tuple[Rule, ...]:
     unshared = """NOT EXISTS (SELECT FROM job_attempts a WHERE a.job_id = r.job_id AND a.attempt = r.attempt
         AND (a.ended_at IS NULL OR a.ended_at > clock_timestamp() - interval '1 day'))"""
     unused = "NOT EXISTS (SELECT FROM jobs j WHERE j.dispatch_id = r.id AND j.completed_at IS NULL)"
-    old_notification = older("updated_at", keep.notifications_days)
+    old_notification = older("updated_at", periods.notifications_days)
     # A stream subscriber whose position is below `pruned_seq` has missed notifications.
     watermark = f"""
     UPDATE notification_state SET pruned_seq = greatest(pruned_seq, gone.seq)
@@ -164,26 +164,26 @@ def rules(keep: Retention) -> tuple[Rule, ...]:
     WHERE gone.seq > pruned_seq
     """
     return (
-        Rule("commands", older("done_at", keep.commands_days)),
-        Rule("dispatches", f"{older('closed_at', keep.jobs_days)} AND {unused}"),
-        Rule("deliveries", f"{older('ended_at', keep.deliveries_days)} AND r.state <> 'pending'"),
-        Rule("delivery_windows", older("started_at", 1)),
-        Rule("operations", older("finished_at", keep.jobs_days)),
-        Rule("pauses", older("resumed_at", keep.jobs_days)),
-        Rule("schedule_firings", f"{older('due_at', keep.jobs_days)} AND r.outcome <> 'buffered'"),
-        Rule("run_shards", older("closed_at", keep.jobs_days)),
-        Rule("idempotency_keys", older("created_at", keep.idempotency_days)),
-        Rule("notifications", old_notification, watermark),
-        Rule("daily_statistics", older("day", keep.statistics_days)),
-        Rule("notification_mutes", older("until", 1)),
-        Rule("rate_shares", unshared),
-        Rule("rate_waiters", older("checked_at", 1)),
-        Rule("api_replicas", older("seen_at", 1)),
-        Rule("gateway_replicas", older("seen_at", 1)),
+        PruneRule("commands", older("done_at", periods.commands_days)),
+        PruneRule("dispatches", f"{older('closed_at', periods.jobs_days)} AND {unused}"),
+        PruneRule("deliveries", f"{older('ended_at', periods.deliveries_days)} AND r.state <> 'pending'"),
+        PruneRule("delivery_windows", older("started_at", 1)),
+        PruneRule("operations", older("finished_at", periods.jobs_days)),
+        PruneRule("pauses", older("resumed_at", periods.jobs_days)),
+        PruneRule("schedule_firings", f"{older('due_at', periods.jobs_days)} AND r.outcome <> 'buffered'"),
+        PruneRule("run_shards", older("closed_at", periods.jobs_days)),
+        PruneRule("idempotency_keys", older("created_at", periods.idempotency_days)),
+        PruneRule("notifications", old_notification, watermark),
+        PruneRule("daily_statistics", older("day", periods.statistics_days)),
+        PruneRule("notification_mutes", older("until", 1)),
+        PruneRule("rate_shares", unshared),
+        PruneRule("rate_waiters", older("checked_at", 1)),
+        PruneRule("api_replicas", older("seen_at", 1)),
+        PruneRule("gateway_replicas", older("seen_at", 1)),
     )
 
 
-async def prune_rows(conn: Connection, rule: Rule, limit: int) -> int:
+async def prune_rows(conn: Connection, rule: PruneRule, limit: int) -> int:
     """Delete up to `limit` expired rows, skipping locked ones, and return their number."""
     if rule.watermark_sql:
         await conn.execute(rule.watermark_sql)
@@ -191,14 +191,14 @@ async def prune_rows(conn: Connection, rule: Rule, limit: int) -> int:
     return await query.execute(conn, f"DELETE FROM {rule.table} WHERE ctid = ANY(ARRAY({page}))", limit)
 
 
-async def find_orphans(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
     """Find old staged results that neither an open attempt nor a failed merge needs."""
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))
     return await query.fetch_values(conn, statement.order_by(result.id).limit(limit))
 
 
-async def remove(conn: Connection, result_ids: Sequence[UUID], days: int) -> list[str]:
+async def delete_results(conn: Connection, result_ids: Sequence[UUID], days: int) -> list[str]:
     """Delete orphaned results and emit their events.
 
     Returns:
@@ -208,13 +208,15 @@ async def remove(conn: Connection, result_ids: Sequence[UUID], days: int) -> lis
     orphans = delete(job_results).where(query.any_of(result.id, result_ids), _is_orphaned(days))
     statement = orphans.returning(result.id, result.workspace_id, result.run_id, result.object_key)
     rows = await query.fetch_records(conn, statement)
-    await outbox.insert(conn, [_cleaned(row["workspace_id"], str(row["id"]), row["run_id"]) for row in rows])
+    await outbox.insert(
+        conn, [_cleaned_event(row["workspace_id"], str(row["id"]), row["run_id"]) for row in rows]
+    )
     return [row["object_key"] or "" for row in rows]
 
 
-async def announce(conn: Connection, workspaces: Mapping[str, UUID]) -> None:
+async def emit_objects_cleaned(conn: Connection, workspaces: Mapping[str, UUID]) -> None:
     """Emit `job.result.cleaned` for each object key and its workspace. Event ids are deterministic."""
-    await outbox.insert(conn, [_cleaned(owner, key, None) for key, owner in workspaces.items()])
+    await outbox.insert(conn, [_cleaned_event(owner, key, None) for key, owner in workspaces.items()])
 
 
 async def days_ago(conn: Connection, days: int) -> datetime:
@@ -233,7 +235,7 @@ def _is_orphaned(days: int) -> query.Condition:
     return and_(result.created_at < _cutoff(days), ~is_needed)
 
 
-def _cleaned(workspace_id: UUID, result_ref: str, run_id: UUID | None) -> Envelope:
+def _cleaned_event(workspace_id: UUID, result_ref: str, run_id: UUID | None) -> Envelope:
     return envelope(
         EVENT_CATALOG.job.result.cleaned,
         JobResultCleaned(result_ref=result_ref, run_id=run_id),

@@ -29,86 +29,92 @@ GATEWAY_ALIVE_S: Final = 15  # A gateway is alive if it recorded polls this rece
 REPLICA_ALIVE_S: Final = 10  # An API replica is alive if it confirmed its streams this recently.
 SILENT_S: Final = 60  # From the specification.
 
-_LONG_AGO: Final = "clock_timestamp() - make_interval(secs => {s})"
+_CUTOFF: Final = "clock_timestamp() - make_interval(secs => {s})"
 
 # The toolsets for which a worker has not polled recently, although a batch is waiting and a slot is free.
-_MEMBER: Final = f"j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL"
-_IDLE: Final = f"""
+_IN_DISPATCH: Final = f"j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL"
+_IDLE_TOOLSETS: Final = f"""
 ARRAY(
   SELECT t.toolset FROM unnest(w.toolsets) AS t (toolset)
   WHERE greatest(w.joined_at, (SELECT p.polled_at FROM worker_polls p
-                               WHERE p.worker_id = w.id AND p.toolset = t.toolset)) < {_LONG_AGO}
+                               WHERE p.worker_id = w.id AND p.toolset = t.toolset)) < {_CUTOFF}
     AND EXISTS (
       SELECT FROM dispatches d
-      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL AND d.created_at < {_LONG_AGO}
-        AND EXISTS (SELECT FROM jobs j WHERE {_MEMBER} AND j.status = {PENDING}))
+      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL AND d.created_at < {_CUTOFF}
+        AND EXISTS (SELECT FROM jobs j WHERE {_IN_DISPATCH} AND j.status = {PENDING}))
     AND coalesce((w.slots ->> t.toolset)::int, 1) > (
       SELECT count(DISTINCT d.id)
       FROM dispatches d
-      JOIN jobs j ON {_MEMBER} AND j.status = {IN_PROGRESS} AND j.worker_id = w.id
+      JOIN jobs j ON {_IN_DISPATCH} AND j.status = {IN_PROGRESS} AND j.worker_id = w.id
       WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL)
   ORDER BY 1)
 """
 
-_IS_HEARD: Final = f"""w.status = 'online' AND w.stream_seen_at IS NOT NULL AND w.deleted_at IS NULL
+_IS_OBSERVED: Final = f"""w.status = 'online' AND w.stream_seen_at IS NOT NULL AND w.deleted_at IS NULL
   AND EXISTS (SELECT FROM gateway_replicas g
               WHERE g.seen_at > clock_timestamp() - interval '{GATEWAY_ALIVE_S} s'
-                AND g.healthy_since < {_LONG_AGO})"""
+                AND g.healthy_since < {_CUTOFF})"""
 
-_FIND: Final = f"""
+_FIND_NOT_POLLING: Final = f"""
 SELECT w.id FROM workers w
 WHERE w.id > $1 AND w.status IN ('online', 'offline') AND w.stream_seen_at IS NOT NULL
-  AND (w.not_polling <> '{{}}' OR ({_IS_HEARD} AND {_IDLE} <> '{{}}'))
+  AND (w.not_polling <> '{{}}' OR ({_IS_OBSERVED} AND {_IDLE_TOOLSETS} <> '{{}}'))
 ORDER BY w.id LIMIT $2
 """.replace("{s}", "$3")
 
-_SUSPECT: Final = f"""
+_FLAG_NOT_POLLING: Final = f"""
 UPDATE workers w SET not_polling = i.toolsets, not_polling_since = clock_timestamp()
-FROM (SELECT w.id, {_IDLE} AS toolsets FROM workers w WHERE w.id = ANY($1::uuid[]) AND {_IS_HEARD}) i
+FROM (SELECT w.id, {_IDLE_TOOLSETS} AS toolsets FROM workers w WHERE w.id = ANY($1::uuid[]) AND {_IS_OBSERVED}) i
 WHERE w.id = i.id AND w.not_polling = '{{}}' AND i.toolsets <> '{{}}'
 RETURNING w.id
 """.replace("{s}", "$2")
 
-_TAKE_OFF: Final = f"""
+_MARK_NOT_POLLING_OFFLINE: Final = f"""
 UPDATE workers w SET status = 'offline'
-WHERE w.id = ANY($1::uuid[]) AND w.not_polling_since < {_LONG_AGO} AND {_IS_HEARD}
-  AND {_IDLE} && w.not_polling
+WHERE w.id = ANY($1::uuid[]) AND w.not_polling_since < {_CUTOFF} AND {_IS_OBSERVED}
+  AND {_IDLE_TOOLSETS} && w.not_polling
 RETURNING w.*, clock_timestamp() AS gone_at
 """.replace("{s}", "$2")
 
-_SUSPECTED: Final = "SELECT id, not_polling FROM workers WHERE id = ANY($1::uuid[]) AND not_polling <> '{}'"
+_FIND_FLAGGED: Final = (
+    "SELECT id, not_polling FROM workers WHERE id = ANY($1::uuid[]) AND not_polling <> '{}'"
+)
 
-_TELL: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM unnest($1::text[]) AS u (n)"
+_NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM unnest($1::text[]) AS u (n)"
 
 
-async def find_idle(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
+async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
     """Find workers that have ignored work for `poll_s` or are already flagged. Index: `dispatches_queued`."""
-    return await query.fetch_values(conn, _FIND, after, limit, poll_s)
+    return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
 
 
-async def tell_or_take_off(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
+async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
     """Tell workers to renew their polls, and mark those flagged `poll_s` ago as offline.
 
     The message can be lost, so it is repeated on every sweep. Return the workers that were newly flagged or
     marked.
     """
-    suspected = await query.fetch_values(conn, _SUSPECT, list(worker_ids), poll_s)
-    gone = await handle_lost_workers(
-        conn, await conn.fetch(_TAKE_OFF, list(worker_ids), poll_s), "not_polling"
+    flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, list(worker_ids), poll_s)
+    offline = await handle_lost_workers(
+        conn, await conn.fetch(_MARK_NOT_POLLING_OFFLINE, list(worker_ids), poll_s), "not_polling"
     )
     await conn.execute(
-        _TELL, [_notice(row["id"], row["not_polling"]) for row in await conn.fetch(_SUSPECTED, worker_ids)]
+        _NOTIFY_WORKERS,
+        [
+            _renew_polls_message(row["id"], row["not_polling"])
+            for row in await conn.fetch(_FIND_FLAGGED, worker_ids)
+        ],
     )
-    return [*suspected, *gone]
+    return [*flagged, *offline]
 
 
-def _notice(worker_id: UUID, toolsets: Sequence[str]) -> str:
+def _renew_polls_message(worker_id: UUID, toolsets: Sequence[str]) -> str:
     return orjson.dumps(
         {"kind": "renew_polls", "worker": str(worker_id), "toolsets": list(toolsets)}
     ).decode()
 
 
-_SILENT: Final = f"""
+_IS_SILENT: Final = f"""
 status IN ('online', 'draining') AND deleted_at IS NULL
 AND coalesce(stream_seen_at, greatest(heartbeat_at, joined_at)) < clock_timestamp() - interval '{SILENT_S} s'
 AND EXISTS (SELECT FROM api_replicas
@@ -116,28 +122,28 @@ AND EXISTS (SELECT FROM api_replicas
               AND healthy_since < clock_timestamp() - interval '{SILENT_S} s')
 """
 
-_FIND_SILENT_WORKERS: Final = f"SELECT id FROM workers WHERE id > $1 AND {_SILENT} ORDER BY id LIMIT $2"
+_FIND_SILENT: Final = f"SELECT id FROM workers WHERE id > $1 AND {_IS_SILENT} ORDER BY id LIMIT $2"
 
-_TAKE_OFF_SILENT_WORKERS: Final = f"""
+_MARK_SILENT_OFFLINE: Final = f"""
 UPDATE workers SET status = 'offline', stream_seen_at = NULL
-WHERE id = ANY($1::uuid[]) AND {_SILENT}
+WHERE id = ANY($1::uuid[]) AND {_IS_SILENT}
 RETURNING *, clock_timestamp() AS gone_at
 """
 
 
-async def note_replica(conn: Connection, replica: str, steady_s: float) -> None:
+async def record_replica_health(conn: Connection, replica: str, healthy_s: float) -> None:
     """Record that an API replica has confirmed its worker streams without a failure for `healthy_s`."""
     now = query.clock_timestamp()
-    new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=steady_s))
+    new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=healthy_s))
     changes = {"healthy_since": new.excluded.healthy_since, "seen_at": now}
     await query.execute(conn, new.on_conflict_do_update(index_elements=["replica"], set_=changes))
 
 
 async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Find online or draining workers that have gone silent. Index: `workers_live`."""
-    return await query.fetch_values(conn, _FIND_SILENT_WORKERS, after, limit)
+    return await query.fetch_values(conn, _FIND_SILENT, after, limit)
 
 
-async def take_off_line(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
+async def mark_offline(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
     """Mark silent workers as offline, emit their events and nudge the workflows that wait for their jobs."""
-    return await handle_lost_workers(conn, await conn.fetch(_TAKE_OFF_SILENT_WORKERS, worker_ids), "silent")
+    return await handle_lost_workers(conn, await conn.fetch(_MARK_SILENT_OFFLINE, worker_ids), "silent")

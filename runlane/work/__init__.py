@@ -1,25 +1,25 @@
 """The durable work queue. This module exports the plugin API described in docs/guides/work-queue.md."""
 
-from runlane.work.effects import FollowUp, Options
-from runlane.work.failures import Permanent, Transient
-from runlane.work.handlers import Context, Handler, Item, handler
-from runlane.work.kinds import Kind, Lane
+from runlane.work.effects import FollowUp, FollowUpOptions
+from runlane.work.failures import PermanentError, TransientError
+from runlane.work.handlers import CurrentItem, HandlerContext, WorkHandler, handler
+from runlane.work.kinds import ClaimLane, WorkKind
 from runlane.work.payloads import Payload, Ref, Refs
-from runlane.work.registry import Registry
+from runlane.work.registry import KindRegistry
 
 __all__ = [
-    "Context",
+    "ClaimLane",
+    "CurrentItem",
     "FollowUp",
-    "Handler",
-    "Item",
-    "Kind",
-    "Lane",
-    "Options",
+    "FollowUpOptions",
+    "HandlerContext",
+    "KindRegistry",
     "Payload",
-    "Permanent",
+    "PermanentError",
     "Ref",
     "Refs",
-    "Registry",
-    "Transient",
+    "TransientError",
+    "WorkHandler",
+    "WorkKind",
     "handler",
 ]

@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Operator actions on work items: cancellation and manual retry, one item or one chunk at a time."""
 
-from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
@@ -10,23 +9,23 @@ from sqlalchemy import func, select, update
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.registry.inventory.triage import CAUSE_BULK
 from runlane.work import events
-from runlane.work.enqueue import NOTIFY
-from runlane.work.guards import work_may
-from runlane.work.model import AttemptOutcome, Which
+from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.guards import allows_sql
+from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.states import WorkStatus, WorkVerb
 
-CHUNK: Final = 1_000
+CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
 
 # $1 workspace, $2 ids, $3 status, $4 kind, $5 lane, $6 source, $7 limit
-FITS: Final = """
+_MATCHES_SELECTOR: Final = """
   w.workspace_id = $1 AND ($2::uuid[] IS NULL OR w.id = ANY($2)) AND ($3::text IS NULL OR w.status = $3)
   AND ($4::text IS NULL OR w.kind = $4) AND ($5::text IS NULL OR w.lane = $5)
   AND ($6::text IS NULL OR w.source = $6)
@@ -35,7 +34,7 @@ FITS: Final = """
 
 _CANCEL: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT w.workspace_id, w.id FROM work_items w WHERE {FITS} AND {work_may(WorkVerb.CANCEL, "w")}
+  SELECT w.workspace_id, w.id FROM work_items w WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.CANCEL, "w")}
   ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
 ), moved AS (
   UPDATE work_items w
@@ -47,16 +46,16 @@ SELECT * FROM moved ORDER BY id
 """
 
 
-async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> bool:
+async def cancel_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> bool:
     """Cancel one item. Return False if it was already cancelled.
 
     Raises:
         NotFound: `work_item.not_found`.
         Conflict: The item is done or has failed (`work.ended`).
     """
-    if await cancel(conn, workspace_id, Which(ids=(item_id,)), audit):
+    if await cancel_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return True
-    status = await status_of(conn, workspace_id, item_id)
+    status = await _get_status(conn, workspace_id, item_id)
     if status is WorkStatus.CANCELLED:
         return False
     raise Conflict(
@@ -64,7 +63,9 @@ async def cancel_one(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
     )
 
 
-async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
+async def cancel_items(
+    conn: Connection, workspace_id: UUID, selector: ItemSelector, audit: AuditContext
+) -> list[UUID]:
     """Cancel up to `CHUNK_SIZE` unfinished items and return their ids. Repeat until none is returned.
 
     Workers are notified to stop running items, and any result they still report is rejected. Dependents of a
@@ -73,7 +74,7 @@ async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: Audi
     Raises:
         Invalid: `filter.empty`.
     """
-    rows = await conn.fetch(_CANCEL, *choice(workspace_id, which), audit.clean_reason)
+    rows = await conn.fetch(_CANCEL, *_selector_args(workspace_id, selector), audit.clean_reason)
     if not rows:
         return []
     if running := [row["id"] for row in rows if row["before"] == WorkStatus.RUNNING]:
@@ -89,14 +90,14 @@ async def cancel(conn: Connection, workspace_id: UUID, which: Which, audit: Audi
         )
         await query.execute(conn, select(func.pg_notify(names.WORK_STOPS_CHANNEL, "")))
     cause = CAUSE_BULK if len(rows) > 1 else None
-    told = [events.cancelled(row, audit, cause) for row in rows]
-    await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_CANCEL, audit)])
+    item_events = [events.item_cancelled(row, audit, cause) for row in rows]
+    await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_CANCEL, audit)])
     return [row["id"] for row in rows]
 
 
 _RESET: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT w.workspace_id, w.id FROM work_items w WHERE {FITS} AND {work_may(WorkVerb.RESET, "w")}
+  SELECT w.workspace_id, w.id FROM work_items w WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")}
   ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
 )
 UPDATE work_items w
@@ -120,20 +121,22 @@ SELECT d.* FROM taken t, jsonb_populate_record(NULL::work_item_details, t.detail
 """
 
 
-async def retry(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
+async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
     """Make one failed item runnable again.
 
     Raises:
         NotFound: `work_item.not_found`.
         Conflict: `work.not_failed`.
     """
-    if await retry_many(conn, workspace_id, Which(ids=(item_id,)), audit):
+    if await retry_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return
-    status = await status_of(conn, workspace_id, item_id)
+    status = await _get_status(conn, workspace_id, item_id)
     raise Conflict(f"Only failed items can be retried, but {item_id} is {status}.", code="work.not_failed")
 
 
-async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: AuditContext) -> list[UUID]:
+async def retry_items(
+    conn: Connection, workspace_id: UUID, selector: ItemSelector, audit: AuditContext
+) -> list[UUID]:
     """Make up to `CHUNK_SIZE` failed items runnable and return their ids. Repeat until none is returned.
 
     Clears each item's lease, error and failure count, and restores it from the archive if necessary. Its dead
@@ -142,7 +145,7 @@ async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: 
     Raises:
         Invalid: `filter.empty`.
     """
-    rows = await conn.fetch(_RESET, *choice(workspace_id, which))
+    rows = await conn.fetch(_RESET, *_selector_args(workspace_id, selector))
     if not rows:
         return []
     if archived := [row["id"] for row in rows if row["was_archived"]]:
@@ -151,21 +154,29 @@ async def retry_many(conn: Connection, workspace_id: UUID, which: Which, audit: 
     selected = details.workspace_id == workspace_id, query.any_of(details.item_id, ids)
     await query.execute(conn, update(work_item_details).where(*selected).values(last_error=None))
     cause = CAUSE_BULK if len(rows) > 1 else None
-    told = [events.reset(row, audit, cause) for row in rows]
-    await outbox.insert(conn, [*told, events.acted_on(rows, AuditAction.WORK_RETRY, audit)])
-    await conn.execute(NOTIFY)
+    item_events = [events.item_retried_manually(row, audit, cause) for row in rows]
+    await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_RETRY, audit)])
+    await conn.execute(NOTIFY_WORKERS)
     return ids
 
 
-async def status_of(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkStatus:
+async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkStatus:
     item = work_items.c
     statement = select(item.status).where(item.workspace_id == workspace_id, item.id == item_id)
     return WorkStatus(require_found(await query.fetch_value(conn, statement), "work_item", item_id))
 
 
-def choice(workspace_id: UUID, which: Which) -> tuple[object, ...]:
+def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
     """Return the arguments $1 to $7. An empty selector is rejected because it would match every item."""
-    if which == Which():
+    if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
-    return workspace_id, which.ids, which.status, which.kind, which.lane, which.source, CHUNK
+    return (
+        workspace_id,
+        selector.ids,
+        selector.status,
+        selector.kind,
+        selector.lane,
+        selector.source,
+        CHUNK_SIZE,
+    )

@@ -22,16 +22,16 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events
-from runlane.work.enqueue import NOTIFY
-from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK, found_work_may
-from runlane.work.kinds import Lane, lanes_into
-from runlane.work.model import AttemptOutcome, Claimed, Held, Offer
+from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK, row_allows_sql
+from runlane.work.kinds import ClaimLane, eligible_lanes
+from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import GRACE, MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
 
-MOST: Final = 1_000
-MOST_RECOVERED: Final = 1_000
+MAX_CLAIM_SIZE: Final = 1_000
+MAX_RECOVERED_PER_CLAIM: Final = 1_000
 
-PLANNER: Final = {
+PLANNER_SETTINGS: Final = {
     "plan_cache_mode": "force_generic_plan",
     "enable_seqscan": "off",
     "enable_bitmapscan": "off",
@@ -41,17 +41,17 @@ PLANNER: Final = {
 """Session settings for queue workers. Planning a claim costs twice as much as running it, so plans are
 cached. A plan made for an empty queue must also serve the next burst, so index scans are forced."""
 
-_SPARE: Final = 8
+_EXTRA_CANDIDATES: Final = 8
 """Extra candidates to read, in case other workers are claiming some of them."""
-IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
+_IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 """True if losing item `w` once more may quarantine it."""
 
-_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
+_QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
 # Recovers up to $7 items whose leases expired more than $6 ago. Attempt numbers have no gaps, so the
 # consecutive losses are the latest attempts. RUNNING_WORK looks redundant, but without it the planner assumes
 # on an idle queue that a third of all items have expired. Index: work_items_leases.
-RECOVERY: Final = f"""
+_RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items w
   WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
@@ -69,7 +69,7 @@ lost AS MATERIALIZED (
       ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
       losses = w.losses + 1, lease_expires_at = NULL
   FROM classified j
-  WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {found_work_may(WorkVerb.RELEASE)}
+  WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {row_allows_sql(WorkVerb.RELEASE)}
   RETURNING w.*
 ), expired AS (
   UPDATE work_attempts a
@@ -77,21 +77,23 @@ lost AS MATERIALIZED (
   FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
     AND a.ended_at IS NULL
 ), errors AS (
-  UPDATE work_item_details d SET last_error = '{_ERROR}'
+  UPDATE work_item_details d SET last_error = '{_QUARANTINE_ERROR}'
   FROM classified j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
-  SELECT workspace_id, id, epoch, attempt, kind, reason, '{_ERROR}' FROM recovered
+  SELECT workspace_id, id, epoch, attempt, kind, reason, '{_QUARANTINE_ERROR}' FROM recovered
   WHERE status = '{WorkStatus.FAILED}'
 )
 """
 
-_FITS: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
-_IS_DUE: Final = f"{RUNNABLE_WORK} AND {_FITS} AND (NOT {IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
+_IS_ELIGIBLE: Final = "w.run_after <= statement_timestamp() AND w.kind = ANY($3::text[])"
+_IS_DUE: Final = (
+    f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
+)
 
 # Counts a queue's items until its priority has enough; after that only the age of the first one matters.
 # Index: work_items_runnable.
-_OF_QUEUE: Final = f"""
+_QUEUE_HEAD: Final = f"""
 CROSS JOIN LATERAL (
   SELECT min(first.run_after) AS first_at, count(*) AS items FROM (
     SELECT w.run_after FROM work_items w
@@ -105,9 +107,9 @@ CROSS JOIN LATERAL (
 # again and be quarantined along with the one that crashes workers. Index: work_items_lost.
 _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
-  SELECT * FROM work_items w WHERE {IS_SUSPECT} AND w.ended_at IS NULL
+  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
-  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_FITS} AND w.lane = ANY($8::text[])
+  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND w.lane = ANY($8::text[])
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $1)
   ORDER BY w.priority DESC, w.run_after, w.id LIMIT 1
 )
@@ -115,13 +117,13 @@ suspects AS MATERIALIZED (
 
 # The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
 # nothing and the caller runs it again.
-_TAKE: Final = f"""
-WITH RECURSIVE {RECOVERY}, {_SUSPECT}, queues AS (
+_CLAIM: Final = f"""
+WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
   SELECT n.lane, n.priority, n.workspace_id, q.first_at, q.items AS here, 0::bigint AS above
   FROM unnest($8::text[]) AS l (lane) CROSS JOIN LATERAL (
     SELECT w.lane, w.priority, w.workspace_id FROM work_items w WHERE w.lane = l.lane AND {RUNNABLE_WORK}
     ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
-  ) AS n {_OF_QUEUE.format(enough="$5::bigint")}
+  ) AS n {_QUEUE_HEAD.format(enough="$5::bigint")}
   UNION ALL
   SELECT n.lane, n.priority, n.workspace_id, q.first_at,
     q.items + CASE WHEN n.is_lower THEN 0 ELSE b.here END,
@@ -130,7 +132,7 @@ WITH RECURSIVE {RECOVERY}, {_SUSPECT}, queues AS (
     SELECT w.lane, w.priority, w.workspace_id, w.priority < b.priority AS is_lower FROM work_items w
     WHERE w.lane = b.lane AND (w.priority, w.workspace_id) < (b.priority, b.workspace_id) AND {RUNNABLE_WORK}
     ORDER BY w.priority DESC, w.workspace_id DESC LIMIT 1
-  ) AS n {_OF_QUEUE.format(enough="CASE WHEN n.is_lower OR b.here < $5::bigint THEN $5::bigint ELSE 1 END")}
+  ) AS n {_QUEUE_HEAD.format(enough="CASE WHEN n.is_lower OR b.here < $5::bigint THEN $5::bigint ELSE 1 END")}
   WHERE NOT n.is_lower OR b.above + b.here < $5::bigint
 ), busy AS (
   SELECT workspace_id, count(*) AS items FROM work_items w WHERE {RUNNING_WORK} GROUP BY workspace_id
@@ -151,7 +153,7 @@ WITH RECURSIVE {RECOVERY}, {_SUSPECT}, queues AS (
 ), taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place FROM ranked r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE {found_work_may(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
+  WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
     AND NOT EXISTS (SELECT FROM lost)
   ORDER BY r.priority DESC, r.place, r.run_after, r.id
   LIMIT $2::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
@@ -173,59 +175,61 @@ ORDER BY c.priority DESC, c.place, c.run_after, c.id
 """
 
 
-async def claim(conn: Connection, offer: Offer) -> list[Claimed]:
+async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
     """Recover expired leases, then claim items up to the worker's capacity, in the order they should start.
 
     A lane's reserved capacity is filled first; `general` capacity accepts items of any lane. Not idempotent:
     if the result is lost, the items become claimable again when their leases expire.
     """
-    taken: list[Claimed] = []
-    for lane in sorted(offer.room, key=lambda name: name == Lane.GENERAL):
-        rows = await _take(conn, offer, lane, MOST_RECOVERED)
+    claimed: list[ClaimedItem] = []
+    for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
+        rows = await _recover_or_claim(conn, request, lane, MAX_RECOVERED_PER_CLAIM)
         if rows and rows[0]["status"] != WorkStatus.RUNNING:
             await outbox.insert(conn, [_recovery_event(row) for row in rows])
-            await conn.execute(NOTIFY)
-            rows = await _take(conn, offer, lane, 0)
-        taken += [query.to_row(row, Claimed) for row in rows]
-    return taken
+            await conn.execute(NOTIFY_WORKERS)
+            rows = await _recover_or_claim(conn, request, lane, 0)
+        claimed += [query.to_row(row, ClaimedItem) for row in rows]
+    return claimed
 
 
-async def _take(conn: Connection, offer: Offer, lane: str, most_recovered: int) -> list[Record]:
+async def _recover_or_claim(
+    conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
+) -> list[Record]:
     """Return the recovered rows if there are any, otherwise the claimed rows."""
-    limit = max(0, min(offer.room[lane], MOST))
-    kinds, leases = list(offer.leases), list(offer.leases.values())
-    values = (offer.worker, limit, kinds, leases, 2 * limit + _SPARE, GRACE, most_recovered)
-    return await conn.fetch(_TAKE, *values, lanes_into(lane))
+    limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
+    kinds, leases = list(request.leases), list(request.leases.values())
+    values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
+    return await conn.fetch(_CLAIM, *values, eligible_lanes(lane))
 
 
 def _recovery_event(row: Record) -> Envelope:
     if row["status"] == WorkStatus.FAILED:
-        return events.failed(row, QUARANTINED, _ERROR)
-    return events.released(row, AttemptOutcome.EXPIRED)
+        return events.item_failed(row, QUARANTINED, _QUARANTINE_ERROR)
+    return events.item_released(row, AttemptOutcome.EXPIRED)
 
 
-_FITS_WAITING: Final = f"""
+_IS_WAITING: Final = f"""
 {RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[]) AND NOT (
-  {IS_SUSPECT} AND EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK} AND {IS_SUSPECT} AND w.worker = $4))
+  {_IS_SUSPECT} AND EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """
 
 # Leases of all lanes count, because every claim recovers them all.
-_NEXT: Final = f"""
+_NEXT_DUE: Final = f"""
 SELECT CASE
-  WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_FITS_WAITING} AND w.run_after <= statement_timestamp())
+  WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp())
   THEN interval '0'
   ELSE least(
-    (SELECT min(w.run_after) FROM work_items w WHERE {_FITS_WAITING}),
+    (SELECT min(w.run_after) FROM work_items w WHERE {_IS_WAITING}),
     (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $3::interval
   ) - statement_timestamp()
 END
 """
 
 
-async def next_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
+async def time_until_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
     """Return the time until the worker can claim an item for a lane, or None if no item is expected.
 
     The result is zero or negative if an item is due now, although another worker may claim it first.
     """
-    due: timedelta | None = await conn.fetchval(_NEXT, lanes_into(lane), list(kinds), GRACE, worker)
+    due: timedelta | None = await conn.fetchval(_NEXT_DUE, eligible_lanes(lane), list(kinds), GRACE, worker)
     return due

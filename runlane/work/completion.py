@@ -15,20 +15,20 @@ from runlane.bus import outbox
 from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events
-from runlane.work.enqueue import NOTIFY, enqueue
-from runlane.work.guards import found_work_may
-from runlane.work.leases import columns
+from runlane.work.enqueue import NOTIFY_WORKERS, enqueue
+from runlane.work.guards import row_allows_sql
+from runlane.work.leases import claim_arrays
 from runlane.work.model import (
     MAX_ITEMS,
+    AttemptFailure,
     AttemptOutcome,
-    Enqueued,
-    Failed,
-    Finished,
-    Held,
+    AttemptSuccess,
+    ClaimRef,
+    EnqueueResult,
     NewItem,
-    Refusal,
-    Settled,
-    Settlement,
+    RejectionReason,
+    ReportOutcome,
+    ReportResult,
     clean_error,
     clean_usage,
 )
@@ -40,7 +40,7 @@ _OPEN_EDGES: Final = (
     "e.workspace_id = ANY($1::uuid[]) AND e.dep_id = ANY($2::uuid[]) AND e.satisfied_at IS NULL"
 )
 
-_LOCK: Final = f"""
+_LOCK_WITH_DEPENDENTS: Final = f"""
 WITH named AS MATERIALIZED (
   SELECT * FROM unnest($1::uuid[], $2::uuid[]) AS n (workspace_id, id)
 ), wanted AS MATERIALIZED (
@@ -59,7 +59,7 @@ WITH moved AS (
   SET status = '{WorkStatus.DONE}', ended_at = clock_timestamp(), lease_expires_at = NULL, losses = 0
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::jsonb[]) AS f (workspace_id, id, token, usage)
   WHERE w.workspace_id = f.workspace_id AND w.id = f.id AND w.lease_token = f.token
-    AND {found_work_may(WorkVerb.COMPLETE)}
+    AND {row_allows_sql(WorkVerb.COMPLETE)}
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.lease_token, f.usage,
     old.status <> '{WorkStatus.RUNNING}' AS is_late
 ), noted AS (
@@ -72,13 +72,13 @@ WITH moved AS (
 SELECT * FROM moved ORDER BY id
 """
 
-_SATISFY: Final = f"""
+_SATISFY_EDGES: Final = f"""
 UPDATE work_item_edges e SET satisfied_at = clock_timestamp()
 WHERE {_OPEN_EDGES}
 RETURNING e.workspace_id, e.item_id
 """
 
-_READY: Final = f"""
+_UNBLOCK_DEPENDENTS: Final = f"""
 WITH fewer AS MATERIALIZED (
   SELECT w.workspace_id, w.id, f.edges
   FROM unnest($1::uuid[], $2::uuid[], $3::int[]) AS f (workspace_id, id, edges)
@@ -87,14 +87,14 @@ WITH fewer AS MATERIALIZED (
 )
 UPDATE work_items w
 SET open_deps = w.open_deps - f.edges,
-    status = CASE WHEN w.open_deps = f.edges AND {found_work_may(WorkVerb.READY)}
+    status = CASE WHEN w.open_deps = f.edges AND {row_allows_sql(WorkVerb.READY)}
                   THEN '{WorkStatus.RUNNABLE}' ELSE w.status END
 FROM fewer f WHERE w.workspace_id = f.workspace_id AND w.id = f.id
 RETURNING w.status
 """
 
 
-async def complete(conn: Connection, finished: Sequence[Finished]) -> list[Settlement]:
+async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) -> list[ReportResult]:
     """Complete items and enqueue their follow-ups. Return one result per report, in order.
 
     Idempotent: a repeated report finds its item done and enqueues nothing. A stale claim is rejected with a
@@ -103,78 +103,89 @@ async def complete(conn: Connection, finished: Sequence[Finished]) -> list[Settl
     Raises:
         Invalid: A follow-up cannot be enqueued. The caller must roll back.
     """
-    if not finished:
+    if not reports:
         return []
-    held = [each.held for each in finished]
-    workspaces, ids, tokens = columns(held)
-    await conn.execute(_LOCK, workspaces, ids)
-    usage = [clean_usage(each.usage) for each in finished]
+    refs = [report.ref for report in reports]
+    workspaces, ids, tokens = claim_arrays(refs)
+    await conn.execute(_LOCK_WITH_DEPENDENTS, workspaces, ids)
+    usage = [clean_usage(report.usage) for report in reports]
     rows = await conn.fetch(_COMPLETE, workspaces, ids, tokens, usage)
     await add_usage(conn, rows)
     await _release_dependents(conn, rows)
-    await outbox.insert(conn, [events.done(row, is_late=row["is_late"]) for row in rows])
-    moved = {Held(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
-    enqueued = await _follow_up(conn, {e.held: e for e in finished if e.held in moved}.values())
-    refused = await find_refusals(conn, [ref for ref in held if ref not in moved])
-    return [_settlement(ref, moved.get(ref), refused.get(ref), enqueued.get(ref, ())) for ref in held]
+    await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
+    updated = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
+    enqueued = await _enqueue_follow_ups(conn, {e.ref: e for e in reports if e.ref in updated}.values())
+    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in updated])
+    return [
+        _completion_result(ref, updated.get(ref), rejections.get(ref), enqueued.get(ref, ())) for ref in refs
+    ]
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
     """Decrement the dependents' open dependencies, and wake the workers if any became runnable."""
     if not done:
         return
-    edges = await conn.fetch(_SATISFY, [row["workspace_id"] for row in done], [row["id"] for row in done])
+    edges = await conn.fetch(
+        _SATISFY_EDGES, [row["workspace_id"] for row in done], [row["id"] for row in done]
+    )
     if not edges:
         return
-    fewer = Counter((row["workspace_id"], row["item_id"]) for row in edges)
-    waiting = await conn.fetch(_READY, [w for w, _ in fewer], [i for _, i in fewer], list(fewer.values()))
+    satisfied = Counter((row["workspace_id"], row["item_id"]) for row in edges)
+    waiting = await conn.fetch(
+        _UNBLOCK_DEPENDENTS, [w for w, _ in satisfied], [i for _, i in satisfied], list(satisfied.values())
+    )
     if any(row["status"] == WorkStatus.RUNNABLE for row in waiting):
-        await conn.execute(NOTIFY)
+        await conn.execute(NOTIFY_WORKERS)
 
 
-async def _follow_up(conn: Connection, finished: Iterable[Finished]) -> dict[Held, tuple[Enqueued, ...]]:
+async def _enqueue_follow_ups(
+    conn: Connection, reports: Iterable[AttemptSuccess]
+) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
     """Enqueue all follow-ups in as few calls as possible."""
-    enqueued: dict[Held, tuple[Enqueued, ...]] = {}
-    for portion in _portions(finished):
+    enqueued: dict[ClaimRef, tuple[EnqueueResult, ...]] = {}
+    for chunk in _chunk_reports(reports):
         items: list[NewItem] = []
-        for each in portion:
+        for report in chunk:
             start = len(items)
-            items += [_shifted(item, start, each.held) for item in each.follow_ups]
-        made = iter(await enqueue(conn, portion[0].held.workspace_id, items))
-        enqueued |= {each.held: tuple(islice(made, len(each.follow_ups))) for each in portion}
+            items += [_rebase_follow_up(item, start, report.ref) for item in report.follow_ups]
+        results = iter(await enqueue(conn, chunk[0].ref.workspace_id, items))
+        enqueued |= {report.ref: tuple(islice(results, len(report.follow_ups))) for report in chunk}
     return enqueued
 
 
-def _portions(finished: Iterable[Finished]) -> Iterator[list[Finished]]:
+def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSuccess]]:
     """Group the reports that have follow-ups into chunks of one workspace and at most `MAX_ITEMS` items."""
-    portion: list[Finished] = []
-    room = MAX_ITEMS
-    for each in sorted(finished, key=lambda one: one.held.workspace_id):
-        if not each.follow_ups:
+    chunk: list[AttemptSuccess] = []
+    capacity = MAX_ITEMS
+    for report in sorted(reports, key=lambda success: success.ref.workspace_id):
+        if not report.follow_ups:
             continue
-        if portion and (
-            portion[0].held.workspace_id != each.held.workspace_id or room < len(each.follow_ups)
+        if chunk and (
+            chunk[0].ref.workspace_id != report.ref.workspace_id or capacity < len(report.follow_ups)
         ):
-            yield portion
-            portion, room = [], MAX_ITEMS
-        portion.append(each)
-        room -= len(each.follow_ups)
-    if portion:
-        yield portion
+            yield chunk
+            chunk, capacity = [], MAX_ITEMS
+        chunk.append(report)
+        capacity -= len(report.follow_ups)
+    if chunk:
+        yield chunk
 
 
-def _shifted(item: NewItem, by: int, parent: Held) -> NewItem:
+def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
     """Offset a follow-up's dependency indexes to its position in the chunk, and record its parent."""
-    after = tuple(dep + by if isinstance(dep, int) else dep for dep in item.after)
+    after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
 
 
-def _settlement(
-    held: Held, is_late: bool | None, refusal: Refusal | None, enqueued: tuple[Enqueued, ...]
-) -> Settlement:
-    if refusal is not None:
-        return Settlement(held.id, Settled.REFUSED, refusal)
-    return Settlement(held.id, Settled.LATE_DONE if is_late else Settled.DONE, enqueued=enqueued)
+def _completion_result(
+    ref: ClaimRef,
+    is_late: bool | None,
+    rejection: RejectionReason | None,
+    enqueued: tuple[EnqueueResult, ...],
+) -> ReportResult:
+    if rejection is not None:
+        return ReportResult(ref.id, ReportOutcome.REJECTED, rejection)
+    return ReportResult(ref.id, ReportOutcome.LATE_DONE if is_late else ReportOutcome.DONE, enqueued=enqueued)
 
 
 _ADD_USAGE: Final = """
@@ -203,28 +214,30 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 """
 
 
-async def find_refusals(conn: Connection, refs: Sequence[Held]) -> dict[Held, Refusal | None]:
+async def explain_rejections(
+    conn: Connection, refs: Sequence[ClaimRef]
+) -> dict[ClaimRef, RejectionReason | None]:
     """Return why each claim is no longer valid, or None for a claim that completed its item."""
     if not refs:
         return {}
-    rows = await conn.fetch(_CLAIM_STATES, *columns(refs))
-    reasons = {Held(row["workspace_id"], row["id"], row["token"]): _rejection_reason(row) for row in rows}
-    return {ref: reasons.get(ref, Refusal.UNKNOWN) for ref in refs}
+    rows = await conn.fetch(_CLAIM_STATES, *claim_arrays(refs))
+    reasons = {ClaimRef(row["workspace_id"], row["id"], row["token"]): _rejection_reason(row) for row in rows}
+    return {ref: reasons.get(ref, RejectionReason.UNKNOWN) for ref in refs}
 
 
-def _rejection_reason(row: Record) -> Refusal | None:
+def _rejection_reason(row: Record) -> RejectionReason | None:
     if row["status"] == WorkStatus.DONE and row["is_last"]:
         return None
     if row["status"] in ENDED:
-        return Refusal(row["status"])
+        return RejectionReason(row["status"])
     if row["its_attempt"] is None:
-        return Refusal.UNKNOWN
+        return RejectionReason.UNKNOWN
     if row["its_epoch"] < row["epoch"]:
-        return Refusal.RESET
-    return Refusal.NEWER if row["its_attempt"] < row["attempt"] else Refusal.ENDED
+        return RejectionReason.RESET
+    return RejectionReason.NEWER if row["its_attempt"] < row["attempt"] else RejectionReason.ENDED
 
 
-BUDGET: Final = "budget"
+ATTEMPTS_EXHAUSTED: Final = "budget"
 """Failure reason of an item that has used all its attempts."""
 
 # A retry clears the lease token, so that the failed attempt cannot complete the item later.
@@ -232,12 +245,12 @@ _FAIL: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
     f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
-    CASE WHEN f.is_transient THEN '{BUDGET}' ELSE f.reason END AS reason
+    CASE WHEN f.is_transient THEN '{ATTEMPTS_EXHAUSTED}' ELSE f.reason END AS reason
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
               $8::text[], $9::jsonb[])
     AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage)
   JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
-  WHERE w.lease_token = f.token AND {found_work_may(WorkVerb.FAIL)}
+  WHERE w.lease_token = f.token AND {row_allows_sql(WorkVerb.FAIL)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w
@@ -266,38 +279,40 @@ SELECT * FROM moved ORDER BY id
 """
 
 
-async def fail(conn: Connection, failures: Sequence[Failed]) -> list[Settlement]:
+async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) -> list[ReportResult]:
     """Record failed attempts and reschedule or dead-letter their items. Return one result each, in order.
 
     A stale claim or a repeated report is rejected with a reason.
     """
     if not failures:
         return []
-    held = [each.held for each in failures]
+    refs = [report.ref for report in failures]
     rows = await conn.fetch(
         _FAIL,
-        *columns(held),
-        [clean_error(each.error) for each in failures],
-        [each.is_transient for each in failures],
-        [each.max_attempts for each in failures],
-        [each.delay for each in failures],
-        [each.reason for each in failures],
-        [clean_usage(each.usage) for each in failures],
+        *claim_arrays(refs),
+        [clean_error(report.error) for report in failures],
+        [report.is_transient for report in failures],
+        [report.max_attempts for report in failures],
+        [report.delay for report in failures],
+        [report.reason for report in failures],
+        [clean_usage(report.usage) for report in failures],
     )
     await add_usage(conn, rows)
-    await outbox.insert(conn, [_event(row) for row in rows])
-    moved = {Held(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
-    refused = await find_refusals(conn, [ref for ref in held if ref not in moved])
-    return [_settlement_failing(ref, moved.get(ref), refused.get(ref)) for ref in held]
+    await outbox.insert(conn, [_failure_event(row) for row in rows])
+    updated = {ClaimRef(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
+    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in updated])
+    return [_failure_result(ref, updated.get(ref), rejections.get(ref)) for ref in refs]
 
 
-def _event(row: Record) -> Envelope:
+def _failure_event(row: Record) -> Envelope:
     if row["is_repeated"]:
-        return events.retried(row, row["error"])
-    return events.failed(row, row["reason"], row["error"])
+        return events.item_retried(row, row["error"])
+    return events.item_failed(row, row["reason"], row["error"])
 
 
-def _settlement_failing(held: Held, is_repeated: bool | None, refusal: Refusal | None) -> Settlement:
-    if is_repeated is None:  # A claim that has completed its item cannot fail it.
-        return Settlement(held.id, Settled.REFUSED, refusal or Refusal.DONE)
-    return Settlement(held.id, Settled.RETRIED if is_repeated else Settled.FAILED)
+def _failure_result(
+    ref: ClaimRef, will_retry: bool | None, rejection: RejectionReason | None
+) -> ReportResult:
+    if will_retry is None:  # A claim that has completed its item cannot fail it.
+        return ReportResult(ref.id, ReportOutcome.REJECTED, rejection or RejectionReason.DONE)
+    return ReportResult(ref.id, ReportOutcome.RETRIED if will_retry else ReportOutcome.FAILED)

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import and_, exists
+from sqlalchemy import exists
 from sqlalchemy.sql import select
 
 from runlane.db import query
@@ -18,13 +18,13 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.work.states import WorkStatus
 
-_LETTERS: Final = work_dead_letters.c
-_ORDERS: Final[Orders] = {"created_at": (_LETTERS.created_at, _LETTERS.item_id, _LETTERS.epoch)}
+_COLUMNS: Final = work_dead_letters.c
+_ORDERS: Final[Orders] = {"created_at": (_COLUMNS.created_at, _COLUMNS.item_id, _COLUMNS.epoch)}
 
 _IS_OPEN: Final = exists().where(
-    work_items.c.workspace_id == _LETTERS.workspace_id,
-    work_items.c.id == _LETTERS.item_id,
-    work_items.c.epoch == _LETTERS.epoch,
+    work_items.c.workspace_id == _COLUMNS.workspace_id,
+    work_items.c.id == _COLUMNS.item_id,
+    work_items.c.epoch == _COLUMNS.epoch,
     work_items.c.status == WorkStatus.FAILED,
 )
 
@@ -46,7 +46,7 @@ class WorkDeadLetterRow:
 _SELECT: Final = select(*query.columns(work_dead_letters, WorkDeadLetterRow, is_open=_IS_OPEN))
 
 
-async def list_letters(
+async def list_dead_letters(
     conn: Connection,
     workspace_id: UUID,
     request: PageRequest,
@@ -56,8 +56,8 @@ async def list_letters(
     is_open: bool | None = None,
 ) -> Page[WorkDeadLetterRow]:
     """Return a page of the workspace's dead letters. Index: work_dead_letters_list."""
-    statement = _SELECT.where(_LETTERS.workspace_id == workspace_id)
-    for column, value in ((_LETTERS.kind, kind), (_LETTERS.reason, reason)):
+    statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id)
+    for column, value in ((_COLUMNS.kind, kind), (_COLUMNS.reason, reason)):
         if value is not None:
             statement = statement.where(column == value)
     if is_open is not None:
@@ -69,6 +69,6 @@ async def list_item_dead_letters(
     conn: Connection, workspace_id: UUID, item_id: UUID, limit: int
 ) -> list[WorkDeadLetterRow]:
     """Return an item's latest dead letters, oldest first."""
-    statement = _SELECT.where(_LETTERS.workspace_id == workspace_id, _LETTERS.item_id == item_id)
-    latest = statement.order_by(_LETTERS.epoch.desc(), _LETTERS.attempt.desc()).limit(limit)
+    statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id, _COLUMNS.item_id == item_id)
+    latest = statement.order_by(_COLUMNS.epoch.desc(), _COLUMNS.attempt.desc()).limit(limit)
     return (await query.fetch_all(conn, latest, WorkDeadLetterRow))[::-1]

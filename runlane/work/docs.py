@@ -3,48 +3,48 @@
 from datetime import timedelta
 from typing import cast
 
-from runlane.work.kinds import DOCUMENTED, Kind, Limits
+from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits, WorkKind
 from runlane.work.payloads import Payload
 
 
 def render_kinds() -> str:
     """Render each kind's priority, limits and payload fields as Markdown."""
-    defaults = Limits()
+    defaults = AttemptLimits()
     parts = [
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`; edit there. -->",
         "# Kinds of work",
         "Runlane declares these kinds, and an installed package must provide their handlers, as\n"
         "[Work queue](../work-queue.md) describes. Higher priorities are claimed first.",
         "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
-        + "".join(f"\n{_row(kind, defaults)}" for kind in DOCUMENTED),
+        + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
         "## Payloads",
-        *(_payload(kind) for kind in DOCUMENTED),
+        *(_render_payload(kind) for kind in BUILT_IN_KINDS),
     ]
     return "\n\n".join(parts) + "\n"
 
 
-def _row(kind: Kind[Payload], defaults: Limits) -> str:
+def _render_row(kind: WorkKind[Payload], defaults: AttemptLimits) -> str:
     limits = kind.limits(defaults)
     suffix = " by default" if kind.timeout is None else ""
     attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} by default"
     return (
-        f"| `{kind.name}` | {kind.lane} | {kind.priority} | {_time(kind.lease)} "
-        f"| {_time(limits.timeout)}{suffix} | {attempts} |"
+        f"| `{kind.name}` | {kind.lane} | {kind.priority} | {_format_duration(kind.lease)} "
+        f"| {_format_duration(limits.timeout)}{suffix} | {attempts} |"
     )
 
 
-def _time(duration: timedelta) -> str:
+def _format_duration(duration: timedelta) -> str:
     seconds = int(duration.total_seconds())
     return f"{seconds // 3_600} h" if seconds % 3_600 == 0 else f"{seconds // 60} min"
 
 
-def _payload(kind: Kind[Payload]) -> str:
+def _render_payload(kind: WorkKind[Payload]) -> str:
     properties = cast("dict[str, dict[str, object]]", kind.payload.model_json_schema()["properties"])
-    fields = [f"- `{name}`: {_form(schema)}" for name, schema in properties.items()]
+    fields = [f"- `{name}`: {_describe_type(schema)}" for name, schema in properties.items()]
     return f"`{kind.name}`. {kind.payload.__doc__}\n\n" + ("\n".join(fields) or "No fields.")
 
 
-def _form(schema: dict[str, object]) -> str:
+def _describe_type(schema: dict[str, object]) -> str:
     if choices := schema.get("enum"):
         return " or ".join(f"`{choice}`" for choice in cast("list[str]", choices))
     if schema["type"] == "array":

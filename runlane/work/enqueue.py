@@ -20,29 +20,29 @@ from runlane.core.json_values import is_unstorable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.idempotency import hash_body
-from runlane.work.effects import MAX_AFTER, MAX_KEY
-from runlane.work.model import MAX_ITEMS, Enqueued, NewItem, encode_provenance
+from runlane.work.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH
+from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance
 from runlane.work.states import WorkStatus
 
-MAX_ASKED: Final = 1_000
-_NAMED: Final = 20
+MAX_ITEMS_PER_REQUEST: Final = 1_000
+_MAX_LISTED_IN_ERROR: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class EnqueuePlan:
     """A validated batch of items, identified by their index in `items`."""
 
     items: Sequence[NewItem]
     order: tuple[int, ...]  # Indexes without duplicate keys, dependencies first.
-    first_of: Sequence[int]  # For each index, the first index with the same key.
+    first_index: Sequence[int]  # For each index, the first index with the same key.
     hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
         """Return a dependency's id, looking an index up in `ids`."""
-        return ids[self.first_of[dep]] if isinstance(dep, int) else dep
+        return ids[self.first_index[dep]] if isinstance(dep, int) else dep
 
 
-def make_plan(items: Sequence[NewItem]) -> Plan:
+def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
     """Validate and order a batch without using the database.
 
     Raises:
@@ -51,88 +51,88 @@ def make_plan(items: Sequence[NewItem]) -> Plan:
     """
     if len(items) > MAX_ITEMS:
         raise Invalid(f"Enqueue at most {MAX_ITEMS} items at once, not {len(items)}.", code="work.too_many")
-    _require(_faults_of_items(items), "work.item")
-    _require(_faults_of_dependencies(items), "work.dependency")
-    hashes = {place: _hash(items, place) for place, item in enumerate(items) if item.key is not None}
-    first_of = _first_of(items, hashes)
-    return Plan(items, _order(items, first_of), first_of, hashes)
+    _raise_if_any(_item_errors(items), "work.item")
+    _raise_if_any(_dependency_errors(items), "work.dependency")
+    hashes = {index: _hash_item(items, index) for index, item in enumerate(items) if item.key is not None}
+    first_index = _deduplicate_keys(items, hashes)
+    return EnqueuePlan(items, _sort_topologically(items, first_index), first_index, hashes)
 
 
-def mismatch(key: str) -> Invalid:
+def _body_mismatch(key: str) -> Invalid:
     detail = f"The key {key!r} belongs to an item with a different body. Use a new key."
     return Invalid(detail, code="idempotency.body_mismatch", fields={"key": detail})
 
 
-def _require(faults: dict[str, str], code: str) -> None:
-    if faults:
-        raise Invalid(next(iter(faults.values())), code=code, fields=faults)
+def _raise_if_any(errors: dict[str, str], code: str) -> None:
+    if errors:
+        raise Invalid(next(iter(errors.values())), code=code, fields=errors)
 
 
-def _faults_of_items(items: Sequence[NewItem]) -> dict[str, str]:
-    faults = {}
-    for place, item in enumerate(items):
+def _item_errors(items: Sequence[NewItem]) -> dict[str, str]:
+    errors = {}
+    for index, item in enumerate(items):
         for name, text in (("key", item.key), ("source", item.source)):
-            if text is not None and (not 1 <= len(text) <= MAX_KEY or is_unstorable(text)):
-                faults[f"items.{place}.{name}"] = f"Use 1 to {MAX_KEY} valid characters, without NUL."
+            if text is not None and (not 1 <= len(text) <= MAX_KEY_LENGTH or is_unstorable(text)):
+                errors[f"items.{index}.{name}"] = f"Use 1 to {MAX_KEY_LENGTH} valid characters, without NUL."
         if item.run_after is not None and item.run_after.tzinfo is None:
-            faults[f"items.{place}.run_after"] = "The timestamp must include a time zone."
-    return faults
+            errors[f"items.{index}.run_after"] = "The timestamp must include a time zone."
+    return errors
 
 
-def _faults_of_dependencies(items: Sequence[NewItem]) -> dict[str, str]:
-    faults = {}
-    for place, item in enumerate(items):
-        where = f"items.{place}.after"
-        if len(item.after) > MAX_AFTER:
-            faults[where] = f"An item can have at most {MAX_AFTER} dependencies."
+def _dependency_errors(items: Sequence[NewItem]) -> dict[str, str]:
+    errors = {}
+    for index, item in enumerate(items):
+        path = f"items.{index}.after"
+        if len(item.after) > MAX_DEPENDENCIES:
+            errors[path] = f"An item can have at most {MAX_DEPENDENCIES} dependencies."
         elif len(set(item.after)) < len(item.after):
-            faults[where] = "A dependency is listed twice."
-        elif place in item.after:
-            faults[where] = "An item cannot wait for itself."
+            errors[path] = "A dependency is listed twice."
+        elif index in item.after:
+            errors[path] = "An item cannot wait for itself."
         elif any(isinstance(dep, int) and not 0 <= dep < len(items) for dep in item.after):
-            faults[where] = f"Dependency indexes must be from 0 to {len(items) - 1}."
-    return faults
+            errors[path] = f"Dependency indexes must be from 0 to {len(items) - 1}."
+    return errors
 
 
-def _hash(items: Sequence[NewItem], place: int) -> bytes:
-    item = items[place]
-    after = [_named(items, place, dep) for dep in item.after]
+def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
+    item = items[index]
+    after = [_dependency_identity(items, index, dep) for dep in item.after]
     run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
     return hash_body(
         [item.kind, item.lane, item.priority, item.source, run_after, sorted(after), item.payload]
     )
 
 
-def _named(items: Sequence[NewItem], place: int, dep: UUID | int) -> str:
+def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
     """Identify a dependency regardless of batch position: by id, key or relative offset."""
-    return f"#{items[dep].key or dep - place}" if isinstance(dep, int) else str(dep)
+    return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
 
-def _first_of(items: Sequence[NewItem], hashes: dict[int, bytes]) -> list[int]:
+def _deduplicate_keys(items: Sequence[NewItem], hashes: dict[int, bytes]) -> list[int]:
     by_key: dict[str, int] = {}
-    first_of = []
-    for place, item in enumerate(items):
-        first = place if item.key is None else by_key.setdefault(item.key, place)
-        if item.key is not None and hashes[first] != hashes[place]:
-            raise mismatch(item.key)
-        first_of.append(first)
-    return first_of
+    first_index = []
+    for index, item in enumerate(items):
+        first = index if item.key is None else by_key.setdefault(item.key, index)
+        if item.key is not None and hashes[first] != hashes[index]:
+            raise _body_mismatch(item.key)
+        first_index.append(first)
+    return first_index
 
 
-def _order(items: Sequence[NewItem], first_of: Sequence[int]) -> tuple[int, ...]:
+def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) -> tuple[int, ...]:
     graph: TopologicalSorter[int] = TopologicalSorter()
-    for place, item in enumerate(items):
-        if first_of[place] == place:
-            graph.add(place, *(first_of[dep] for dep in item.after if isinstance(dep, int)))
+    for index, item in enumerate(items):
+        if first_index[index] == index:
+            graph.add(index, *(first_index[dep] for dep in item.after if isinstance(dep, int)))
     try:
         return tuple(graph.static_order())
     except CycleError as error:
-        cycle = " after ".join(map(str, error.args[1][:_NAMED]))
+        cycle = " after ".join(map(str, error.args[1][:_MAX_LISTED_IN_ERROR]))
         detail = f"Items wait for each other in a cycle: {cycle}. Remove one of these dependencies."
         raise Invalid(detail, code="work.cycle", fields={"items": cycle}) from error
 
 
-_BY_KEY: Final = """
+_FIND_BY_KEY: Final = """
 SELECT id, key, body_hash, status FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
 """
 
@@ -142,7 +142,7 @@ SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[
 
 # All items share one timestamp, so they are claimed in batch order. They are inserted in key order, so two
 # batches with the same keys cannot deadlock.
-_ITEMS: Final = f"""
+_INSERT_ITEMS: Final = f"""
 INSERT INTO work_items
   (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after)
 SELECT $1, i.id, i.kind, i.lane,
@@ -157,23 +157,23 @@ ORDER BY i.key, i.id
 ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING
 """
 
-_DETAILS: Final = """
+_INSERT_DETAILS: Final = """
 INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
 SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
 FROM unnest($2::uuid[], $3::text[], $4::text[]) AS d (id, payload, provenance)
 """
 
-_EDGES: Final = """
+_INSERT_EDGES: Final = """
 INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
 SELECT $1, e.item_id, e.dep_id, CASE WHEN e.is_done THEN clock_timestamp() END
 FROM unnest($2::uuid[], $3::uuid[], $4::bool[]) AS e (item_id, dep_id, is_done)
 """
 
-NOTIFY: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
+NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
 """Wakes idle workers when the transaction commits."""
 
 
-class _KeyTaken(Exception):
+class _KeyConflict(Exception):
     """A concurrent transaction inserted one of the keys after they were looked up."""
 
 
@@ -191,7 +191,7 @@ class _Row:
         return sum(not is_done for is_done in self.dependencies.values())
 
 
-async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[Enqueued]:
+async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[EnqueueResult]:
     """Enqueue all items or none. Return one result per item, in order.
 
     A known key with the same body returns the existing item; keys never expire. A dependency that is done
@@ -205,73 +205,75 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     if not plan.hashes:
         return await _write(conn, workspace_id, plan, {})
     while True:  # Terminates, because each retry finds the key that caused the previous conflict.
-        known = await _find_known(conn, workspace_id, plan)
+        existing = await _find_existing(conn, workspace_id, plan)
         try:
             async with conn.transaction():
-                return await _write(conn, workspace_id, plan, known)
-        except _KeyTaken:
+                return await _write(conn, workspace_id, plan, existing)
+        except _KeyConflict:
             continue
 
 
-async def _find_known(conn: Connection, workspace_id: UUID, plan: Plan) -> dict[int, Enqueued]:
+async def _find_existing(conn: Connection, workspace_id: UUID, plan: EnqueuePlan) -> dict[int, EnqueueResult]:
     """Return the items whose keys already exist, by batch index."""
-    keys = [plan.items[place].key for place in plan.hashes]
-    rows = {row["key"]: row for row in await conn.fetch(_BY_KEY, workspace_id, keys)}
-    known = {}
-    for place, body_hash in plan.hashes.items():
-        key = plan.items[place].key
+    keys = [plan.items[index].key for index in plan.hashes]
+    rows = {row["key"]: row for row in await conn.fetch(_FIND_BY_KEY, workspace_id, keys)}
+    existing = {}
+    for index, body_hash in plan.hashes.items():
+        key = plan.items[index].key
         if key is None or (row := rows.get(key)) is None:
             continue
         if row["body_hash"] != body_hash:
-            raise mismatch(key)
-        known[place] = Enqueued(row["id"], WorkStatus(row["status"]), is_new=False)
-    return known
+            raise _body_mismatch(key)
+        existing[index] = EnqueueResult(row["id"], WorkStatus(row["status"]), is_new=False)
+    return existing
 
 
 async def _write(
-    conn: Connection, workspace_id: UUID, plan: Plan, known: dict[int, Enqueued]
-) -> list[Enqueued]:
-    rows = await _make_rows(conn, workspace_id, plan, known)
+    conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
+) -> list[EnqueueResult]:
+    rows = await _make_rows(conn, workspace_id, plan, existing)
     await _insert(conn, workspace_id, list(rows.values()))
-    made = dict(known)
-    for place, row in rows.items():
+    results = dict(existing)
+    for index, row in rows.items():
         status = WorkStatus.PENDING if row.open_deps else WorkStatus.RUNNABLE
-        made[place] = Enqueued(row.id, status, is_new=True)
+        results[index] = EnqueueResult(row.id, status, is_new=True)
     return [
-        made[first] if first == place else Enqueued(made[first].id, made[first].status, is_new=False)
-        for place, first in enumerate(plan.first_of)
+        results[first]
+        if first == index
+        else EnqueueResult(results[first].id, results[first].status, is_new=False)
+        for index, first in enumerate(plan.first_index)
     ]
 
 
 async def _make_rows(
-    conn: Connection, workspace_id: UUID, plan: Plan, known: dict[int, Enqueued]
+    conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
 ) -> dict[int, _Row]:
     """Assign ids to the new items and lock their existing dependencies."""
-    new = [place for place in plan.order if place not in known]
+    new = [index for index in plan.order if index not in existing]
     if not new:
         return {}
-    drawn = await conn.fetch("SELECT uuidv7() AS id FROM generate_series(1, $1)", len(new))
-    ids = {place: row["id"] for place, row in zip(new, drawn, strict=True)}
-    ids |= {place: each.id for place, each in known.items()}
-    after = {place: [plan.resolve(dep, ids) for dep in plan.items[place].after] for place in new}
-    is_done = dict.fromkeys((ids[place] for place in new), False)
-    is_done |= await _lock(
+    generated = await conn.fetch("SELECT uuidv7() AS id FROM generate_series(1, $1)", len(new))
+    ids = {index: row["id"] for index, row in zip(new, generated, strict=True)}
+    ids |= {index: result.id for index, result in existing.items()}
+    after = {index: [plan.resolve(dep, ids) for dep in plan.items[index].after] for index in new}
+    is_done = dict.fromkeys((ids[index] for index in new), False)
+    is_done |= await _lock_dependencies(
         conn, workspace_id, {dep for deps in after.values() for dep in deps} - is_done.keys()
     )
     return {
-        place: _Row(
-            ids[place], plan.items[place], plan.hashes.get(place), {dep: is_done[dep] for dep in after[place]}
+        index: _Row(
+            ids[index], plan.items[index], plan.hashes.get(index), {dep: is_done[dep] for dep in after[index]}
         )
-        for place in new
+        for index in new
     }
 
 
-async def _lock(conn: Connection, workspace_id: UUID, wanted: set[UUID]) -> dict[UUID, bool]:
-    if not wanted:
+async def _lock_dependencies(conn: Connection, workspace_id: UUID, dep_ids: set[UUID]) -> dict[UUID, bool]:
+    if not dep_ids:
         return {}
-    rows = await conn.fetch(_LOCK_DEPENDENCIES, workspace_id, list(wanted))
-    if missing := sorted(map(str, wanted - {row["id"] for row in rows})):
-        listed = ", ".join(missing[:_NAMED])
+    rows = await conn.fetch(_LOCK_DEPENDENCIES, workspace_id, list(dep_ids))
+    if missing := sorted(map(str, dep_ids - {row["id"] for row in rows})):
+        listed = ", ".join(missing[:_MAX_LISTED_IN_ERROR])
         detail = f"These dependencies are not work items of this workspace: {listed}."
         raise Invalid(detail, code="work.dependency_unknown", fields={"after": listed})
     return {row["id"]: row["status"] == WorkStatus.DONE for row in rows}
@@ -284,32 +286,32 @@ async def _insert(conn: Connection, workspace_id: UUID, rows: Sequence[_Row]) ->
     items = [row.item for row in rows]
     provenances = [encode_provenance(item.provenance) for item in items]
     inserted = await query.execute(
-        conn, _ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
+        conn, _INSERT_ITEMS, workspace_id, ids, [i.kind for i in items], [i.lane for i in items],
         [i.priority for i in items], [i.key for i in items], [row.body_hash for row in rows],
         [i.source for i in items], [row.open_deps for row in rows], [i.run_after for i in items],
         [i.delay for i in items],
     )  # fmt: skip
     if inserted < len(rows):
-        raise _KeyTaken
-    await conn.execute(_DETAILS, workspace_id, ids, [i.payload for i in items], provenances)
+        raise _KeyConflict
+    await conn.execute(_INSERT_DETAILS, workspace_id, ids, [i.payload for i in items], provenances)
     edges = [(row.id, dep, is_done) for row in rows for dep, is_done in row.dependencies.items()]
     if edges:
-        await conn.execute(_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
+        await conn.execute(_INSERT_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
     if any(not row.open_deps for row in rows):
-        await conn.execute(NOTIFY)
+        await conn.execute(NOTIFY_WORKERS)
 
 
-async def ask(
+async def enqueue_with_audit(
     conn: Connection, workspace_id: UUID, items: Sequence[NewItem], audit: AuditContext
-) -> list[Enqueued]:
+) -> list[EnqueueResult]:
     """Enqueue items and write one audit entry that covers those that are new."""
-    made = await enqueue(conn, workspace_id, items)
-    new = [(each.id, item.kind) for each, item in zip(made, items, strict=True) if each.is_new]
+    results = await enqueue(conn, workspace_id, items)
+    new = [(result.id, item.kind) for result, item in zip(results, items, strict=True) if result.is_new]
     if new:
         first, kind = new[0]
         subject, value = names.work_item_subject(first), kind
         if len(new) > 1:
             subject, value = names.workspace_subject(workspace_id), f"{len(new)} items"
-        deed = AuditEntry(AuditAction.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
-        await record_audit(conn, audit, deed)
-    return made
+        entry = AuditEntry(AuditAction.WORK_ENQUEUE, workspace_id, subject, ordinal=str(first), value=value)
+        await record_audit(conn, audit, entry)
+    return results

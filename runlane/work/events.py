@@ -19,12 +19,12 @@ from runlane.events.payloads.work import (
 )
 
 
-def done(row: Record, *, is_late: bool) -> Envelope:
+def item_done(row: Record, *, is_late: bool) -> Envelope:
     payload = WorkItemDone(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], is_late=is_late)
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
 
 
-def failed(row: Record, reason: str, error: str) -> Envelope:
+def item_failed(row: Record, reason: str, error: str) -> Envelope:
     """Build the event for an item that was dead-lettered."""
     payload = WorkItemFailed(
         item_id=row["id"],
@@ -38,7 +38,7 @@ def failed(row: Record, reason: str, error: str) -> Envelope:
     return _event(EVENT_CATALOG.work_item.failed, payload, row, row["epoch"])
 
 
-def retried(row: Record, error: str) -> Envelope:
+def item_retried(row: Record, error: str) -> Envelope:
     """Build the event for a failed attempt that will be retried automatically."""
     payload = WorkItemRetried(
         item_id=row["id"],
@@ -52,7 +52,7 @@ def retried(row: Record, error: str) -> Envelope:
     return _event(EVENT_CATALOG.work_item.retried, payload, row, f"attempt/{row['attempt']}")
 
 
-def reset(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
+def item_retried_manually(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     payload = WorkItemRetried(
         item_id=row["id"],
         kind=row["kind"],
@@ -66,13 +66,13 @@ def reset(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=audit.actor)
 
 
-def released(row: Record, outcome: str) -> Envelope:
+def item_released(row: Record, outcome: str) -> Envelope:
     """Build the event for a lease that expired or was released."""
     payload = WorkItemReleased(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], outcome=outcome)
     return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
 
 
-def cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
+def item_cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     payload = WorkItemCancelled(
         item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=audit.clean_reason
     )
@@ -80,7 +80,7 @@ def cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
     return _event(leaf, payload, row, row["epoch"], cause=cause, actor=audit.actor)
 
 
-def acted_on(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
+def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
     """Build the audit event for an operator action. It names a single item, or counts several."""
     first = rows[0]
     subject, value = names.work_item_subject(first["id"]), first["kind"]

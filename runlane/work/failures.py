@@ -7,7 +7,6 @@ Source: work queue specification, "Retry with Exponential Backoff".
 """
 
 import errno
-import random
 import re
 import socket
 import traceback
@@ -16,15 +15,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from runlane.core.backoff import exponential_delay
 from runlane.core.errors import RunlaneError
-from runlane.work.retry_backoff import MAX_ASKED_DELAY
+from runlane.work.retry_backoff import MAX_REQUESTED_DELAY
 
 _MAX_CAUSES: Final = 20
 _MAX_TEXT: Final = 10_000
 
 
-class Transient(RunlaneError):
+class TransientError(RunlaneError):
     """The item may succeed if it is retried. `delay` is the minimum time until the next attempt."""
 
     default_code = "work.transient"
@@ -35,20 +33,20 @@ class Transient(RunlaneError):
         self.delay = delay
 
 
-class Permanent(RunlaneError):
+class PermanentError(RunlaneError):
     """The item will keep failing until an operator fixes the cause."""
 
     default_code = "work.permanent"
 
 
-class LifecycleTimeout(Permanent):
+class LifecycleTimeout(PermanentError):
     """The handler exceeded its kind's timeout. Reported by the worker and never retried."""
 
     default_code = "work.timed_out"
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class FailureClassification:
     """Whether a failure is retried, and its error code."""
 
     is_transient: bool
@@ -57,7 +55,7 @@ class Verdict:
     """Minimum time until the next attempt."""
 
 
-def classify(error: BaseException) -> Verdict:
+def classify(error: BaseException) -> FailureClassification:
     """Classify an exception raised by a handler.
 
     Checks the types of the error and its explicit causes, then their messages, outermost first. An exception
@@ -65,11 +63,11 @@ def classify(error: BaseException) -> Verdict:
     """
     if isinstance(error, BaseExceptionGroup):
         return min(map(classify, error.exceptions), key=lambda member: (member.is_transient, -member.delay))
-    links = list(_causes(error))
-    for link in links:
-        if verdict := _by_type(link):
-            return verdict
-    return next(filter(None, map(_by_message, links)), _PERMANENT)
+    chain = list(_causes(error))
+    for cause in chain:
+        if result := _classify_by_type(cause):
+            return result
+    return next(filter(None, map(_classify_by_message, chain)), _PERMANENT)
 
 
 def format_error(error: RunlaneError) -> str:
@@ -78,42 +76,42 @@ def format_error(error: RunlaneError) -> str:
     return f"{error.code}: {error.detail}{fields}"
 
 
-_TRANSIENT: Final = Verdict(is_transient=True, code=Transient.default_code)
-_PERMANENT: Final = Verdict(is_transient=False, code=Permanent.default_code)
+_TRANSIENT: Final = FailureClassification(is_transient=True, code=TransientError.default_code)
+_PERMANENT: Final = FailureClassification(is_transient=False, code=PermanentError.default_code)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    link: BaseException | None = error
+    cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):  # The chain of causes may be cyclic.
-        if link is None:
+        if cause is None:
             return
-        yield link
-        link = link.__cause__
+        yield cause
+        cause = cause.__cause__
 
 
-def _asked_delay(error: RunlaneError) -> timedelta:
+def _requested_delay(error: RunlaneError) -> timedelta:
     """Return the clamped retry delay. One of the wrong type is ignored so that it cannot mask the error."""
     delay = getattr(error, "delay", None)
-    if not isinstance(error, Transient) or not isinstance(delay, timedelta):
+    if not isinstance(error, TransientError) or not isinstance(delay, timedelta):
         return timedelta(0)
-    return min(max(delay, timedelta(0)), MAX_ASKED_DELAY)
+    return min(max(delay, timedelta(0)), MAX_REQUESTED_DELAY)
 
 
-def _by_type(error: BaseException) -> Verdict | None:
+def _classify_by_type(error: BaseException) -> FailureClassification | None:
     if isinstance(error, RunlaneError):
-        return Verdict(error.retryable, error.code, _asked_delay(error))
+        return FailureClassification(error.retryable, error.code, _requested_delay(error))
     if isinstance(error, BaseExceptionGroup):
         return classify(error)
     if isinstance(error, ConnectionError | TimeoutError) or _is_named(error, _TRANSIENT_NAMES):
         return _TRANSIENT
-    if isinstance(error, OSError) and error.errno in _TRANSIENT_NUMBERS:
+    if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
         return _TRANSIENT
     if isinstance(state := getattr(error, "sqlstate", None), str):
         return _TRANSIENT if state.startswith(_TRANSIENT_SQLSTATES) else _PERMANENT
-    return _PERMANENT if isinstance(error, _FINAL_TYPES) or _has_final_name(error) else None
+    return _PERMANENT if isinstance(error, _PERMANENT_TYPES) or _has_permanent_name(error) else None
 
 
-_TRANSIENT_NUMBERS: Final = frozenset(
+_TRANSIENT_ERRNOS: Final = frozenset(
     {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.EAGAIN, errno.EINTR, socket.EAI_AGAIN}
 )
 
@@ -140,28 +138,28 @@ _TRANSIENT_SQLSTATES: Final = ("08", "40", "53", "55P03", "57014", "57P01", "57P
 Source: PostgreSQL manual, Appendix A.
 """
 
-_FINAL_TYPES: Final = (
+_PERMANENT_TYPES: Final = (
     *(ValueError, TypeError, LookupError, AttributeError, NameError, AssertionError, ArithmeticError),
     *(NotImplementedError, RecursionError, ImportError, SyntaxError),
     *(FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError),
 )
 """Programming and input errors. Their messages are not searched: they may name a field such as `timeout`."""
 
-_FINAL_NAME: Final = re.compile("Validation|Security|Budget")
+_PERMANENT_NAME: Final = re.compile("Validation|Security|Budget")
 
 
 def _is_named(error: BaseException, names: frozenset[tuple[str, str]]) -> bool:
     return any((base.__module__.partition(".")[0], base.__name__) in names for base in type(error).__mro__)
 
 
-def _has_final_name(error: BaseException) -> bool:
-    return any(_FINAL_NAME.search(base.__name__) for base in type(error).__mro__)
+def _has_permanent_name(error: BaseException) -> bool:
+    return any(_PERMANENT_NAME.search(base.__name__) for base in type(error).__mro__)
 
 
-def _by_message(error: BaseException) -> Verdict | None:
+def _classify_by_message(error: BaseException) -> FailureClassification | None:
     # Unlike str(), this tolerates an exception whose __str__ raises.
     text = "".join(traceback.format_exception_only(error))[:_MAX_TEXT]
-    if _FINAL_WORDS.search(text):
+    if _PERMANENT_WORDS.search(text):
         return _PERMANENT
     return _TRANSIENT if _TRANSIENT_WORDS.search(text) else None
 
@@ -180,7 +178,7 @@ _TRANSIENT_WORDS: Final = re.compile(
     rf"(?<![\w-])(?<!\w[./])(?:{_ALTERNATIVES})(?![\w=-]|[./]\w)", re.IGNORECASE
 )
 
-_FINAL_WORDS: Final = re.compile(
+_PERMANENT_WORDS: Final = re.compile(
     r"\bvalidation|\binvalid|\bmust (?:not )?be\b|\bsecurity violation|\bbudget\b.{0,20}\bexceeded\b",
     re.IGNORECASE,
 )

@@ -1,21 +1,20 @@
 from typing import Final
 
-from runlane.db.status_guards import source_statuses_sql
 from runlane.work.states import WORK_ITEMS, WorkVerb
 
 
-def work_may(verb: WorkVerb, alias: str = "work_items") -> str:
+def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
     """Return a SQL condition that matches the statuses that allow `verb`."""
     statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
     return f"{alias}.status IN ({statuses})"
 
 
-def found_work_may(verb: WorkVerb) -> str:
+def row_allows_sql(verb: WorkVerb) -> str:
     """Return `allows_sql` for an item `w` that is looked up by id, in a form that cannot use an index.
 
     With the statistics of an idle queue, the planner would prefer a status index and scan the whole backlog.
     """
-    return f"coalesce({work_may(verb, 'w')}, false)"
+    return f"coalesce({allows_sql(verb, 'w')}, false)"
 
 
 RUNNABLE_WORK: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"

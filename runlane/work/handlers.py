@@ -8,8 +8,8 @@ from typing import Generic, Protocol, TypeVar
 from uuid import UUID
 
 from runlane.core.errors import Invalid
-from runlane.work.effects import FollowUp, Options
-from runlane.work.kinds import Kind
+from runlane.work.effects import FollowUp, FollowUpOptions
+from runlane.work.kinds import WorkKind
 from runlane.work.payloads import Payload
 
 PayloadT = TypeVar("PayloadT", bound=Payload)
@@ -17,7 +17,7 @@ PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Item(Generic[PayloadT_co]):
+class CurrentItem(Generic[PayloadT_co]):
     """The work item that a handler is processing."""
 
     id: UUID
@@ -30,11 +30,11 @@ class Item(Generic[PayloadT_co]):
     """
 
 
-class Context(Protocol[PayloadT_co]):
+class HandlerContext(Protocol[PayloadT_co]):
     """A handler's interface to the queue. It does not commit the handler's own writes."""
 
     @property
-    def item(self) -> Item[PayloadT_co]:
+    def item(self) -> CurrentItem[PayloadT_co]:
         """The item to process."""
 
     @property
@@ -56,27 +56,27 @@ class Context(Protocol[PayloadT_co]):
 
     def follow_up(
         self,
-        kind: Kind[Payload],
+        kind: WorkKind[Payload],
         payload: Payload,
         *,
         after: Sequence[FollowUp | UUID] = (),
-        options: Options = Options(),  # noqa: B008  # frozen
+        options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
         """Enqueue another item if this one succeeds. It runs once all items in `after` are done."""
 
 
-Run = Callable[[Context[PayloadT]], Awaitable[None]]
+HandlerFunction = Callable[[HandlerContext[PayloadT]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
-class Handler(Generic[PayloadT]):
+class WorkHandler(Generic[PayloadT]):
     """A kind and the function that processes its items."""
 
-    kind: Kind[PayloadT]
-    run: Run[PayloadT]
+    kind: WorkKind[PayloadT]
+    run: HandlerFunction[PayloadT]
 
 
-def handler(kind: Kind[PayloadT]) -> Callable[[Run[PayloadT]], Handler[PayloadT]]:
+def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:
     """Declare an async function as a kind's handler. Pass the result to `KindRegistry.add`.
 
     Handlers run at least once, so they must be idempotent. A handler succeeds by returning and fails by
@@ -86,10 +86,10 @@ def handler(kind: Kind[PayloadT]) -> Callable[[Run[PayloadT]], Handler[PayloadT]
         Invalid: The function is not async or does not take exactly one argument (`kind.handler`).
     """
 
-    def bind(run: Run[PayloadT]) -> Handler[PayloadT]:
+    def bind(run: HandlerFunction[PayloadT]) -> WorkHandler[PayloadT]:
         if not inspect.iscoroutinefunction(run) or len(inspect.signature(run).parameters) != 1:
             detail = f"The handler of {kind.name} must be an async function with one argument, the context."
             raise Invalid(detail, code="kind.handler")
-        return Handler(kind, run)
+        return WorkHandler(kind, run)
 
     return bind

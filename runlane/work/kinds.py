@@ -4,7 +4,6 @@ Handlers come from installed packages; see `runlane.work.registry`.
 Source: work queue specification, "Active Work Kinds" and "Priority".
 """
 
-import re
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from enum import StrEnum
@@ -12,7 +11,6 @@ from typing import Annotated, Final, Generic, TypeVar
 
 from pydantic import AfterValidator, Field, ValidationError
 
-from runlane.core.errors import Invalid
 from runlane.core.validation import StrictModel, to_invalid
 from runlane.work import payloads
 from runlane.work.payloads import Payload
@@ -32,20 +30,20 @@ ATTEMPTS: Final = range(1, 21)
 TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
 
 
-class Lane(StrEnum):
+class ClaimLane(StrEnum):
     """A class of items for which workers can reserve capacity."""
 
     EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
     GENERAL = "general"
 
 
-def lanes_into(room: str) -> list[str]:
+def eligible_lanes(lane: str) -> list[str]:
     """Return the lanes whose items may use a lane's capacity. `general` accepts all lanes."""
-    return list(Lane) if room == Lane.GENERAL else [room]
+    return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class AttemptLimits:
     """The maximum number of attempts for an item, and the timeout of each."""
 
     max_attempts: int = MAX_ATTEMPTS
@@ -53,7 +51,7 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Kind(Generic[PayloadT_co]):
+class WorkKind(Generic[PayloadT_co]):
     """The definition of one type of work item.
 
     Raises:
@@ -62,7 +60,7 @@ class Kind(Generic[PayloadT_co]):
 
     name: str
     payload: type[PayloadT_co]
-    lane: Lane = Lane.GENERAL
+    lane: ClaimLane = ClaimLane.GENERAL
     priority: int = DEFAULT_PRIORITY
     """Higher priorities are claimed first, across all workspaces."""
     lease: timedelta = LEASE
@@ -78,9 +76,9 @@ class Kind(Generic[PayloadT_co]):
         except ValidationError as error:
             raise to_invalid(error, f"work kind {self.name!r:.80}", "kind.contract") from error
 
-    def limits(self, defaults: Limits) -> Limits:
+    def limits(self, defaults: AttemptLimits) -> AttemptLimits:
         """Return this kind's limits, taking unset ones from `defaults`."""
-        return Limits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
+        return AttemptLimits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
 
 
 def _require_closed(payload: type[Payload]) -> type[Payload]:
@@ -94,7 +92,7 @@ class _KindFields(StrictModel):
 
     name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
     payload: Annotated[type[Payload], AfterValidator(_require_closed)]
-    lane: Lane
+    lane: ClaimLane
     priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
     lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
     timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
@@ -102,44 +100,48 @@ class _KindFields(StrictModel):
 
 
 # Ingestion
-INGEST_SOURCE_STUB: Final = Kind(name="ingest_source_stub", payload=payloads.SourceStub)
-TRIAGE_SOURCE: Final = Kind(name="triage_source", payload=payloads.Source)
-INGEST_METADATA: Final = Kind(name="ingest_metadata", payload=payloads.Source)
-UPGRADE_INGEST_MODE: Final = Kind(name="upgrade_ingest_mode", payload=payloads.ModeUpgrade)
+INGEST_SOURCE_STUB: Final = WorkKind(name="ingest_source_stub", payload=payloads.SourceStub)
+TRIAGE_SOURCE: Final = WorkKind(name="triage_source", payload=payloads.Source)
+INGEST_METADATA: Final = WorkKind(name="ingest_metadata", payload=payloads.Source)
+UPGRADE_INGEST_MODE: Final = WorkKind(name="upgrade_ingest_mode", payload=payloads.ModeUpgrade)
 
 # Evidence
-RENDER_DOC: Final = Kind(name="render_doc", payload=payloads.Document, priority=10)
+RENDER_DOC: Final = WorkKind(name="render_doc", payload=payloads.Document, priority=10)
 
 # Extraction. Validating and committing stay in the general lane: they already have a higher priority and also
 # serve metadata ingestion, so a burst of them would fill the reserved slots.
-PLAN_EXTRACTION: Final = Kind(name="plan_extraction", payload=payloads.Revision, lane=Lane.EXTRACTION)
-EXTRACT_ASSERTIONS: Final = Kind(
-    name="extract_assertions", payload=payloads.PlannedNode, lane=Lane.EXTRACTION
+PLAN_EXTRACTION: Final = WorkKind(
+    name="plan_extraction", payload=payloads.Revision, lane=ClaimLane.EXTRACTION
 )
-VALIDATE_ARTIFACTS: Final = Kind(name="validate_artifacts", payload=payloads.ArtifactBundle, priority=8)
-COMMIT_ARTIFACTS: Final = Kind(name="commit_artifacts", payload=payloads.ArtifactBundle, priority=8)
-VALIDATE_RESOLUTION_PATCHES: Final = Kind(
+EXTRACT_ASSERTIONS: Final = WorkKind(
+    name="extract_assertions", payload=payloads.PlannedNode, lane=ClaimLane.EXTRACTION
+)
+VALIDATE_ARTIFACTS: Final = WorkKind(name="validate_artifacts", payload=payloads.ArtifactBundle, priority=8)
+COMMIT_ARTIFACTS: Final = WorkKind(name="commit_artifacts", payload=payloads.ArtifactBundle, priority=8)
+VALIDATE_RESOLUTION_PATCHES: Final = WorkKind(
     name="validate_resolution_patches", payload=payloads.ResolutionPatches
 )
-COMMIT_RESOLUTION_PATCHES: Final = Kind(name="commit_resolution_patches", payload=payloads.ResolutionPatches)
+COMMIT_RESOLUTION_PATCHES: Final = WorkKind(
+    name="commit_resolution_patches", payload=payloads.ResolutionPatches
+)
 
 # Truth maintenance
-TM_DETECT_CONFLICTS: Final = Kind(name="tm_detect_conflicts", payload=payloads.OutboxEvents)
-TM_RESOLVE_SLOT: Final = Kind(name="tm_resolve_slot", payload=payloads.ClaimSet, priority=8)
-TM_COMMIT: Final = Kind(name="tm_commit", payload=payloads.ResolvedSlot, priority=8)
-TM_RECOMPUTE: Final = Kind(name="tm_recompute", payload=payloads.StaleSlots)
+TM_DETECT_CONFLICTS: Final = WorkKind(name="tm_detect_conflicts", payload=payloads.OutboxEvents)
+TM_RESOLVE_SLOT: Final = WorkKind(name="tm_resolve_slot", payload=payloads.ClaimSet, priority=8)
+TM_COMMIT: Final = WorkKind(name="tm_commit", payload=payloads.ResolvedSlot, priority=8)
+TM_RECOMPUTE: Final = WorkKind(name="tm_recompute", payload=payloads.StaleSlots)
 
 # Maintenance
-FRESHNESS_SWEEP: Final = Kind(name="freshness_sweep", payload=payloads.Everything, priority=1)
-EXECUTE_REPROCESS_JOB: Final = Kind(name="execute_reprocess_job", payload=payloads.ReprocessJob)
-RECONCILE_LIVING_WIKI: Final = Kind(
+FRESHNESS_SWEEP: Final = WorkKind(name="freshness_sweep", payload=payloads.WholeWorkspace, priority=1)
+EXECUTE_REPROCESS_JOB: Final = WorkKind(name="execute_reprocess_job", payload=payloads.ReprocessJob)
+RECONCILE_LIVING_WIKI: Final = WorkKind(
     name="reconcile_living_wiki",
     payload=payloads.WikiGrant,
     lease=timedelta(minutes=15),
     timeout=timedelta(hours=4),
 )
 
-DOCUMENTED: Final[tuple[Kind[Payload], ...]] = (
+BUILT_IN_KINDS: Final[tuple[WorkKind[Payload], ...]] = (
     INGEST_SOURCE_STUB,
     TRIAGE_SOURCE,
     INGEST_METADATA,

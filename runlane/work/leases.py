@@ -8,9 +8,9 @@ from uuid import UUID
 from runlane.bus import outbox
 from runlane.db.connection import Connection
 from runlane.work import events
-from runlane.work.enqueue import NOTIFY
-from runlane.work.guards import found_work_may
-from runlane.work.model import AttemptOutcome, Held, Renewal, encode_progress
+from runlane.work.enqueue import NOTIFY_WORKERS
+from runlane.work.guards import row_allows_sql
+from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, encode_progress
 from runlane.work.states import WorkStatus, WorkVerb
 
 # An expired lease can still be renewed until it has been recovered.
@@ -20,7 +20,7 @@ WITH held AS MATERIALIZED (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::interval[], $5::text[])
     AS r (workspace_id, id, token, lease, progress)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
+  WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), renewed AS (
   UPDATE work_items w SET lease_expires_at = greatest(w.lease_expires_at, clock_timestamp() + h.lease)
@@ -38,7 +38,7 @@ WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-  WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.RELEASE)}
+  WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
@@ -53,15 +53,15 @@ SELECT * FROM moved ORDER BY id
 """
 
 
-_STILL_OPEN: Final = f"""
+_FIND_VALID_CLAIMS: Final = f"""
 SELECT w.workspace_id, w.id, w.lease_token
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
 JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
-WHERE w.lease_token = r.token AND {found_work_may(WorkVerb.COMPLETE)}
+WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.COMPLETE)}
 """
 
 
-async def renew(conn: Connection, renewals: Sequence[Renewal]) -> set[UUID]:
+async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> set[UUID]:
     """Extend leases and store progress. Return the ids of the items that were renewed.
 
     Idempotent, and never shortens a lease. For the other items, `find_lost_claims` shows whether to stop
@@ -69,33 +69,33 @@ async def renew(conn: Connection, renewals: Sequence[Renewal]) -> set[UUID]:
     """
     rows = await conn.fetch(
         _RENEW,
-        *columns([each.held for each in renewals]),
-        [each.lease for each in renewals],
-        [encode_progress(each.progress) for each in renewals],
+        *claim_arrays([renewal.ref for renewal in renewals]),
+        [renewal.lease for renewal in renewals],
+        [encode_progress(renewal.progress) for renewal in renewals],
     )
     return {row["id"] for row in rows}
 
 
-async def find_lost(conn: Connection, held: Sequence[Held]) -> set[Held]:
+async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
     """Return the claims that can no longer complete their items."""
-    if not held:
+    if not refs:
         return set()
-    rows = await conn.fetch(_STILL_OPEN, *columns(held))
-    return set(held) - {Held(row["workspace_id"], row["id"], row["lease_token"]) for row in rows}
+    rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))
+    return set(refs) - {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]) for row in rows}
 
 
-async def release(conn: Connection, held: Sequence[Held]) -> set[UUID]:
+async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID]:
     """Make items runnable again without counting a failure. Return the ids of those that were released.
 
     The worker can still complete a released item until it is claimed again.
     """
-    rows = await conn.fetch(_RELEASE, *columns(held))
-    await outbox.insert(conn, [events.released(row, AttemptOutcome.RELEASED) for row in rows])
+    rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
+    await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])
     if rows:
-        await conn.execute(NOTIFY)
+        await conn.execute(NOTIFY_WORKERS)
     return {row["id"] for row in rows}
 
 
-def columns(held: Sequence[Held]) -> tuple[list[UUID], list[UUID], list[UUID]]:
+def claim_arrays(refs: Sequence[ClaimRef]) -> tuple[list[UUID], list[UUID], list[UUID]]:
     """Return workspace ids, item ids and tokens as parallel arrays for `unnest`."""
-    return [ref.workspace_id for ref in held], [ref.id for ref in held], [ref.token for ref in held]
+    return [ref.workspace_id for ref in refs], [ref.id for ref in refs], [ref.token for ref in refs]

@@ -7,13 +7,13 @@ from prometheus_client.core import GaugeMetricFamily
 
 from runlane.db.connection import Connection
 from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK
-from runlane.work.kinds import Lane
+from runlane.work.kinds import ClaimLane
 
 _HELP: Final = {
     "due": "Work items that are ready to be claimed.",
     "delayed": "Work items scheduled for later.",
     "running": "Work items under a lease.",
-    "aged": "Unfinished work items whose priority was raised by ageing.",
+    "aged": "Unfinished work items whose priority was raised by aging.",
     "oldest_due_seconds": "Time that the oldest due work item has been waiting.",
 }
 
@@ -38,7 +38,7 @@ async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
     gauges = []
     for name, description in _HELP.items():
         gauge = GaugeMetricFamily(f"runlane_work_{name}", description, labels=["lane"])
-        for lane in Lane:
+        for lane in ClaimLane:
             gauge.add_metric([lane], rows[lane][name] if lane in rows else 0)
         gauges.append(gauge)
     return gauges

@@ -1,6 +1,6 @@
 """Inputs and results of work queue operations, and size limits for the untrusted values they carry."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -9,9 +9,9 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
-from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.connection import encode_json
 from runlane.events import scrub_text
-from runlane.work.effects import _MAX_AMOUNTS, MAX_AMOUNT
+from runlane.work.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
 from runlane.work.states import WorkStatus
 
 MAX_ITEMS: Final = 10_000
@@ -52,7 +52,7 @@ class NewItem:
 
 
 @dataclass(frozen=True, slots=True)
-class Enqueued:
+class EnqueueResult:
     """An enqueued item. `is_new` is False if its idempotency key already existed."""
 
     id: UUID
@@ -61,16 +61,16 @@ class Enqueued:
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class WorkClaimRequest:
     """A worker incarnation's request for items."""
 
     worker: str
-    room: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
+    capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class ClaimRef:
     """One claim of an item. The token stays valid at most until the item is claimed again."""
 
     workspace_id: UUID
@@ -79,7 +79,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class ClaimedItem:
     """An item that a worker has claimed. `failures` counts the earlier transient failures."""
 
     workspace_id: UUID
@@ -99,37 +99,37 @@ class Claimed:
     lease_expires_at: datetime
 
     @property
-    def held(self) -> Held:
-        return Held(self.workspace_id, self.id, self.lease_token)
+    def ref(self) -> ClaimRef:
+        return ClaimRef(self.workspace_id, self.id, self.lease_token)
 
 
 @dataclass(frozen=True, slots=True)
-class Renewal:
+class LeaseRenewal:
     """A request to keep a claim for `lease` from now. Without `progress`, the stored value is kept."""
 
-    held: Held
+    ref: ClaimRef
     lease: timedelta
     progress: Mapping[str, object] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class AttemptSuccess:
     """A worker's report that an attempt succeeded."""
 
-    held: Held
+    ref: ClaimRef
     usage: Mapping[str, float] = field(default_factory=dict)
     follow_ups: tuple[NewItem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class AttemptFailure:
     """A worker's report that an attempt failed.
 
     A transient failure is retried after `delay` while attempts are left. `reason` is stored for a permanent
     failure.
     """
 
-    held: Held
+    ref: ClaimRef
     error: str
     is_transient: bool
     max_attempts: int
@@ -138,17 +138,17 @@ class Failed:
     usage: Mapping[str, float] = field(default_factory=dict)
 
 
-class Settled(StrEnum):
+class ReportOutcome(StrEnum):
     """The effect of a worker's report on its item."""
 
     DONE = "done"
     LATE_DONE = "late_done"
     RETRIED = "retried"
     FAILED = "failed"
-    REFUSED = "rejected"
+    REJECTED = "rejected"
 
 
-class Refusal(StrEnum):
+class RejectionReason(StrEnum):
     """The reason why a worker's report was rejected."""
 
     UNKNOWN = "unknown"  # The item does not exist or never had this token.
@@ -161,17 +161,17 @@ class Refusal(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Settlement:
+class ReportResult:
     """The result of a worker's report. `enqueued` lists the item's follow-ups in order."""
 
     id: UUID
-    settled: Settled
-    refusal: Refusal | None = None
-    enqueued: tuple[Enqueued, ...] = ()
+    outcome: ReportOutcome
+    rejection: RejectionReason | None = None
+    enqueued: tuple[EnqueueResult, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Which:
+class ItemSelector:
     """Conditions that select work items. None matches any value."""
 
     ids: tuple[UUID, ...] | None = None
@@ -211,6 +211,6 @@ def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
     """Keep only the amounts that are finite numbers and small enough to accumulate."""
     return {
         str(sanitize_json(str(name)))[:_MAX_USAGE_NAME_LENGTH]: amount
-        for name, amount in list(usage.items())[:_MAX_AMOUNTS]
+        for name, amount in list(usage.items())[:MAX_USAGE_COUNTERS]
         if isinstance(amount, int | float) and abs(amount) < MAX_AMOUNT  # False for NaN.
     }

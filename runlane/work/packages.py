@@ -1,16 +1,15 @@
-from collections.abc import Iterable
-from importlib.metadata import EntryPoint, entry_points
+from importlib.metadata import entry_points
 from typing import Final
 
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.work.failures import format_error
-from runlane.work.registry import Registry
+from runlane.work.registry import KindRegistry
 
-ENTRY_POINTS: Final = "runlane.work_kinds"
+ENTRY_POINT_GROUP: Final = "runlane.work_kinds"
 """Entry point group of packages with kinds or handlers. Each entry is a function that takes the registry."""
 
 
-def load_registry() -> Registry:
+def load_registry() -> KindRegistry:
     """Build a registry from all installed packages.
 
     Raises:
@@ -18,9 +17,9 @@ def load_registry() -> Registry:
             this
             process reject work that other processes accept.
     """
-    registry = Registry()
+    registry = KindRegistry()
     errors: dict[str, str] = {}
-    for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value)):
+    for entry in sorted(entry_points(group=ENTRY_POINT_GROUP), key=lambda entry: (entry.name, entry.value)):
         title = f"{entry.name} ({entry.dist.name} {entry.dist.version})" if entry.dist else entry.name
         try:
             if callable(register := entry.load()):

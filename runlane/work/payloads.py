@@ -101,7 +101,7 @@ class StaleSlots(Payload):
     slot_ids: Refs
 
 
-class Everything(Payload):
+class WholeWorkspace(Payload):
     """An empty payload for work that covers the whole workspace."""
 
 

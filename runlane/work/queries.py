@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Read-only queries for work items: lists, counts, and one item with its history and dependencies."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -10,24 +9,22 @@ from uuid import UUID
 from sqlalchemy import ColumnElement, ScalarSelect, Table, Text, any_, func, select
 from sqlalchemy.dialects.postgresql import array
 
-from runlane.core.errors import NotFound
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import (
-    work_dead_letters,
     work_item_archive,
     work_item_details,
     work_item_edges,
     work_items,
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
-from runlane.work.effects import MAX_AFTER
-from runlane.work.model import Which
+from runlane.work.effects import MAX_DEPENDENCIES
+from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
 
-MAX_SHOWN: Final = MAX_AFTER
+MAX_LIST_LENGTH: Final = MAX_DEPENDENCIES
 """Maximum length of each list in an item's details. It is enough for all of the item's dependencies."""
 
 _MAX_CHAIN: Final = 10_000
@@ -45,7 +42,7 @@ _STATUS_ORDERS: Final[Orders] = {"created_at": (work_items.c.status, work_items.
 class ItemFilter:
     """A selector narrowed by idempotency key and enqueue time. None matches any value."""
 
-    which: Which = field(default_factory=Which)
+    selector: ItemSelector = field(default_factory=ItemSelector)
     key: str | None = None
     since: datetime | None = None
     until: datetime | None = None
@@ -132,7 +129,7 @@ ORDER BY w.ended_at IS NULL, w.id LIMIT $3
 """
 
 
-_WIDE: Final = """
+_DETAILS_AND_ATTEMPTS: Final = """
 SELECT coalesce(to_jsonb(d), a.details) AS details, coalesce(a.attempts, (
     SELECT jsonb_agg(to_jsonb(t) ORDER BY t.attempt) FROM (
       SELECT * FROM work_attempts
@@ -171,19 +168,19 @@ async def list_items(
     conn: Connection, workspace_id: UUID, filters: ItemFilter, request: PageRequest
 ) -> Page[WorkItemRow]:
     """Return a page of items. Indexes: work_items_list, work_items_source, work_items_key, primary key."""
-    item, which = work_items.c, filters.which
-    equal = {"kind": which.kind, "lane": which.lane, "source": which.source, "key": filters.key}
+    item, selector = work_items.c, filters.selector
+    equal = {"kind": selector.kind, "lane": selector.lane, "source": selector.source, "key": filters.key}
     conditions = [item[name] == value for name, value in equal.items() if value is not None]
-    if which.ids is not None:
-        conditions.append(query.any_of(item.id, which.ids))
-    if which.status is not None:  # With `=`, the planner would drop the status from the sort order.
-        conditions.append(item.status == any_(array([which.status.value], type_=Text)))
+    if selector.ids is not None:
+        conditions.append(query.any_of(item.id, selector.ids))
+    if selector.status is not None:  # With `=`, the planner would drop the status from the sort order.
+        conditions.append(item.status == any_(array([selector.status.value], type_=Text)))
     if (since := filters.since) is not None:
         conditions += [item.created_at >= since, item.id >= _min_uuid7(since - _MAX_INSERT_LAG)]
     if (until := filters.until) is not None:
         conditions += [item.created_at < until, item.id < _min_uuid7(until + timedelta(seconds=1))]
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
-    orders = _ORDERS if which.status is None else _STATUS_ORDERS
+    orders = _ORDERS if selector.status is None else _STATUS_ORDERS
     return await fetch_page(conn, statement, orders, request, WorkItemRow)
 
 
@@ -197,19 +194,23 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
     row = require_found(await query.fetch_optional(conn, statement, WorkItemRow), "work_item", item_id)
     return WorkItemDetailRow(
         **vars(row),
-        **await _wide(conn, workspace_id, item_id),
-        dead_letters=await list_item_dead_letters(conn, workspace_id, item_id, MAX_SHOWN),
+        **await _fetch_details(conn, workspace_id, item_id),
+        dead_letters=await list_item_dead_letters(conn, workspace_id, item_id, MAX_LIST_LENGTH),
         dependencies=await _follow_edges(conn, workspace_id, item_id, "item_id", "dep_id"),
         dependents=await _follow_edges(conn, workspace_id, item_id, "dep_id", "item_id"),
-        blocked_by=await query.fetch_all(conn, _BLOCKERS, BlockerRow, workspace_id, item_id, MAX_SHOWN),
+        blocked_by=await query.fetch_all(conn, _BLOCKERS, BlockerRow, workspace_id, item_id, MAX_LIST_LENGTH),
     )
 
 
-async def _wide(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, Any]:
+async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, Any]:
     """Read the live and archive tables in one statement, since the item may move between them at any time."""
-    row = require_found(await conn.fetchrow(_WIDE, workspace_id, item_id, MAX_SHOWN), "work_item", item_id)
+    row = require_found(
+        await conn.fetchrow(_DETAILS_AND_ATTEMPTS, workspace_id, item_id, MAX_LIST_LENGTH),
+        "work_item",
+        item_id,
+    )
     details = {name: row["details"][name] for name in ("payload", "provenance", "usage", "progress")}
-    attempts = row["attempts"][-MAX_SHOWN:]
+    attempts = row["attempts"][-MAX_LIST_LENGTH:]
     for attempt in attempts:
         del attempt["token"]
     return details | {"attempts": attempts}
@@ -225,7 +226,9 @@ async def _follow_edges(
         .where(edge.workspace_id == workspace_id, edge[from_column] == item_id)
         .where(item.workspace_id == edge.workspace_id, item.id == edge[to_column])
     )
-    return await query.fetch_all(conn, statement.order_by(edge[to_column]).limit(MAX_SHOWN), RelatedItemRow)
+    return await query.fetch_all(
+        conn, statement.order_by(edge[to_column]).limit(MAX_LIST_LENGTH), RelatedItemRow
+    )
 
 
 def _min_uuid7(moment: datetime) -> UUID:

@@ -8,31 +8,31 @@ import json
 from collections.abc import Mapping
 from datetime import timedelta
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from pydantic import ValidationError
 
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import MAX_ERRORS, MAX_PATH_LENGTH, field_errors
-from runlane.work.effects import Checked
-from runlane.work.handlers import Handler, PayloadT
-from runlane.work.kinds import DOCUMENTED, Kind
+from runlane.work.effects import ValidatedWork
+from runlane.work.handlers import PayloadT, WorkHandler
+from runlane.work.kinds import BUILT_IN_KINDS, WorkKind
 from runlane.work.payloads import Payload
 
 MAX_PAYLOAD_BYTES: Final = 256 * 1024
 """Maximum size of a payload as JSON. Store larger data elsewhere and pass a reference."""
 
 
-class Registry:
+class KindRegistry:
     """Work kinds and their handlers, by name."""
 
     def __init__(self) -> None:
-        self._kinds: dict[str, Kind[Payload]] = {kind.name: kind for kind in DOCUMENTED}
-        self._handlers: dict[str, Handler[Any]] = {}
+        self._kinds: dict[str, WorkKind[Payload]] = {kind.name: kind for kind in BUILT_IN_KINDS}
+        self._handlers: dict[str, WorkHandler[Any]] = {}
 
     @property
-    def kinds(self) -> tuple[Kind[Payload], ...]:
+    def kinds(self) -> tuple[WorkKind[Payload], ...]:
         """All kinds, sorted by name."""
         return tuple(self._kinds[name] for name in sorted(self._kinds))
 
@@ -41,17 +41,17 @@ class Registry:
         """The lease duration of each kind that has a handler."""
         return {name: self._kinds[name].lease for name in sorted(self._handlers)}
 
-    def declare(self, kind: Kind[Payload]) -> None:
+    def declare(self, kind: WorkKind[Payload]) -> None:
         """Register a new kind.
 
         Raises:
             Invalid: The name is already in use (`kind.duplicate`).
         """
         if kind.name in self._kinds:
-            raise Invalid(f"Work kind {kind.name} is already declared.", code="kind.doubled")
+            raise Invalid(f"Work kind {kind.name} is already declared.", code="kind.duplicate")
         self._kinds[kind.name] = kind
 
-    def add(self, handler: Handler[PayloadT]) -> None:
+    def add(self, handler: WorkHandler[PayloadT]) -> None:
         """Register the handler of a declared kind.
 
         Raises:
@@ -60,19 +60,19 @@ class Registry:
         """
         name = handler.kind.name
         if self.kind(name) != handler.kind:
-            raise Invalid(f"A different work kind is already declared as {name}.", code="kind.doubled")
+            raise Invalid(f"A different work kind is already declared as {name}.", code="kind.duplicate")
         if other := self._handlers.get(name):
-            places = f"{_place(other)} and {_place(handler)}"
-            raise Invalid(f"Work kind {name} has two handlers: {places}", code="kind.handler_doubled")
+            both = f"{_qualified_name(other)} and {_qualified_name(handler)}"
+            raise Invalid(f"Work kind {name} has two handlers: {both}", code="kind.duplicate_handler")
         self._handlers[name] = handler
 
-    def kind(self, name: str) -> Kind[Payload]:
+    def kind(self, name: str) -> WorkKind[Payload]:
         """Return the named kind, or raise `Invalid` with the code `kind.unknown`."""
         if kind := self._kinds.get(name):
             return kind
         raise Invalid(f"Unknown work kind {name!r:.80}. See `runlane work kinds`.", code="kind.unknown")
 
-    def handler(self, name: str) -> Handler[Payload]:
+    def handler(self, name: str) -> WorkHandler[Payload]:
         """Return a kind's handler, or raise `Invalid` with the code `kind.unknown` or `kind.no_handler`."""
         kind = self.kind(name)
         if handler := self._handlers.get(name):
@@ -80,7 +80,7 @@ class Registry:
         detail = f"Work kind {kind.name} has no handler. Install a package that provides one."
         raise Invalid(detail, code="kind.no_handler")
 
-    def check(self, name: str, payload: Payload | Mapping[str, object]) -> Checked:
+    def check(self, name: str, payload: Payload | Mapping[str, object]) -> ValidatedWork:
         """Check that a kind has a handler and that the payload is valid for it.
 
         Raises:
@@ -88,12 +88,12 @@ class Registry:
         """
         kind = self.handler(name).kind
         if isinstance(payload, Payload) and type(payload) is not kind.payload:
-            raise _misfit(name, {"": f"Expected an instance of {kind.payload.__name__}."})
+            raise _invalid_payload(name, {"": f"Expected an instance of {kind.payload.__name__}."})
         text = _as_json(name, payload)
-        self.read(name, text)
-        return Checked(kind, text)
+        self.parse_payload(name, text)
+        return ValidatedWork(kind, text)
 
-    def read(self, name: str, payload: str) -> Payload:
+    def parse_payload(self, name: str, payload: str) -> Payload:
         """Parse a stored payload. One that an earlier version wrote may no longer be valid.
 
         Raises:
@@ -102,10 +102,10 @@ class Registry:
         try:
             return self.kind(name).payload.model_validate_json(payload)
         except ValidationError as error:
-            raise _misfit(name, field_errors(error, show_values=False)) from error
+            raise _invalid_payload(name, field_errors(error, show_values=False)) from error
 
 
-def _place(handler: Handler[Any]) -> str:
+def _qualified_name(handler: WorkHandler[Any]) -> str:
     return f"{handler.run.__module__}.{handler.run.__qualname__}"
 
 
@@ -114,17 +114,21 @@ def _as_json(name: str, payload: Payload | Mapping[str, object]) -> str:
     try:
         if isinstance(payload, Payload):
             payload = payload.model_dump(mode="json", exclude_unset=True)
-        if losses := dict(islice(find_unstorable(payload), MAX_ERRORS)):
-            raise _misfit(name, {path[:MAX_PATH_LENGTH]: loss for path, loss in losses.items()})
+        if errors := dict(islice(find_unstorable(payload), MAX_ERRORS)):
+            raise _invalid_payload(
+                name, {path[:MAX_PATH_LENGTH]: message for path, message in errors.items()}
+            )
         text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         size = len(text.encode())
     except (TypeError, ValueError, RecursionError) as error:
-        raise _misfit(name, {"": f"It is not JSON-serializable: {error!s:.200}"}) from error
+        raise _invalid_payload(name, {"": f"It is not JSON-serializable: {error!s:.200}"}) from error
     if size > MAX_PAYLOAD_BYTES:
-        raise _misfit(name, {"": f"It has {size} bytes; the limit is {MAX_PAYLOAD_BYTES}."})
+        raise _invalid_payload(name, {"": f"It has {size} bytes; the limit is {MAX_PAYLOAD_BYTES}."})
     return text
 
 
-def _misfit(name: str, faults: dict[str, str]) -> Invalid:
-    said = "; ".join(f"{path}: {fault}" if path else fault for path, fault in list(faults.items())[:3])
-    return Invalid(f"Invalid payload for {name}: {said}", code="work.payload", fields=faults)
+def _invalid_payload(name: str, errors: dict[str, str]) -> Invalid:
+    summary = "; ".join(
+        f"{path}: {message}" if path else message for path, message in list(errors.items())[:3]
+    )
+    return Invalid(f"Invalid payload for {name}: {summary}", code="work.payload", fields=errors)

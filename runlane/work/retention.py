@@ -15,20 +15,20 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.work.guards import work_may
-from runlane.work.states import Ageing, WorkVerb
+from runlane.work.guards import allows_sql
+from runlane.work.states import AgingPolicy, WorkVerb
 
 # $1: seconds per priority step, $2: ceiling
 _GAIN: Final = """least(
   floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $1::int) - w.aged,
   $2::int - w.priority)"""
 
-_IS_OWED: Final = f"{work_may(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
+_SHOULD_RISE: Final = f"{allows_sql(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
 
 # Index: work_items_list.
-_FIND: Final = f"""
+_FIND_OVERDUE: Final = f"""
 SELECT owed.id FROM workspaces s CROSS JOIN LATERAL (
-  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $3 AND {_IS_OWED}
+  SELECT w.id FROM work_items w WHERE w.workspace_id = s.id AND w.id > $3 AND {_SHOULD_RISE}
   ORDER BY w.id LIMIT $4
 ) AS owed
 ORDER BY owed.id LIMIT $4
@@ -36,7 +36,7 @@ ORDER BY owed.id LIMIT $4
 
 _AGE: Final = f"""
 WITH owed AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w WHERE w.id = ANY($3::uuid[]) AND {_IS_OWED}
+  SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w WHERE w.id = ANY($3::uuid[]) AND {_SHOULD_RISE}
   FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE work_items w SET priority = w.priority + o.gain, aged = w.aged + o.gain
@@ -45,22 +45,22 @@ RETURNING w.id
 """
 
 
-async def find_overdue(conn: Connection, after: UUID, limit: int, rule: Ageing) -> list[UUID]:
+async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingPolicy) -> list[UUID]:
     """Return the next page of ids whose priority should rise. Empty if aging is disabled."""
-    if not rule.step_s:
+    if not policy.step_s:
         return []
-    return await query.fetch_values(conn, _FIND, rule.step_s, rule.ceiling, after, limit)
+    return await query.fetch_values(conn, _FIND_OVERDUE, policy.step_s, policy.ceiling, after, limit)
 
 
-async def age(conn: Connection, ids: Sequence[UUID], rule: Ageing) -> list[UUID]:
+async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingPolicy) -> list[UUID]:
     """Raise priorities and return the ids that changed. Idempotent, and skips locked rows."""
-    return await query.fetch_values(conn, _AGE, rule.step_s, rule.ceiling, ids)
+    return await query.fetch_values(conn, _AGE, policy.step_s, policy.ceiling, ids)
 
 
 # Index: work_items_archival.
 _IS_OLD: Final = "ended_at < statement_timestamp() - make_interval(days => $1) AND archived_at IS NULL"
 
-_FIND_ARCHIVING: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
+_FIND_ARCHIVABLE: Final = f"SELECT id FROM work_items WHERE {_IS_OLD} AND id > $2 ORDER BY id LIMIT $3"
 
 # Attempts are aggregated from the table, not from RETURNING: the statement still sees them and can use the
 # index.
@@ -88,11 +88,11 @@ RETURNING w.id
 """
 
 
-async def find_ended(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
+async def find_archivable(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
     """Return the next page of ids of unarchived items that ended more than `days` ago."""
-    return await query.fetch_values(conn, _FIND_ARCHIVING, days, after, limit)
+    return await query.fetch_values(conn, _FIND_ARCHIVABLE, days, after, limit)
 
 
-async def archive(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
+async def archive_items(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
     """Archive the items that are old enough and return their ids. Idempotent, and skips locked rows."""
     return await query.fetch_values(conn, _ARCHIVE, days, ids)

@@ -8,13 +8,15 @@ from runlane.core.backoff import exponential_delay
 
 BASE_DELAY: Final = timedelta(seconds=10)
 MAX_DELAY: Final = timedelta(seconds=120)
-MAX_ASKED_DELAY: Final = timedelta(hours=1)  # Caps a handler's request, such as a `Retry-After` value.
+MAX_REQUESTED_DELAY: Final = timedelta(hours=1)  # Caps a handler's request, such as a `Retry-After` value.
 
 
-def backoff(failures: int, seed: str, at_least: timedelta = timedelta(0)) -> timedelta:
+def retry_delay(failures: int, seed: str, min_delay: timedelta = timedelta(0)) -> timedelta:
     """Return the delay after the n-th transient failure: 10 s, doubling up to 120 s, minus up to 20% jitter.
 
     The jitter is determined by `seed`. Seeding with the item id spreads out items that failed together.
     """
     jitter = random.Random(seed).uniform(0.8, 1.0)  # noqa: S311  # Not used for security.
-    return max(exponential_delay(failures, BASE_DELAY, MAX_DELAY) * jitter, min(at_least, MAX_ASKED_DELAY))
+    return max(
+        exponential_delay(failures, BASE_DELAY, MAX_DELAY) * jitter, min(min_delay, MAX_REQUESTED_DELAY)
+    )

@@ -71,7 +71,7 @@ QUARANTINED: Final = "quarantined"
 
 
 @dataclass(frozen=True, slots=True)
-class Ageing:
+class AgingPolicy:
     """A due item gains one priority level per `step_s` seconds of waiting. Zero disables aging."""
 
     step_s: int = 0

@@ -8,7 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
-from runlane.work import Context, Kind, Payload, Registry, handler
+from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
 
 DIARY: Final = "diary"
 """File with a line for each `begin`, `end` and `twice`: the word, item, attempt, and pid of the worker."""
@@ -25,11 +25,11 @@ class Stint(Payload):
     is_blocking: bool
 
 
-STINT: Final = Kind(name="stint", payload=Stint, lease=timedelta(seconds=30))
+STINT: Final = WorkKind(name="stint", payload=Stint, lease=timedelta(seconds=30))
 
 
 @handler(STINT)
-async def stint(context: Context[Stint]) -> None:
+async def stint(context: HandlerContext[Stint]) -> None:
     """Holds a lock of its item while it works: the kernel tells if another process is at the same one."""
     payload = context.item.payload
     with Path(payload.folder, str(context.item.id)).open("w") as lock:  # noqa: ASYNC230  # a local file
@@ -47,13 +47,13 @@ async def stint(context: Context[Stint]) -> None:
         _note("end", context)
 
 
-def _note(word: str, context: Context[Stint]) -> None:
+def _note(word: str, context: HandlerContext[Stint]) -> None:
     item = context.item
     with Path(item.payload.folder, DIARY).open("a") as diary:
         diary.write(f"{word} {item.id} {item.attempt} {os.getppid()}\n")
 
 
-def register(registry: Registry) -> None:
+def register(registry: KindRegistry) -> None:
     """Tells Runlane of the kind and its handler."""
     registry.declare(STINT)
     registry.add(stint)

@@ -9,15 +9,15 @@ import psutil
 from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
-from activities.sweeps import Buckets, SweepActivities, SweepTurn
+from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.maintenance.model import Bounds, Part, Retention
+from runlane.maintenance.model import Retention, SweepConfig, SweepPart
 from runlane.scanner.containers.engine import ContainerEngine
 from runlane.storage import Storage
 
 _AT_ONCE: Final = Retention(results_days=0)
-_PARTS: Final = (Part.STAGED_RESULTS, Part.STAGED_OBJECTS, Part.SCREENSHOTS)
+_PARTS: Final = (SweepPart.STAGED_RESULTS, SweepPart.STAGED_OBJECTS, SweepPart.SCREENSHOTS)
 
 _REFERRED: Final[Mapping[str, str]] = {
     "results": "SELECT object_key FROM job_results WHERE object_key IS NOT NULL",
@@ -65,11 +65,11 @@ def spooled(folder: Path) -> list[Path]:
 
 async def sweep_orphans(pool: Pool, temporal: Client, storage: Storage) -> None:
     """One run of the sweeps that remove staged results and objects, as if all had been there for long."""
-    sweeps = SweepActivities(pool, temporal, Buckets(storage, storage), Bounds(_AT_ONCE))
+    sweeps = SweepActivities(pool, temporal, SweepBuckets(storage, storage), SweepConfig(_AT_ONCE))
     for part in _PARTS:
         cursor: str | None = ""
         while cursor is not None:
-            answer = await ActivityEnvironment().run(sweeps.sweep, SweepTurn(part, cursor))
+            answer = await ActivityEnvironment().run(sweeps.sweep, SweepPartInput(part, cursor))
             cursor = answer.cursor or None
 
 

@@ -15,17 +15,17 @@ from temporalio.worker import Worker
 
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.schedules import ScheduleActivities
-from activities.sweeps import Buckets, SweepActivities
+from activities.sweeps import SweepActivities, SweepBuckets
 from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.integrations.transports.registry import build_transports
-from runlane.maintenance.model import Bounds, Part
+from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
-from runlane.work import Registry
-from runlane.work.runner.executor import Host, Plan, Slots
+from runlane.work import KindRegistry
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.scanner.scan_host import FakeResult
@@ -209,18 +209,18 @@ async def _merge_failed(world: RunWorld) -> Played:
 
 async def _swept(world: RunWorld) -> Played:
     """Two parts, the second in several turns."""
-    buckets = Buckets(world.storage, world.storage)
-    activities = SweepActivities(world.pool, world.temporal, buckets, Bounds())
+    buckets = SweepBuckets(world.storage, world.storage)
+    activities = SweepActivities(world.pool, world.temporal, buckets, SweepConfig())
     parts = Worker(world.temporal, task_queue=names.SWEEP_QUEUE, activities=[activities.sweep])
     async with world.workers(), parts:
         handle = await world.temporal.start_workflow(
             SweepWorkflow.run,
-            SweepInput("recorded", [Part.LATE_NUDGES, Part.OLD_ROWS]),
+            SweepInput("recorded", [SweepPart.LATE_NUDGES, SweepPart.OLD_ROWS]),
             id=names.sweep_schedule_id("recorded"),
             task_queue=names.CORE_QUEUE,
         )
         result = await asyncio.wait_for(handle.result(), WAIT_S)
-    status = "completed" if result.parts.keys() == {Part.LATE_NUDGES, Part.OLD_ROWS} else "failed"
+    status = "completed" if result.parts.keys() == {SweepPart.LATE_NUDGES, SweepPart.OLD_ROWS} else "failed"
     return Played(status, {"sweep_of_two_parts": Execution(handle.id)})
 
 
@@ -278,9 +278,9 @@ async def _delivered(world: RunWorld) -> Played:
 
 async def _pumped(world: RunWorld) -> Played:
     """A lane that a worker asks for a pump, which finds nothing; and one whose worker is gone."""
-    host = Host(world.pool, Plan("recorder", Registry(), Slots(1, 0), {}))
+    host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     queue = names.work_queue(uuid4().hex)
-    pumps = Worker(world.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).pump])
+    pumps = Worker(world.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).poll])
     lane = f"recorded-{uuid4().hex}"
     handle = world.temporal.get_workflow_handle(names.work_lane_workflow_id(lane))
     async with world.workers():
@@ -299,7 +299,7 @@ async def _pumped(world: RunWorld) -> Played:
 
 async def _handed_over(world: RunWorld) -> Played:
     """A lane whose execution may begin no more pumps when another worker asks, while one is in flight."""
-    host = Host(world.pool, Plan("recorder", Registry(), Slots(1, 0), {}))
+    host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     busy, other = (names.work_queue(uuid4().hex) for _ in range(2))
     lane = f"recorded-{uuid4().hex}"
 
@@ -317,11 +317,11 @@ async def _handed_over(world: RunWorld) -> Played:
 
     async with (
         world.workers(),
-        Worker(world.temporal, task_queue=other, activities=[short.pump]),
-        Worker(world.temporal, task_queue=busy, activities=[long.pump]),
+        Worker(world.temporal, task_queue=other, activities=[short.poll]),
+        Worker(world.temporal, task_queue=busy, activities=[long.poll]),
     ):
         first = (await (await ask(busy)).describe()).run_id
-        await until(lambda: long.is_pumping(lane))
+        await until(lambda: long.is_polling(lane))
         handle = await ask(other)
 
         async def is_handed_over() -> bool:

@@ -107,7 +107,7 @@ async def _failed_work(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
     """Two work items that have failed."""
     queue = Queue(world.pool, workspace_id)
     one, other = await queue.add(item(1), item(2))
-    await queue.fail(*(each.held for each in await queue.claim(2)))
+    await queue.fail(*(each.ref for each in await queue.claim(2)))
     return {"item_id": str(one), "other_item_id": str(other)}
 
 

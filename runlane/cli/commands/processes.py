@@ -63,9 +63,9 @@ def results() -> None:
 
 def queue() -> None:
     """Run the work queue worker with the installed handlers."""
-    from runlane.queue_worker import run_work
+    from runlane.queue_worker import run_queue_worker
 
-    _run(run_work)
+    _run(run_queue_worker)
 
 
 def scan() -> None:

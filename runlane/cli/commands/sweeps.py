@@ -69,7 +69,7 @@ async def _row(client: "Client", sweep: "Sweep") -> dict[str, object]:
     result = await get_latest_result(client, state) if state.last else None
     return {
         "name": sweep.name,
-        "description": sweep.sentence,
+        "description": sweep.description,
         "every": _format_interval(int(sweep.every.total_seconds())),
         "every_s": int(sweep.every.total_seconds()),
         "exists": state.exists,
@@ -110,9 +110,9 @@ async def _run(name: str) -> list[dict[str, object]]:
 
 
 def _parts(result: "SweepResult") -> list[dict[str, object]]:
-    from runlane.maintenance.model import Part
+    from runlane.maintenance.model import SweepPart
 
-    order = list(Part)  # Results are keyed by name; show them in execution order.
+    order = list(SweepPart)  # Results are keyed by name; show them in execution order.
     return [{"part": part, **asdict(result.parts[part])} for part in order if part in result.parts]
 
 

@@ -10,7 +10,6 @@ import json
 import os
 import queue
 import signal
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -23,45 +22,46 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.core.processes import adopt_orphans, kill_descendants, kill_marked
-from runlane.work.effects import Effects, FollowUp, Options
-from runlane.work.handlers import Item
-from runlane.work.kinds import Kind
+from runlane.work.effects import AttemptEffects, FollowUp, FollowUpOptions
+from runlane.work.handlers import CurrentItem
+from runlane.work.kinds import WorkKind
 from runlane.work.packages import load_registry
 from runlane.work.payloads import Payload
-from runlane.work.registry import Registry
+from runlane.work.registry import KindRegistry
 from runlane.work.runner.ipc import (
-    HEAD,
+    LENGTH_PREFIX,
     MAX_EXTENSION_S,
-    Broke,
-    Done,
-    Extend,
-    Order,
-    Ready,
-    Told,
-    Word,
+    AttemptRequest,
+    ChildMessage,
+    ExtendMessage,
+    FailureMessage,
+    ProgressMessage,
+    ReadyMessage,
+    SuccessMessage,
+    build_failure,
+    build_follow_up,
+    build_progress,
     frame,
-    read_order,
-    tell_follow_up,
-    tell_of_error,
-    tell_progress,
 )
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
-_STOPS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-class Attempt:
+class HandlerAttempt:
     """One run of a handler. The listener thread calls `stop` and `resolve_extension`."""
 
-    def __init__(self, order: Order, say: Callable[[Told | Extend], None]) -> None:
-        self.order = order
-        self._say = say
+    def __init__(
+        self, request: AttemptRequest, send: Callable[[ProgressMessage | ExtendMessage], None]
+    ) -> None:
+        self.request = request
+        self._send = send
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
         self.is_stopped = False
         self._has_ended = False
-        self._asked: deque[asyncio.Future[bool]] = deque()
+        self._pending_extensions: deque[asyncio.Future[bool]] = deque()
 
     def stop(self) -> None:
         """Set the handler's cancellation flag and cancel its task."""
@@ -70,29 +70,29 @@ class Attempt:
             if self._loop is not None and self._task is not None:
                 self._loop.call_soon_threadsafe(self._task.cancel)
 
-    def answer(self, *, is_held: bool) -> None:
+    def resolve_extension(self, *, is_held: bool) -> None:
         """Deliver the worker's reply to the oldest pending lease extension."""
         with self._lock:
-            if self._asked and self._loop is not None:
-                self._loop.call_soon_threadsafe(_settle, self._asked.popleft(), is_held)
+            if self._pending_extensions and self._loop is not None:
+                self._loop.call_soon_threadsafe(_resolve, self._pending_extensions.popleft(), is_held)
 
-    def say(self, word: Told | Extend) -> bool:
+    def send(self, message: ProgressMessage | ExtendMessage) -> bool:
         """Send a message unless the attempt has ended, when it would be attributed to the next attempt."""
         with self._lock:
             if not self._has_ended:
-                self._say(word)
+                self._send(message)
             return not self._has_ended
 
-    async def ask(self, duration: timedelta) -> bool:
+    async def extend_lease(self, duration: timedelta) -> bool:
         """Request a lease extension and return whether the worker still holds the item."""
         seconds = min(max(duration.total_seconds(), 0.0), MAX_EXTENSION_S)
-        asked = asyncio.get_running_loop().create_future()
-        self._asked.append(asked)
-        return self.say(Extend(duration_s=seconds)) and await asked
+        reply = asyncio.get_running_loop().create_future()
+        self._pending_extensions.append(reply)
+        return self.send(ExtendMessage(duration_s=seconds)) and await reply
 
-    async def run(self, registry: Registry) -> Done | Broke:
+    async def run(self, registry: KindRegistry) -> SuccessMessage | FailureMessage:
         """Run the handler and return the message that reports its result."""
-        effects = Effects(registry)
+        effects = AttemptEffects(registry)
         with self._lock:
             self._loop = asyncio.get_running_loop()
             self._task = self._loop.create_task(self._handle(registry, effects))
@@ -100,19 +100,21 @@ class Attempt:
                 self._task.cancel()
         try:
             await self._task
-            return Done(usage=dict(effects.usage), follow_ups=tuple(map(tell_follow_up, effects.follow_ups)))
+            return SuccessMessage(
+                usage=dict(effects.usage), follow_ups=tuple(map(build_follow_up, effects.follow_ups))
+            )
         except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
-            return tell_of_error(error, effects.usage)
+            return build_failure(error, effects.usage)
         finally:
             with self._lock:
                 self._has_ended = True
                 self._loop = None
 
-    async def _handle(self, registry: Registry, effects: Effects) -> None:
-        order = self.order
-        handler = registry.handler(order.kind)
-        payload = registry.read(order.kind, order.payload)
-        item = Item(order.id, order.workspace_id, order.kind, payload, order.attempt)
+    async def _handle(self, registry: KindRegistry, effects: AttemptEffects) -> None:
+        request = self.request
+        handler = registry.handler(request.kind)
+        payload = registry.parse_payload(request.kind, request.payload)
+        item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
         await handler.run(_Context(item, self, effects))
 
 
@@ -120,83 +122,83 @@ class Attempt:
 class _Context:
     """The implementation of `HandlerContext`."""
 
-    item: Item[Payload]
-    _attempt: Attempt
-    _effects: Effects
+    item: CurrentItem[Payload]
+    _attempt: HandlerAttempt
+    _effects: AttemptEffects
 
     @property
     def is_cancelled(self) -> bool:
         return self._attempt.is_stopped
 
     async def extend_lease(self, duration: timedelta) -> bool:
-        return await self._attempt.ask(duration)
+        return await self._attempt.extend_lease(duration)
 
     async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
-        self._attempt.say(tell_progress(note, done, total))
+        self._attempt.send(build_progress(note, done, total))
 
     def use(self, **amounts: float) -> None:
         self._effects.use(**amounts)
 
     def follow_up(
         self,
-        kind: Kind[Payload],
+        kind: WorkKind[Payload],
         payload: Payload,
         *,
         after: Sequence[FollowUp | UUID] = (),
-        options: Options = Options(),  # noqa: B008  # frozen
+        options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
         return self._effects.follow_up(kind, payload, after, options)
 
 
-def _settle(asked: "asyncio.Future[bool]", is_held: bool) -> None:
-    if not asked.done():
-        asked.set_result(is_held)
+def _resolve(reply: "asyncio.Future[bool]", is_held: bool) -> None:
+    if not reply.done():
+        reply.set_result(is_held)
 
 
 class Channel:
     """The pipes to and from the worker."""
 
-    def __init__(self, hears: BinaryIO, says: BinaryIO) -> None:
-        self._hears = hears
-        self._says = says
+    def __init__(self, reader: BinaryIO, writer: BinaryIO) -> None:
+        self._reader = reader
+        self._writer = writer
         self._lock = threading.Lock()
 
-    def say(self, word: Word) -> None:
+    def send(self, message: ChildMessage) -> None:
         """Send a message. Thread-safe, and ignores a closed pipe because the listener handles that case."""
-        piece = frame(word.model_dump_json().encode())
+        data = frame(message.model_dump_json().encode())
         with self._lock, suppress(ConnectionError):
-            self._says.write(piece)
-            self._says.flush()
+            self._writer.write(data)
+            self._writer.flush()
 
-    def hear(self) -> dict[str, Any] | None:
+    def receive(self) -> dict[str, Any] | None:
         """Block until the next message arrives. Return None if the worker is gone."""
-        head = self._hears.read(HEAD.size)
-        if len(head) < HEAD.size:
+        head = self._reader.read(LENGTH_PREFIX.size)
+        if len(head) < LENGTH_PREFIX.size:
             return None
-        (size,) = HEAD.unpack(head)
-        body = self._hears.read(size)
+        (size,) = LENGTH_PREFIX.unpack(head)
+        body = self._reader.read(size)
         if len(body) < size:
             return None
         message: dict[str, Any] = json.loads(body)
         return message
 
 
-def listen(channel: Channel, attempts: "queue.SimpleQueue[Attempt]") -> None:
+def listen(channel: Channel, attempts: "queue.SimpleQueue[HandlerAttempt]") -> None:
     """Dispatch the worker's messages until it is gone, then kill this process group."""
-    current: Attempt | None = None
-    while (message := channel.hear()) is not None:
+    current: HandlerAttempt | None = None
+    while (message := channel.receive()) is not None:
         if "run" in message:
-            current = Attempt(Order.model_validate(message["run"]), channel.say)
+            current = HandlerAttempt(AttemptRequest.model_validate(message["run"]), channel.send)
             attempts.put(current)
         elif current is not None and "held" in message:
-            current.answer(is_held=bool(message["held"]))
+            current.resolve_extension(is_held=bool(message["held"]))
         elif current is not None and "stop" in message:
             current.stop()
-    end_what_was_started()
+    kill_leftover_processes()
     os.killpg(0, signal.SIGKILL)
 
 
-def end_what_was_started() -> None:
+def kill_leftover_processes() -> None:
     """Kill the processes that a handler left behind, in any process group or session.
 
     This runs after every attempt, so it returns early if there are no children.
@@ -210,68 +212,68 @@ def end_what_was_started() -> None:
     kill_marked(names.HANDLER_MARKER_ENV, os.environ.get(names.HANDLER_MARKER_ENV, ""))
 
 
-def take_channel() -> Channel:
+def open_channel() -> Channel:
     """Take over stdin and stdout for the channel. Handlers get /dev/null and stderr instead."""
-    hears, says = os.dup(_STDIN), os.dup(_STDOUT)
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, _STDIN)
+    reader, writer = os.dup(_STDIN), os.dup(_STDOUT)
+    devnull = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(devnull, _STDIN)
     os.dup2(_STDERR, _STDOUT)
-    os.close(nothing)
-    return Channel(os.fdopen(hears, "rb"), os.fdopen(says, "wb"))
+    os.close(devnull)
+    return Channel(os.fdopen(reader, "rb"), os.fdopen(writer, "wb"))
 
 
-def serve(channel: Channel, registry: Registry) -> None:
+def serve(channel: Channel, registry: KindRegistry) -> None:
     """Run attempts until the listener thread kills the process."""
-    attempts: queue.SimpleQueue[Attempt] = queue.SimpleQueue()
+    attempts: queue.SimpleQueue[HandlerAttempt] = queue.SimpleQueue()
     threading.Thread(target=listen, args=(channel, attempts), daemon=True).start()
-    channel.say(Ready())
+    channel.send(ReadyMessage())
     while True:
-        go_on_when_told_to_stop()
-        end = asyncio.run(attempts.get().run(registry))
-        end_what_was_started()
-        channel.say(end)
+        ignore_stop_signals()
+        result = asyncio.run(attempts.get().run(registry))
+        kill_leftover_processes()
+        channel.send(result)
 
 
-def go_on_when_told_to_stop() -> None:
+def ignore_stop_signals() -> None:
     """Ignore stop signals, which service managers send to all processes, so that the worker can drain.
 
     Uses a no-op handler, because programs that handlers start would inherit SIG_IGN.
     """
-    for each in _STOPS:
-        signal.signal(each, _go_on)
+    for signum in _STOP_SIGNALS:
+        signal.signal(signum, _ignore_signal)
 
 
-def _go_on(_signal: int, _frame: FrameType | None) -> None:
+def _ignore_signal(_signal: int, _frame: FrameType | None) -> None:
     pass
 
 
-def let_forks_be_stopped() -> None:
+def restore_signals_in_forks() -> None:
     """Restore default signal handling in forks, or `multiprocessing` could not terminate them.
 
     Signals are blocked during the fork so that an early one is not lost.
     """
     forking = threading.local()
 
-    def hold_back() -> None:
-        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
 
-    def let_through() -> None:
+    def unblock() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
-    def obey() -> None:
-        for each in _STOPS:
-            if signal.getsignal(each) is _go_on:
-                signal.signal(each, signal.SIG_DFL)
-        let_through()
+    def restore_defaults() -> None:
+        for signum in _STOP_SIGNALS:
+            if signal.getsignal(signum) is _ignore_signal:
+                signal.signal(signum, signal.SIG_DFL)
+        unblock()
 
-    os.register_at_fork(before=hold_back, after_in_parent=let_through, after_in_child=obey)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore_defaults)
 
 
 def main() -> None:
-    go_on_when_told_to_stop()
-    let_forks_be_stopped()
+    ignore_stop_signals()
+    restore_signals_in_forks()
     adopt_orphans()
-    channel = take_channel()
+    channel = open_channel()
     serve(channel, load_registry())
 
 

@@ -15,35 +15,35 @@ from runlane.core.errors import RunlaneError
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_of_values, is_overlong, is_transient
-from runlane.work.completion import complete, fail
-from runlane.work.model import Failed, Finished, Settlement
-from runlane.work.runner.in_flight import Hand, unwritable
+from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.model import AttemptFailure, AttemptSuccess, ReportResult
+from runlane.work.runner.in_flight import InFlightItem, unwritable_result
 
 log = structlog.get_logger(__name__)
 
-MOST: Final = 500
+MAX_BATCH_SIZE: Final = 500
 
 LINGER_S: Final = 0.02
 """Time to let a partial batch fill up, so that more results share one transaction."""
 
-PUT_OFF_S: Final = 60.0
+POSTPONE_S: Final = 60.0
 """Time to postpone a result that hit the statement timeout, so that others can be written first."""
 
 
-class Desk:
+class BatchCompleter:
     """A buffer of attempt results. `on_done` is called once an item's result is written or abandoned."""
 
-    def __init__(self, pool: Pool, worker: str, over: Callable[[Hand], None]) -> None:
+    def __init__(self, pool: Pool, worker: str, on_done: Callable[[InFlightItem], None]) -> None:
         self._pool = pool
-        self._over = over
+        self._on_done = on_done
         self._log = log.bind(worker=worker)
-        self._waiting: dict[Hand, None] = {}
-        self._has_some = asyncio.Event()
+        self._waiting: dict[InFlightItem, None] = {}
+        self._not_empty = asyncio.Event()
 
-    def put(self, hand: Hand) -> None:
+    def put(self, item: InFlightItem) -> None:
         """Queue an item's result for writing."""
-        self._waiting[hand] = None
-        self._has_some.set()
+        self._waiting[item] = None
+        self._not_empty.set()
 
     async def run(self) -> None:
         """Write batches forever, retrying while the database is unavailable.
@@ -51,69 +51,77 @@ class Desk:
         Repeating a write whose response was lost is harmless.
         """
         backoff = new_backoff()
-        most = MOST
+        batch_size = MAX_BATCH_SIZE
         while True:
-            await self._has_some.wait()
-            batch = list(islice(self._waiting, most))
+            await self._not_empty.wait()
+            batch = list(islice(self._waiting, batch_size))
             try:
                 # Acquired here so that no item is blamed for an outage.
                 async with self._pool.acquire() as conn:
-                    await self._write(conn, [hand for hand in batch if isinstance(hand.end, Finished)])
-                    await self._write(conn, [hand for hand in batch if isinstance(hand.end, Failed)])
+                    await self._write(
+                        conn, [item for item in batch if isinstance(item.result, AttemptSuccess)]
+                    )
+                    await self._write(
+                        conn, [item for item in batch if isinstance(item.result, AttemptFailure)]
+                    )
                 backoff.reset()
-                most = min(2 * most, MOST)
+                batch_size = min(2 * batch_size, MAX_BATCH_SIZE)
             except DRIVER_ERRORS as error:
-                most = 1 if is_overlong(error) else most
+                batch_size = 1 if is_overlong(error) else batch_size
                 self._log.warning("work_write_failed", items=len(self._waiting), error=type(error).__name__)
                 await asyncio.sleep(backoff.next().total_seconds())
             if not self._waiting:
-                self._has_some.clear()
-            elif len(self._waiting) < most:
+                self._not_empty.clear()
+            elif len(self._waiting) < batch_size:
                 await asyncio.sleep(LINGER_S)
 
-    async def _write(self, conn: Connection, hands: Sequence[Hand]) -> None:
+    async def _write(self, conn: Connection, items: Sequence[InFlightItem]) -> None:
         """Write results in one transaction, bisecting on failure. Errors of an outage are re-raised."""
-        if not hands:
+        if not items:
             return
-        ends = [hand.end for hand in hands if hand.end is not None]
+        reports = [item.result for item in items if item.result is not None]
         try:
-            settlements = await self._settle(conn, ends)
+            results = await self._commit(conn, reports)
         except (RunlaneError, *DRIVER_ERRORS) as error:
-            if is_transient(error) and (len(hands) > 1 or not is_overlong(error)):
+            if is_transient(error) and (len(items) > 1 or not is_overlong(error)):
                 raise
-            if len(hands) == 1:
-                self._blame(hands[0], error)
+            if len(items) == 1:
+                self._handle_write_error(items[0], error)
                 return
-            half = len(hands) // 2
-            await self._write(conn, hands[:half])
-            await self._write(conn, hands[half:])
+            half = len(items) // 2
+            await self._write(conn, items[:half])
+            await self._write(conn, items[half:])
         else:
-            for hand, end, settlement in zip(hands, ends, settlements, strict=True):
-                if hand.end is end:  # Otherwise the item was claimed again; write it next time.
-                    outcome = settlement.refusal or settlement.settled
-                    self._log.info("work_ended", **hand.ending(outcome))
-                    self._close(hand)
+            for item, report, result in zip(items, reports, results, strict=True):
+                if item.result is report:  # Otherwise the item was claimed again; write it next time.
+                    outcome = result.rejection or result.outcome
+                    self._log.info("work_ended", **item.outcome_log_fields(outcome))
+                    self._close(item)
 
-    async def _settle(self, conn: Connection, ends: Sequence[Finished | Failed]) -> list[Settlement]:
-        finished = [end for end in ends if isinstance(end, Finished)]
-        failed = [end for end in ends if isinstance(end, Failed)]
+    async def _commit(
+        self, conn: Connection, reports: Sequence[AttemptSuccess | AttemptFailure]
+    ) -> list[ReportResult]:
+        finished = [report for report in reports if isinstance(report, AttemptSuccess)]
+        failed = [report for report in reports if isinstance(report, AttemptFailure)]
         async with conn.transaction():
-            return [*await complete(conn, finished), *await fail(conn, failed)]
+            return [*await complete_items(conn, finished), *await fail_attempts(conn, failed)]
 
-    def _blame(self, hand: Hand, error: Exception) -> None:
+    def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
         """Postpone a result that timed out, turn an invalid one into a failure, and abandon any other."""
-        facts = {**hand.facts, "error": type(error).__name__}
+        fields = {**item.log_fields, "error": type(error).__name__}
         if is_overlong(error):
-            self._log.warning("work_result_postponed", **facts)
-            del self._waiting[hand]
-            asyncio.get_running_loop().call_later(PUT_OFF_S, self.put, hand)
-        elif isinstance(hand.end, Finished) and (isinstance(error, RunlaneError) or is_of_values(error)):
-            hand.end = unwritable(hand, error)
+            self._log.warning("work_result_postponed", **fields)
+            del self._waiting[item]
+            asyncio.get_running_loop().call_later(POSTPONE_S, self.put, item)
+        elif isinstance(item.result, AttemptSuccess) and (
+            isinstance(error, RunlaneError) or is_of_values(error)
+        ):
+            item.result = unwritable_result(item, error)
         else:  # The lease will expire and the item will run again.
-            self._log.error("work_result_abandoned", **facts)
-            self._close(hand)
+            self._log.error("work_result_abandoned", **fields)
+            self._close(item)
 
-    def _close(self, hand: Hand) -> None:
-        hand.end = None
-        self._waiting.pop(hand, None)
-        self._over(hand)
+    def _close(self, item: InFlightItem) -> None:
+        item.result = None
+        self._waiting.pop(item, None)
+        self._on_done(item)

@@ -20,30 +20,32 @@ from runlane.core.errors import Invalid, Unavailable
 from runlane.core.tasks import keep_going
 from runlane.db.connection import Pool, encode_json
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.work.claims import claim, next_due
-from runlane.work.kinds import EXTRACTION_SLOTS, Lane, Limits
-from runlane.work.leases import release
-from runlane.work.model import AttemptOutcome, Claimed, Failed, Finished, Offer
-from runlane.work.registry import Registry
-from runlane.work.runner.completer import Desk
-from runlane.work.runner.in_flight import Hand, crashed, ended, timed_out
-from runlane.work.runner.ipc import Extend, Order, Told
-from runlane.work.runner.lease_renewal import Keeper
-from runlane.work.runner.notifier import Bell, hear_notices
-from runlane.work.runner.pool import Child, ChildLost, Crew
+from runlane.work.claims import claim_items, time_until_due
+from runlane.work.kinds import EXTRACTION_SLOTS, AttemptLimits, ClaimLane
+from runlane.work.leases import release_leases
+from runlane.work.model import AttemptFailure, AttemptOutcome, AttemptSuccess, ClaimedItem, WorkClaimRequest
+from runlane.work.registry import KindRegistry
+from runlane.work.runner.completer import BatchCompleter
+from runlane.work.runner.in_flight import InFlightItem, crash_result, handler_result, timeout_result
+from runlane.work.runner.ipc import AttemptRequest, ExtendMessage, ProgressMessage
+from runlane.work.runner.lease_renewal import LeaseRenewer
+from runlane.work.runner.notifier import Notifier, listen_for_work
+from runlane.work.runner.pool import HandlerProcess, HandlerProcessLost, ProcessPool
 
 ResultT = TypeVar("ResultT")
 log = structlog.get_logger(__name__)
 
 STOP_GRACE: Final = timedelta(seconds=10)  # Time between asking a handler to stop and killing it.
-LAST_WORDS: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
-LOOK: Final = timedelta(seconds=30)  # Fallback for lost notifications.
-AGAIN: Final = timedelta(seconds=5)  # Time to wait for a requested poll before requesting it again.
-LEAST: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
+SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
+CHECK_INTERVAL: Final = timedelta(seconds=30)  # Fallback for lost notifications.
+POLL_REQUEST_TIMEOUT: Final = timedelta(
+    seconds=5
+)  # Time to wait for a requested poll before requesting it again.
+MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
 
 
 @dataclass(frozen=True, slots=True)
-class Slots:
+class WorkerSlots:
     """A worker's concurrency. `extraction` slots are reserved for that lane, which may also use the rest.
 
     Raises:
@@ -59,11 +61,11 @@ class Slots:
             raise Invalid(f"{detail} Choose a number from 0 to {self.total - 1}.", code="work.slots")
 
     @classmethod
-    def share(cls, total: int, extraction: int | None) -> "Slots":
+    def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
         """Apply the default reservation if `extraction` is None, always leaving one general slot."""
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
-    def room(self, lane: str, extracting: int, others: int, alive: int | None = None) -> int:
+    def capacity(self, lane: str, extracting: int, others: int, alive: int | None = None) -> int:
         """Return how many more items a lane may claim, given the numbers that are running.
 
         `alive` is the number of slots that have a live process. At least one of them stays unreserved.
@@ -71,89 +73,91 @@ class Slots:
         alive = self.total if alive is None else alive
         reserved = max(0, min(self.extraction, alive - 1) - extracting)
         free = max(0, alive - extracting - others)
-        return min(reserved, free) if lane == Lane.EXTRACTION else max(0, free - reserved)
+        return min(reserved, free) if lane == ClaimLane.EXTRACTION else max(0, free - reserved)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ExecutorConfig:
     """An executor's settings. `worker` names this incarnation; `leases` lists the kinds it can run."""
 
     worker: str
-    registry: Registry
-    slots: Slots
+    registry: KindRegistry
+    slots: WorkerSlots
     leases: Mapping[str, timedelta]
-    limits: Limits = field(default_factory=Limits)
+    limits: AttemptLimits = field(default_factory=AttemptLimits)
     stop_grace: timedelta = STOP_GRACE
 
 
-class Host:
+class WorkExecutor:
     """A runner of work items with one pre-started handler process per slot."""
 
-    def __init__(self, pool: Pool, plan: Plan) -> None:
+    def __init__(self, pool: Pool, config: ExecutorConfig) -> None:
         self._pool = pool
-        self._plan = plan
-        self._log = log.bind(worker=plan.worker)
-        self._kept: set[Hand] = set()  # Claimed, and the result is not yet written.
-        self._busy: set[Hand] = set()  # Of those, the items that occupy a slot.
-        self._waiting: deque[Hand] = deque()  # Of those, the items that have no process yet.
-        self._crew = Crew(self._on_crew)
+        self._config = config
+        self._log = log.bind(worker=config.worker)
+        self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
+        self._busy: set[InFlightItem] = set()  # Of those, the items that occupy a slot.
+        self._waiting: deque[InFlightItem] = deque()  # Of those, the items that have no process yet.
+        self._processes = ProcessPool(self._on_pool_change)
         self._claiming = asyncio.Lock()
         self._is_draining = False
-        self._left: set[Hand] = set()  # Still running when the drain's grace period ended.
+        self._interrupted: set[InFlightItem] = set()  # Still running when the drain's grace period ended.
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._desk = Desk(pool, plan.worker, self._forget)
-        least = min(plan.leases.values(), default=timedelta(minutes=1))
-        self._keeper = Keeper(pool, self._kept, self._stop, least)
-        self.bell = Bell()  # Signals new work or free capacity.
+        self._completer = BatchCompleter(pool, config.worker, self._forget)
+        shortest_lease = min(config.leases.values(), default=timedelta(minutes=1))
+        self._renewer = LeaseRenewer(pool, self._in_flight, self._stop, shortest_lease)
+        self.notifier = Notifier()  # Signals new work or free capacity.
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, pool: Pool, plan: Plan) -> AsyncIterator["Host"]:
+    async def open(cls, pool: Pool, config: ExecutorConfig) -> AsyncIterator["WorkExecutor"]:
         """Start an executor and its processes, and kill them when the block exits.
 
         Raises:
             Unavailable: A handler process failed to start (`work.child`).
         """
-        host = cls(pool, plan)
-        children = await host._crew.start(plan.slots.total)
-        parts: dict[str, Callable[[], Awaitable[None]]] = {
-            "completer": host._desk.run,
-            "lease_renewer": host._keeper.run,
-            "listener": partial(hear_notices, pool, host.bell, host._keeper.look),
+        executor = cls(pool, config)
+        children = await executor._processes.start(config.slots.total)
+        loops: dict[str, Callable[[], Awaitable[None]]] = {
+            "completer": executor._completer.run,
+            "lease_renewer": executor._renewer.run,
+            "listener": partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now),
         }
-        for name, part in parts.items():
-            host._spawn(keep_going(name, part))
+        for name, run_loop in loops.items():
+            executor._spawn(keep_going(name, run_loop))
         for child in children:
-            host._spawn(host._crew.keep(child))
+            executor._spawn(executor._processes.supervise(child))
         try:
-            yield host
+            yield executor
         finally:
-            for task in host._tasks:
+            for task in executor._tasks:
                 task.cancel()
-            await asyncio.gather(*host._tasks, return_exceptions=True)
-            await host._crew.end()
+            await asyncio.gather(*executor._tasks, return_exceptions=True)
+            await executor._processes.close()
 
     @property
     def worker(self) -> str:
         """The name under which items are claimed."""
-        return self._plan.worker
+        return self._config.worker
 
     @property
     def kinds(self) -> list[str]:
         """The kinds that this executor can run."""
-        return list(self._plan.leases)
+        return list(self._config.leases)
 
     @property
     def busy(self) -> int:
         """The number of occupied slots."""
         return len(self._busy)
 
-    def room(self, lane: str) -> int:
+    def capacity(self, lane: str) -> int:
         """Return how many items a lane may claim now."""
         if self._is_draining:
             return 0
-        extracting = sum(hand.is_extraction for hand in self._busy)
-        return self._plan.slots.room(lane, extracting, len(self._busy) - extracting, self._crew.alive)
+        extracting = sum(item.is_extraction for item in self._busy)
+        return self._config.slots.capacity(
+            lane, extracting, len(self._busy) - extracting, self._processes.alive
+        )
 
     async def claim(self, lane: str) -> int:
         """Claim and start items up to the lane's capacity, and return their number.
@@ -168,111 +172,117 @@ class Host:
     async def _claim(self, lane: str) -> int:
         try:
             async with self._claiming:
-                if not (room := self.room(lane)):
+                if not (capacity := self.capacity(lane)):
                     return 0
-                offer = Offer(self.worker, {lane: room}, self._plan.leases)
+                request = WorkClaimRequest(self.worker, {lane: capacity}, self._config.leases)
                 async with self._pool.acquire() as conn, conn.transaction():
-                    taken = await claim(conn, offer)
-                known = {hand.claimed.held.id: hand for hand in self._kept} if taken else {}
-                for each in taken:
-                    self._take(each, known.get(each.held.id))
-                self._begin()
-                return len(taken)
+                    batch = await claim_items(conn, request)
+                previous = {item.claimed.ref.id: item for item in self._in_flight} if batch else {}
+                for claimed in batch:
+                    self._track(claimed, previous.get(claimed.ref.id))
+                self._start_waiting()
+                return len(batch)
         finally:
             if self._is_draining:  # drain() is waiting for this claim to finish.
-                self.bell.ring()
+                self.notifier.notify()
 
-    def _take(self, claimed: Claimed, known: Hand | None) -> None:
-        if known is not None:  # This worker's lease expired, and it claimed the item again.
-            if known.hold_anew(claimed):
+    def _track(self, claimed: ClaimedItem, previous: InFlightItem | None) -> None:
+        if previous is not None:  # This worker's lease expired, and it claimed the item again.
+            if previous.adopt_claim(claimed):
                 return
-            self._stop(known)
-        kind = self._plan.registry.kind(claimed.kind)
-        hand = Hand(claimed, self._plan.leases[claimed.kind], kind.limits(self._plan.limits))
-        self._kept.add(hand)
-        self._busy.add(hand)
-        self._waiting.append(hand)
+            self._stop(previous)
+        kind = self._config.registry.kind(claimed.kind)
+        item = InFlightItem(claimed, self._config.leases[claimed.kind], kind.limits(self._config.limits))
+        self._in_flight.add(item)
+        self._busy.add(item)
+        self._waiting.append(item)
 
-    def _begin(self) -> None:
+    def _start_waiting(self) -> None:
         """Assign waiting items to idle processes, or release them if the executor is draining."""
         if self._is_draining:
-            self._give_back_waiting(len(self._waiting))
-        while self._waiting and (child := self._crew.take()):
-            hand = self._waiting.popleft()
-            hand.child = child
-            self._spawn(self._work(hand, child))
+            self._release_waiting(len(self._waiting))
+        while self._waiting and (child := self._processes.acquire()):
+            item = self._waiting.popleft()
+            item.child = child
+            self._spawn(self._run_item(item, child))
 
-    def _on_crew(self) -> None:
+    def _on_pool_change(self) -> None:
         """Start items on a new process, and release those for which no process could be started."""
-        self._begin()
-        self._give_back_waiting(len(self._busy) - self._crew.alive)
-        self.bell.ring()
+        self._start_waiting()
+        self._release_waiting(len(self._busy) - self._processes.alive)
+        self.notifier.notify()
 
     async def drain(self, grace: timedelta) -> None:
         """Stop claiming, wait up to `grace` for the handlers, then kill the rest and release their items."""
         self._is_draining = True
-        self._begin()
-        await self.bell.wait_until(lambda: not self._busy and not self._claiming.locked(), grace)
-        self._left = {hand for hand in self._busy if hand.child is not None}
+        self._start_waiting()
+        await self.notifier.wait_until(lambda: not self._busy and not self._claiming.locked(), grace)
+        self._interrupted = {item for item in self._busy if item.child is not None}
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_WORDS.total_seconds()):
-                await asyncio.gather(*(self._end_handler(hand) for hand in self._left))
-                await self.bell.wait_until(lambda: self._busy.isdisjoint(self._left), LAST_WORDS)
-                await self._give_back([hand for hand in self._left if hand.end is None])
-                await self.bell.wait_until(lambda: not self._kept and not self._claiming.locked(), LAST_WORDS)
-        self._log.info("work_drained", stopped=len(self._left), unwritten=len(self._kept))
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT.total_seconds()):
+                await asyncio.gather(*(self._kill_handler(item) for item in self._interrupted))
+                await self.notifier.wait_until(
+                    lambda: self._busy.isdisjoint(self._interrupted), SHUTDOWN_TIMEOUT
+                )
+                await self._release([item for item in self._interrupted if item.result is None])
+                await self.notifier.wait_until(
+                    lambda: not self._in_flight and not self._claiming.locked(), SHUTDOWN_TIMEOUT
+                )
+        self._log.info("work_drained", stopped=len(self._interrupted), unwritten=len(self._in_flight))
 
-    async def _end_handler(self, hand: Hand) -> None:
-        hand.is_stopped = True
-        if hand.child is not None:
-            await hand.child.end()
+    async def _kill_handler(self, item: InFlightItem) -> None:
+        item.is_stopped = True
+        if item.child is not None:
+            await item.child.kill()
 
-    def _give_back_waiting(self, count: int) -> None:
+    def _release_waiting(self, count: int) -> None:
         """Release the `count` most recently claimed items that have no process."""
-        hands = [self._waiting.pop() for _ in range(min(count, len(self._waiting)))]
-        if hands:
-            self._spawn(self._give_back(hands))
+        items = [self._waiting.pop() for _ in range(min(count, len(self._waiting)))]
+        if items:
+            self._spawn(self._release(items))
 
-    async def _give_back(self, hands: Collection[Hand]) -> None:
+    async def _release(self, items: Collection[InFlightItem]) -> None:
         """Release leases without counting a failure, so that other workers can claim the items at once."""
         try:
             async with self._pool.acquire() as conn, conn.transaction():
-                await release(conn, [hand.claimed.held for hand in hands])
+                await release_leases(conn, [item.claimed.ref for item in items])
         except DRIVER_ERRORS as error:  # The leases will expire instead.
-            self._log.warning("work_release_failed", items=len(hands), error=type(error).__name__)
-        for hand in hands:
-            self._log.info("work_ended", **hand.ending(AttemptOutcome.RELEASED))
-            self._busy.discard(hand)
-            self._forget(hand)
+            self._log.warning("work_release_failed", items=len(items), error=type(error).__name__)
+        for item in items:
+            self._log.info("work_ended", **item.outcome_log_fields(AttemptOutcome.RELEASED))
+            self._busy.discard(item)
+            self._forget(item)
 
-    async def _work(self, hand: Hand, child: Child) -> None:
+    async def _run_item(self, item: InFlightItem, child: HandlerProcess) -> None:
         """Run one item in a process, then return the process to the pool."""
         clock = asyncio.get_running_loop().time
-        began = clock()
+        started_at = clock()
         try:
-            if not hand.is_stopped:
-                hand.end = await self._attempt(hand, child)
+            if not item.is_stopped:
+                item.result = await self._attempt(item, child)
         except Exception:  # A bug here must affect only this item, whose lease will expire.
-            log.exception("work_attempt_failed", worker=self.worker, **hand.facts)
-        hand.child = None
-        hand.seconds = clock() - began
-        self._busy.discard(hand)
-        self._crew.put(child)
-        if hand.end is not None:
-            self._desk.put(hand)
-        elif hand not in self._left:
-            self._log.info("work_ended", **hand.ending("stopped"))
-            self._kept.discard(hand)
-        self._begin()
-        self.bell.ring()
+            log.exception("work_attempt_failed", worker=self.worker, **item.log_fields)
+        item.child = None
+        item.seconds = clock() - started_at
+        self._busy.discard(item)
+        self._processes.release(child)
+        if item.result is not None:
+            self._completer.put(item)
+        elif item not in self._interrupted:
+            self._log.info("work_ended", **item.outcome_log_fields("stopped"))
+            self._in_flight.discard(item)
+        self._start_waiting()
+        self.notifier.notify()
 
-    def _forget(self, hand: Hand) -> None:
-        self._kept.discard(hand)
-        self.bell.ring()
+    def _forget(self, item: InFlightItem) -> None:
+        self._in_flight.discard(item)
+        self.notifier.notify()
 
-    async def _attempt(self, hand: Hand, child: Child) -> Finished | Failed | None:
-        claimed = hand.claimed
-        order = Order(
+    async def _attempt(
+        self, item: InFlightItem, child: HandlerProcess
+    ) -> AttemptSuccess | AttemptFailure | None:
+        claimed = item.claimed
+        request = AttemptRequest(
             id=claimed.id,
             workspace_id=claimed.workspace_id,
             kind=claimed.kind,
@@ -280,83 +290,83 @@ class Host:
             attempt=claimed.attempt,
         )
 
-        def hear(word: Told | Extend) -> None:
-            if isinstance(word, Told):
-                hand.progress = word.model_dump(exclude={"type"}, exclude_none=True)
-                self._keeper.look_soon()
+        def on_message(message: ProgressMessage | ExtendMessage) -> None:
+            if isinstance(message, ProgressMessage):
+                item.progress = message.model_dump(exclude={"type"}, exclude_none=True)
+                self._renewer.renew_soon()
             else:
-                self._spawn(self._extend(hand, child, timedelta(seconds=word.duration_s)))
+                self._spawn(self._extend(item, child, timedelta(seconds=message.duration_s)))
 
         try:
-            async with asyncio.timeout(hand.limits.timeout.total_seconds()):
-                return ended(hand, await child.run(order, hear))
+            async with asyncio.timeout(item.limits.timeout.total_seconds()):
+                return handler_result(item, await child.run(request, on_message))
         except TimeoutError:
-            await child.end()
-            return timed_out(hand)
-        except ChildLost:
-            how = await child.end()
-            self._log.warning("work_child_lost", **hand.facts, exit_status=how)
-            return crashed(hand, how)
+            await child.kill()
+            return timeout_result(item)
+        except HandlerProcessLost:
+            exit_status = await child.kill()
+            self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
+            return crash_result(item, exit_status)
 
-    async def _extend(self, hand: Hand, child: Child, duration: timedelta) -> None:
-        is_held = await self._keeper.extend(hand, duration)
-        if hand.child is child:
-            child.say_whether_held(is_held=is_held)
+    async def _extend(self, item: InFlightItem, child: HandlerProcess, duration: timedelta) -> None:
+        is_held = await self._renewer.extend(item, duration)
+        if item.child is child:
+            child.reply_to_extension(is_held=is_held)
 
-    def _stop(self, hand: Hand) -> None:
+    def _stop(self, item: InFlightItem) -> None:
         """Ask the handler of a lost item to stop, and kill it after the grace period."""
-        if hand.is_stopped or hand not in self._busy:
+        if item.is_stopped or item not in self._busy:
             return
-        hand.is_stopped = True
-        if hand.child is not None:
-            hand.child.ask_to_stop()
-            self._spawn(self._end_later(hand, hand.child))
+        item.is_stopped = True
+        if item.child is not None:
+            item.child.request_stop()
+            self._spawn(self._kill_after_grace(item, item.child))
 
-    async def _end_later(self, hand: Hand, child: Child) -> None:
-        await asyncio.sleep(self._plan.stop_grace.total_seconds())
-        if hand.child is child:
-            await child.end()
+    async def _kill_after_grace(self, item: InFlightItem, child: HandlerProcess) -> None:
+        await asyncio.sleep(self._config.stop_grace.total_seconds())
+        if item.child is child:
+            await child.kill()
 
-    def _spawn(self, what: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
-        task = asyncio.create_task(what)
+    def _spawn(self, coroutine: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class LaneWatcher:
     """A monitor that requests a poll when a lane has due items and free capacity but is not being polled."""
 
     pool: Pool
-    executor: Host
+    executor: WorkExecutor
     request_poll: Callable[[str], Awaitable[None]]  # May raise `Unavailable`.
     is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
         """Watch one lane forever."""
-        notifier = self.executor.bell
-        with notifier.heard() as wakeup:
+        notifier = self.executor.notifier
+        with notifier.subscribe() as wakeup:
             while True:
                 wakeup.clear()
                 delay = await self._check(lane)
                 if delay is None:
-                    await notifier.wait_until(lambda: self.is_polling(lane), AGAIN)
+                    await notifier.wait_until(lambda: self.is_polling(lane), POLL_REQUEST_TIMEOUT)
                 else:
                     await pause(delay, wakeup)
-                    await asyncio.sleep(LEAST.total_seconds())
+                    await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
 
     async def _check(self, lane: str) -> timedelta | None:
         """Return the time until the next check, or None if a poll was requested."""
-        if self.is_polling(lane) or not self.executor.room(lane):
-            return LOOK
+        if self.is_polling(lane) or not self.executor.capacity(lane):
+            return CHECK_INTERVAL
         try:
             async with self.pool.acquire() as conn:
-                due = await next_due(conn, self.executor.worker, lane, self.executor.kinds)
+                due = await time_until_due(conn, self.executor.worker, lane, self.executor.kinds)
             if due is None or due > timedelta(0):
-                return min(due or LOOK, LOOK)
+                return min(due or CHECK_INTERVAL, CHECK_INTERVAL)
             await self.request_poll(lane)
         except (*DRIVER_ERRORS, Unavailable) as error:
             log.warning("work_lane_check_failed", lane=lane, error=type(error).__name__)
-            return AGAIN
+            return POLL_REQUEST_TIMEOUT
         return None

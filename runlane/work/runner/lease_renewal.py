@@ -10,95 +10,103 @@ import structlog
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
-from runlane.work.leases import find_lost, renew
-from runlane.work.model import Held
-from runlane.work.runner.in_flight import Hand
+from runlane.work.leases import find_lost_claims, renew_leases
+from runlane.work.model import ClaimRef
+from runlane.work.runner.in_flight import InFlightItem
 
 log = structlog.get_logger(__name__)
 
-RENEWALS: Final = 3  # Two renewals in a row may fail.
-AGAIN: Final = timedelta(seconds=1)
-NEWS_S: Final = 1.0  # Progress reports within this time share one renewal.
+RENEWALS_PER_LEASE: Final = 3  # Two renewals in a row may fail.
+RETRY_DELAY: Final = timedelta(seconds=1)
+PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one renewal.
 
 
-class Keeper:
+class LeaseRenewer:
     """A background task that renews leases and calls `on_lost` for items whose results would be rejected.
 
     An expired item that has not been claimed again is not lost, because a late result still counts.
     """
 
     def __init__(
-        self, pool: Pool, hands: Collection[Hand], lost: Callable[[Hand], None], lease: timedelta
+        self,
+        pool: Pool,
+        items: Collection[InFlightItem],
+        on_lost: Callable[[InFlightItem], None],
+        lease: timedelta,
     ) -> None:
         self._pool = pool
-        self._hands = hands
-        self._lost = lost
-        self._every = lease / RENEWALS
-        self._look = asyncio.Event()
-        self._one_at_a_time = asyncio.Lock()
-        self._news_at = 0.0
+        self._items = items
+        self._on_lost = on_lost
+        self._interval = lease / RENEWALS_PER_LEASE
+        self._wakeup = asyncio.Event()
+        self._lock = asyncio.Lock()
+        self._progress_due_at = 0.0
 
-    def look(self) -> None:
+    def renew_now(self) -> None:
         """Trigger a renewal immediately, to detect cancelled items."""
-        self._look.set()
+        self._wakeup.set()
 
-    def look_soon(self) -> None:
+    def renew_soon(self) -> None:
         """Schedule a renewal within `PROGRESS_DELAY_S`, to store a progress report."""
         loop = asyncio.get_running_loop()
-        if loop.time() >= self._news_at:
-            self._news_at = loop.time() + NEWS_S
-            loop.call_at(self._news_at, self.look)
+        if loop.time() >= self._progress_due_at:
+            self._progress_due_at = loop.time() + PROGRESS_DELAY_S
+            loop.call_at(self._progress_due_at, self.renew_now)
 
     async def run(self) -> None:
         """Renew leases forever."""
-        wait = self._every
+        wait = self._interval
         while True:
-            await pause(wait, self._look)
-            self._look.clear()
-            wait = self._every if await self._renewed() else min(AGAIN, self._every)
+            await pause(wait, self._wakeup)
+            self._wakeup.clear()
+            wait = self._interval if await self._try_renew_all() else min(RETRY_DELAY, self._interval)
 
-    async def _renewed(self) -> bool:
-        hands = list(self._hands)
-        if not hands:
+    async def _try_renew_all(self) -> bool:
+        items = list(self._items)
+        if not items:
             return True
         try:
-            async with self._one_at_a_time:
-                lost = await self._renew(hands)
+            async with self._lock:
+                lost = await self._renew(items)
         except DRIVER_ERRORS as error:
-            log.warning("lease_renewal_failed", items=len(hands), error=type(error).__name__)
+            log.warning("lease_renewal_failed", items=len(items), error=type(error).__name__)
             return False
-        for hand in hands:
-            if hand.claimed.held in lost:
-                self._lost(hand)
+        for item in items:
+            if item.claimed.ref in lost:
+                self._on_lost(item)
         return True
 
-    async def extend(self, hand: Hand, duration: timedelta) -> bool:
+    async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
         """Extend one lease. Return False only if the item's result is certain to be rejected.
 
         A handler may react to False by returning early. If that result were accepted, unfinished work would
         count as done.
         """
         try:
-            async with self._one_at_a_time:
-                lost = await self._renew([hand], duration)
+            async with self._lock:
+                lost = await self._renew([item], duration)
         except DRIVER_ERRORS:
-            return not hand.is_stopped
-        return not hand.is_stopped and hand.claimed.held not in lost
+            return not item.is_stopped
+        return not item.is_stopped and item.claimed.ref not in lost
 
-    async def _renew(self, hands: Sequence[Hand], at_least: timedelta = timedelta(0)) -> set[Held]:
+    async def _renew(
+        self, items: Sequence[InFlightItem], min_lease: timedelta = timedelta(0)
+    ) -> set[ClaimRef]:
         """Renew leases and return the lost claims.
 
         The caller holds the lock, which keeps progress in order.
         """
-        told = {hand: hand.progress for hand in hands}
-        renewals = [hand.renewal(at_least) for hand in hands]
+        unwritten = {item: item.progress for item in items}
+        renewals = [item.next_renewal(min_lease) for item in items]
         try:
             async with self._pool.acquire() as conn, conn.transaction():
-                ids = await renew(conn, renewals)
-                kept = {each.held for each in renewals if each.held.id in ids}
-                return await find_lost(conn, [each.held for each in renewals if each.held not in kept])
+                ids = await renew_leases(conn, renewals)
+                renewed = {renewal.ref for renewal in renewals if renewal.ref.id in ids}
+                return await find_lost_claims(
+                    conn, [renewal.ref for renewal in renewals if renewal.ref not in renewed]
+                )
         except DRIVER_ERRORS as error:
             if is_transient(error):
-                for hand, progress in told.items():
-                    hand.progress = hand.progress or progress
+                for item, progress in unwritten.items():
+                    item.progress = item.progress or progress
             raise

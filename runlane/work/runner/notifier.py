@@ -11,48 +11,48 @@ from runlane.db.connection import Pool
 from runlane.db.listener import Handler, listen_forever
 
 
-class Bell:
+class Notifier:
     """A broadcast signal. Each subscriber has its own event and clears it before checking its condition."""
 
     def __init__(self) -> None:
-        self._heard: set[asyncio.Event] = set()
+        self._subscribers: set[asyncio.Event] = set()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake all subscribers."""
-        for event in self._heard:
+        for event in self._subscribers:
             event.set()
 
     @contextmanager
-    def heard(self) -> Iterator[asyncio.Event]:
+    def subscribe(self) -> Iterator[asyncio.Event]:
         """Yield an event that every `notify` sets until the block exits."""
         event = asyncio.Event()
-        self._heard.add(event)
+        self._subscribers.add(event)
         try:
             yield event
         finally:
-            self._heard.discard(event)
+            self._subscribers.discard(event)
 
     async def wait_until(self, condition: Callable[[], bool], max_wait: timedelta) -> None:
         """Recheck a condition after each notification until it holds or `max_wait` has passed."""
-        with suppress(TimeoutError), self.heard() as changed:
+        with suppress(TimeoutError), self.subscribe() as changed:
             async with asyncio.timeout(max_wait.total_seconds()):
                 while not condition():
                     changed.clear()
                     await changed.wait()
 
 
-async def hear_notices(pool: Pool, bell: Bell, look: Callable[[], None]) -> None:
+async def listen_for_work(pool: Pool, notifier: Notifier, check_leases: Callable[[], None]) -> None:
     """Forward PostgreSQL notifications forever: new work to `notifier`, cancellations to `check_leases`.
 
     Both are also triggered after each reconnect, because notifications may have been missed.
     """
 
     def catch_up() -> None:
-        bell.ring()
-        look()
+        notifier.notify()
+        check_leases()
 
     handlers: dict[str, Handler] = {
-        names.WORK_CHANNEL: lambda _: bell.ring(),
-        names.WORK_STOPS_CHANNEL: lambda _: look(),
+        names.WORK_CHANNEL: lambda _: notifier.notify(),
+        names.WORK_STOPS_CHANNEL: lambda _: check_leases(),
     }
     await listen_forever(pool, handlers, on_connect=catch_up, backoff=new_backoff())

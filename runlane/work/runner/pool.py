@@ -14,39 +14,50 @@ from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_marked, python_argv
 from runlane.core.tasks import new_backoff
-from runlane.work.runner.ipc import Broke, Done, Extend, Frames, Order, Ready, Told, Word, encode, read_word
+from runlane.work.runner.ipc import (
+    AttemptRequest,
+    ChildMessage,
+    ExtendMessage,
+    FailureMessage,
+    FrameDecoder,
+    ProgressMessage,
+    ReadyMessage,
+    SuccessMessage,
+    encode,
+    parse_message,
+)
 
 log = structlog.get_logger(__name__)
-START_S: Final = 60.0
-_OURS: Final = "RUNLANE_"
-_LAST_WORDS_S: Final = 1.0
-_DEATH_S: Final = 10.0
+START_TIMEOUT_S: Final = 60.0
+_SETTINGS_PREFIX: Final = "RUNLANE_"
+_OUTPUT_GRACE_S: Final = 1.0
+_KILL_TIMEOUT_S: Final = 10.0
 _STDIN, _STDOUT = 0, 1
 
 
-class ChildLost(Exception):
+class HandlerProcessLost(Exception):
     """A handler process exited or violated the protocol."""
 
 
-Heard = Callable[[Told | Extend], None]
+MessageCallback = Callable[[ProgressMessage | ExtendMessage], None]
 
 
-class Child(asyncio.SubprocessProtocol):
+class HandlerProcess(asyncio.SubprocessProtocol):
     """The worker's handle to one handler process, which runs in its own session."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.mark = uuid4().hex
+        self.marker = uuid4().hex
         self.lost: asyncio.Future[None] = loop.create_future()  # Resolved once the process is unusable.
         self._exited: asyncio.Future[None] = loop.create_future()
-        self._frames = Frames()
+        self._frames = FrameDecoder()
         self._ready: asyncio.Future[None] = loop.create_future()
-        self._answer: asyncio.Future[Done | Broke] | None = None
-        self._hear: Heard | None = None
-        self._is_ended = False
+        self._result: asyncio.Future[SuccessMessage | FailureMessage] | None = None
+        self._on_message: MessageCallback | None = None
+        self._is_killed = False
 
     @classmethod
-    async def start(cls) -> "Child":
+    async def start(cls) -> "HandlerProcess":
         """Start a process and wait until it has imported all handler packages.
 
         It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets.
@@ -64,22 +75,26 @@ class Child(asyncio.SubprocessProtocol):
                 stdout=asyncio.subprocess.PIPE,
                 stderr=None,
                 start_new_session=True,
-                env={name: value for name, value in os.environ.items() if not name.startswith(_OURS)}
-                | {names.HANDLER_MARKER_ENV: child.mark},
+                env={
+                    name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS_PREFIX)
+                }
+                | {names.HANDLER_MARKER_ENV: child.marker},
             )
         except (OSError, RuntimeError) as error:  # Out of memory, processes or threads.
             raise Unavailable("Cannot create a handler process.", code="work.child") from error
         is_ready = False
         try:
-            async with asyncio.timeout(START_S):
+            async with asyncio.timeout(START_TIMEOUT_S):
                 await child._ready
             is_ready = True
-        except (ChildLost, TimeoutError) as error:
-            how = await child.end()
-            raise Unavailable(f"A handler process failed to start ({how}).", code="work.child") from error
+        except (HandlerProcessLost, TimeoutError) as error:
+            exit_status = await child.kill()
+            raise Unavailable(
+                f"A handler process failed to start ({exit_status}).", code="work.child"
+            ) from error
         finally:
             if not is_ready:  # Also covers cancellation, which happens when another child fails to start.
-                await child.end()
+                await child.kill()
         return child
 
     @property
@@ -91,38 +106,40 @@ class Child(asyncio.SubprocessProtocol):
     def is_alive(self) -> bool:
         return not self.lost.done()
 
-    async def run(self, order: Order, hear: Heard) -> Done | Broke:
+    async def run(
+        self, request: AttemptRequest, on_message: MessageCallback
+    ) -> SuccessMessage | FailureMessage:
         """Run one attempt, passing progress and extension messages to `on_message`.
 
         Raises:
             HandlerProcessLost: The process ended before the handler did.
         """
         if not self.is_alive:
-            raise ChildLost
-        self._hear = hear
-        self._answer = asyncio.get_running_loop().create_future()
-        self._write({"run": order.model_dump(mode="json")})
+            raise HandlerProcessLost
+        self._on_message = on_message
+        self._result = asyncio.get_running_loop().create_future()
+        self._write({"run": request.model_dump(mode="json")})
         try:
-            return await self._answer
+            return await self._result
         finally:
-            self._answer = None
+            self._result = None
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         self._write({"stop": True})
 
-    def say_whether_held(self, *, is_held: bool) -> None:
+    def reply_to_extension(self, *, is_held: bool) -> None:
         """Reply to a lease extension request."""
         self._write({"held": is_held})
 
-    async def end(self) -> str:
+    async def kill(self) -> str:
         """Kill the process and its descendants, and describe its exit status. Idempotent."""
-        self._lose()
-        if not self._is_ended:  # Signal only once: the pid may be reused later.
-            self._is_ended = True
+        self._mark_lost()
+        if not self._is_killed:  # Signal only once: the pid may be reused later.
+            self._is_killed = True
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
-        await asyncio.wait({self._exited}, timeout=_DEATH_S)
-        kill_marked(names.HANDLER_MARKER_ENV, self.mark)
+        await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
+        kill_marked(names.HANDLER_MARKER_ENV, self.marker)
         code = self._transport.get_returncode()
         self._transport.close()
         if code is None:
@@ -136,38 +153,40 @@ class Child(asyncio.SubprocessProtocol):
         """Dispatch the child's messages. Invalid data, which a handler can write, marks the child as lost."""
         try:
             for body in self._frames.feed(cast("bytes", data)):
-                self._take(read_word(body))
+                self._dispatch(parse_message(body))
         except ValueError:
-            self._lose()
+            self._mark_lost()
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
         if fd == _STDOUT:
-            self._lose()
+            self._mark_lost()
 
     def process_exited(self) -> None:
         """Wait briefly for remaining output. A descendant may keep the pipe open, so EOF may never come."""
         if not self._exited.done():
             self._exited.set_result(None)
-        asyncio.get_running_loop().call_later(_LAST_WORDS_S, self._lose)
+        asyncio.get_running_loop().call_later(_OUTPUT_GRACE_S, self._mark_lost)
 
-    def _take(self, word: Word) -> None:
-        asked, hear = self._answer, self._hear
-        match word:
-            case Ready() if not self._ready.done():
+    def _dispatch(self, message: ChildMessage) -> None:
+        result, on_message = self._result, self._on_message
+        match message:
+            case ReadyMessage() if not self._ready.done():
                 self._ready.set_result(None)
-            case Told() | Extend() if hear is not None and asked is not None and not asked.done():
-                hear(word)
-            case Done() | Broke() if asked is not None and not asked.done():
-                asked.set_result(word)
+            case ProgressMessage() | ExtendMessage() if (
+                on_message is not None and result is not None and not result.done()
+            ):
+                on_message(message)
+            case SuccessMessage() | FailureMessage() if result is not None and not result.done():
+                result.set_result(message)
             case _:
-                raise ValueError(f"Unexpected {word.type} message from a handler process.")
+                raise ValueError(f"Unexpected {message.type} message from a handler process.")
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         if not self.lost.done():
             self.lost.set_result(None)
-            for waiting in (self._ready, self._answer):
+            for waiting in (self._ready, self._result):
                 if waiting is not None and not waiting.done():
-                    waiting.set_exception(ChildLost())
+                    waiting.set_exception(HandlerProcessLost())
 
     def _write(self, message: dict[str, object]) -> None:
         pipe = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(_STDIN))
@@ -175,33 +194,33 @@ class Child(asyncio.SubprocessProtocol):
             pipe.write(encode(message))
 
 
-class Crew:
+class ProcessPool:
     """A set of handler processes. `on_change` is called after each attempt to replace one."""
 
-    def __init__(self, changed: Callable[[], None]) -> None:
-        self._changed = changed
-        self._members: set[Child] = set()
-        self._free: list[Child] = []
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self._members: set[HandlerProcess] = set()
+        self._idle: list[HandlerProcess] = []
 
     @property
     def alive(self) -> int:
         """The number of usable processes."""
         return sum(child.is_alive for child in self._members)
 
-    def take(self) -> Child | None:
+    def acquire(self) -> HandlerProcess | None:
         """Take an idle process, or return None if all are busy or being replaced."""
-        while self._free:
-            child = self._free.pop()
+        while self._idle:
+            child = self._idle.pop()
             if child.is_alive:
                 return child
         return None
 
-    def put(self, child: Child) -> None:
+    def release(self, child: HandlerProcess) -> None:
         """Return a process to the pool, unless it has died."""
         if child.is_alive:
-            self._free.append(child)
+            self._idle.append(child)
 
-    async def start(self, size: int) -> list[Child]:
+    async def start(self, size: int) -> list[HandlerProcess]:
         """Start `size` processes concurrently.
 
         Raises:
@@ -211,28 +230,28 @@ class Crew:
             async with asyncio.TaskGroup() as starts:
                 started = [starts.create_task(self._start()) for _ in range(size)]
         except ExceptionGroup as failures:
-            await self.end()
+            await self.close()
             raise failures.exceptions[0] from None
-        return [each.result() for each in started]
+        return [task.result() for task in started]
 
-    async def keep(self, child: Child) -> None:
+    async def supervise(self, child: HandlerProcess) -> None:
         """Replace a process, and then each replacement, whenever it is lost."""
         while True:
             await asyncio.wait({child.lost})
-            await self._end(child)
+            await self._remove(child)
             child = await self._replace()
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Kill all processes, including busy ones."""
-        await asyncio.gather(*map(self._end, list(self._members)))
+        await asyncio.gather(*map(self._remove, list(self._members)))
 
-    async def _start(self) -> Child:
-        child = await Child.start()
+    async def _start(self) -> HandlerProcess:
+        child = await HandlerProcess.start()
         self._members.add(child)
-        self._free.append(child)
+        self._idle.append(child)
         return child
 
-    async def _replace(self) -> Child:
+    async def _replace(self) -> HandlerProcess:
         backoff = new_backoff()
         while True:
             try:
@@ -240,11 +259,11 @@ class Crew:
             except Unavailable as error:
                 log.warning("work_child_not_started", reason=error.detail, alive=self.alive)
             finally:
-                self._changed()
+                self._on_change()
             await asyncio.sleep(backoff.next().total_seconds())
 
-    async def _end(self, child: Child) -> None:
-        await child.end()
+    async def _remove(self, child: HandlerProcess) -> None:
+        await child.kill()
         self._members.discard(child)
-        if child in self._free:
-            self._free.remove(child)
+        if child in self._idle:
+            self._idle.remove(child)

@@ -215,7 +215,7 @@ async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_i
     newest = await pool.fetchval("SELECT max(seq) FROM notifications")
     await pool.execute("UPDATE notifications SET updated_at = updated_at - interval '31 days'")
     async with pool.acquire() as conn:
-        (rule,) = (each for each in retention.rules(Retention()) if each.table == "notifications")
+        (rule,) = (each for each in retention.build_prune_rules(Retention()) if each.table == "notifications")
         assert await retention.prune_rows(conn, rule, 4) == 4
         assert await retention.prune_rows(conn, rule, 4) == 2
 

@@ -10,7 +10,7 @@ from temporalio.client import ScheduleBackfill, ScheduleOverlapPolicy
 from temporalio.service import RPCError
 
 from runlane.core import names
-from runlane.maintenance.model import Part
+from runlane.maintenance.model import SweepPart
 from runlane.registry.automation.schedule_spec import FiringOutcome, parse_timing
 from runlane.settings import Settings
 from tests.support.api_harness import assert_problem
@@ -186,8 +186,8 @@ async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_sched
     )
 
     async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
-        report = await sweeps.sweep(Part.MISSED_FIRES)
-        again = await sweeps.sweep(Part.MISSED_FIRES)
+        report = await sweeps.sweep(SweepPart.MISSED_FIRINGS)
+        again = await sweeps.sweep(SweepPart.MISSED_FIRINGS)
     await schedule_harness.relay()
 
     ledger = await schedule_harness.ledger(schedule)
@@ -210,7 +210,7 @@ async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_s
     await schedule_harness.fire(schedule, 1)
 
     async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
-        await sweeps.sweep(Part.MISSED_FIRES)
+        await sweeps.sweep(SweepPart.MISSED_FIRINGS)
 
     outcomes = [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
     assert outcomes == ["missed", "ran", "missed"]

@@ -16,7 +16,7 @@ import pytest_asyncio
 from runlane.db.connection import Pool
 from runlane.gateway import poll_recorder
 from runlane.maintenance import workers
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.fleet import polls
 from runlane.registry.fleet.polls import WorkerPoll
 from runlane.registry.runs.explain import explain_run
@@ -80,13 +80,13 @@ class TestWhoIsTold:
             await waiting_batch(deployment)
             await came_long_ago(deployment, host)
 
-            told = await patient.sweep(Part.MISSING_POLLS)
-            again = await patient.sweep(Part.MISSING_POLLS)
+            told = await patient.sweep(SweepPart.MISSING_POLLS)
+            again = await patient.sweep(SweepPart.MISSING_POLLS)
             is_told = await row_of(deployment, host, "status", "not_polling")
             await deployment.pool.execute("UPDATE workers SET not_polling_since = now() - $1::interval", LONG)
-            lost = await patient.sweep(Part.MISSING_POLLS)
+            lost = await patient.sweep(SweepPart.MISSING_POLLS)
 
-        assert (told, again, lost) == (Report(1, 1), Report(1, 0), Report(1, 1))
+        assert (told, again, lost) == (SweepCounts(1, 1), SweepCounts(1, 0), SweepCounts(1, 1))
         assert is_told == ("online", ["probe"])
         assert await row_of(deployment, host, "status", "not_polling") == ("offline", ["probe"])
         assert await deployment.pool.fetchval("SELECT count(*) FROM worker_losses") == 1
@@ -100,21 +100,21 @@ class TestWhoIsTold:
             await came_long_ago(deployment, host)
             await note(deployment, host)
 
-            assert await patient.sweep(Part.MISSING_POLLS) == Report()
+            assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
 
     async def test_worker_that_is_full_or_has_nothing_to_take_is_left_alone(
         self, deployment: WorkerHarness, patient: SweepWorld
     ) -> None:
         async with claimed_host(deployment, 1) as (host, _, _):
             await came_long_ago(deployment, host)
-            nothing_waits = await patient.sweep(Part.MISSING_POLLS)
+            nothing_waits = await patient.sweep(SweepPart.MISSING_POLLS)
             await waiting_batch(deployment)
             await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 1}'")
-            is_full = await patient.sweep(Part.MISSING_POLLS)
+            is_full = await patient.sweep(SweepPart.MISSING_POLLS)
             await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 2}'")
-            has_room = await patient.sweep(Part.MISSING_POLLS)
+            has_room = await patient.sweep(SweepPart.MISSING_POLLS)
 
-        assert (nothing_waits, is_full, has_room) == (Report(), Report(), Report(1, 1))
+        assert (nothing_waits, is_full, has_room) == (SweepCounts(), SweepCounts(), SweepCounts(1, 1))
 
     @pytest.mark.parametrize(
         ("seen", "steady"), [(LONG, LONG), (timedelta(0), LONG / 4)], ids=["gone", "just back"]
@@ -133,7 +133,7 @@ class TestWhoIsTold:
                 steady,
             )
 
-            assert await patient.sweep(Part.MISSING_POLLS) == Report()
+            assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
 
     async def test_new_life_of_a_worker_is_given_time(
         self, deployment: WorkerHarness, patient: SweepWorld
@@ -142,12 +142,12 @@ class TestWhoIsTold:
             await waiting_batch(deployment)
             await came_long_ago(deployment, host)
             await note(deployment, host)
-            await patient.sweep(Part.MISSING_POLLS)
+            await patient.sweep(SweepPart.MISSING_POLLS)
             await host.api.leave()
             async with joined_host(deployment, host.joined.token) as next_life:
                 await deployment.pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp()")
 
-                assert await patient.sweep(Part.MISSING_POLLS) == Report()
+                assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
                 assert await row_of(deployment, next_life, "status", "not_polling") == ("online", [])
         assert await deployment.pool.fetchval("SELECT count(*) FROM worker_polls") == 0
 
@@ -166,7 +166,7 @@ async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_onl
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
         await conn.execute("SET LOCAL enable_seqscan = off")  # the few rows of the other tables
-        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {workers._FIND}", UUID(int=0), 1_000, 60.0)
+        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {workers._FIND_NOT_POLLING}", UUID(int=0), 1_000, 60.0)
     found = "\n".join(row[0] for row in rows)
 
     assert "dispatches_queued" in found
@@ -179,7 +179,7 @@ async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
     deployment: WorkerHarness, sweeps: SweepWorld
 ) -> None:
     async def is_told() -> bool:
-        return (await sweeps.sweep(Part.MISSING_POLLS)).changed > 0
+        return (await sweeps.sweep(SweepPart.MISSING_POLLS)).changed > 0
 
     async with (
         run_core_services(deployment.settings),
@@ -201,7 +201,7 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
     deployment: WorkerHarness, sweeps: SweepWorld
 ) -> None:
     async def sweep_finds(status: str) -> bool:
-        await sweeps.sweep(Part.MISSING_POLLS)
+        await sweeps.sweep(SweepPart.MISSING_POLLS)
         return bool(
             await deployment.pool.fetchval("SELECT status = $1 AND not_polling <> '{}' FROM workers", status)
         )

@@ -20,7 +20,7 @@ from runlane.integrations import service as integration_service
 from runlane.integrations.model import BREAKER_THRESHOLD, DeliveryOutcome, IntegrationKind
 from runlane.integrations.secrets import decrypt_secrets
 from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
-from runlane.maintenance.model import Part
+from runlane.maintenance.model import SweepPart
 from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled
 from tests.support.bus.receivers import Received, receiver, sender
 from tests.support.factories import insert_workspace
@@ -287,12 +287,12 @@ async def test_deliveries_that_nobody_makes_are_called_for_again(
 ) -> None:
     hook = await ways.connect(NOWHERE)
     await ways.hear(cancelled(ways.workspace_id))
-    assert (await sweeps.sweep(Part.LATE_DELIVERIES)).changed == 0
+    assert (await sweeps.sweep(SweepPart.LATE_DELIVERIES)).changed == 0
     await pool.execute("DELETE FROM commands")
     await pool.execute("UPDATE deliveries SET due_at = due_at - interval '2 minutes'")
     await pool.execute("UPDATE integrations SET wakeup_at = wakeup_at - interval '2 minutes'")
 
-    assert (await sweeps.sweep(Part.LATE_DELIVERIES)).changed == 1
+    assert (await sweeps.sweep(SweepPart.LATE_DELIVERIES)).changed == 1
 
     assert await pool.fetchval("SELECT workflow_id FROM commands") == f"deliver/{hook}"
 
@@ -320,7 +320,7 @@ async def test_old_deliveries_go_with_their_attempts_and_what_is_pending_stays(
         " ended_at = ended_at - interval '31 days'"
     )
 
-    await sweeps.sweep(Part.OLD_ROWS)
+    await sweeps.sweep(SweepPart.OLD_ROWS)
 
     assert await ways.states(hook) == ["pending/0/-"]
     assert await pool.fetchval("SELECT count(*) FROM delivery_attempts") == 0

@@ -21,7 +21,7 @@ from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_
 from runlane.doctor.results import CheckLevel
 from runlane.doctor.servers import LONG_TRANSACTION_S, evaluate_transactions
 from runlane.embedded.supervisor import Stack
-from runlane.maintenance.db_health import OpenTransaction, oldest_transaction, sees_all
+from runlane.maintenance.db_health import OpenTransaction, can_see_all_transactions, oldest_transaction
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
@@ -156,15 +156,17 @@ async def test_doctor_names_whoever_keeps_a_transaction_open(stack: Stack, datab
         async with backup.transaction(isolation="repeatable_read", readonly=True):
             await backup.fetch("SELECT id FROM jobs LIMIT 1")
             oldest = await oldest_transaction(doctor)
-            assert await sees_all(doctor)
+            assert await can_see_all_transactions(doctor)
     finally:
         await backup.close()
         await doctor.close()
 
     assert oldest is not None
-    assert oldest.who.startswith("backup as postgres, pid ")
+    assert oldest.description.startswith("backup as postgres, pid ")
     assert evaluate_transactions(oldest, has_hidden_sessions=False).level is CheckLevel.OK
-    long = evaluate_transactions(OpenTransaction(oldest.who, LONG_TRANSACTION_S), has_hidden_sessions=False)
+    long = evaluate_transactions(
+        OpenTransaction(oldest.description, LONG_TRANSACTION_S), has_hidden_sessions=False
+    )
     assert long.level is CheckLevel.WARN
     assert "backup as postgres" in long.detail
     assert evaluate_transactions(None, has_hidden_sessions=True).level is CheckLevel.WARN

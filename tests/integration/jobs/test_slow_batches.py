@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.lifecycle.states import Outcome
 from tests.support.registry.run_harness import Gate, RunWorld, graph
 from tests.support.registry.sweep_harness import SweepWorld
@@ -34,20 +34,20 @@ async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
         batch = UUID(host.batches[-1].dispatch_id)
         await host.stage(await host.delivery(batch, [(host.jobs[-1], FakeResult())]))
 
-        young = await sweeps.sweep(Part.SLOW_BATCHES)
+        young = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await idle_harness.pool.execute(AGE_BATCHES)
         await idle_harness.pool.execute(AGE_STAGED)
-        asked = await sweeps.sweep(Part.SLOW_BATCHES)
+        asked = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await sweeps.relay()
         await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE status = 'completed'")
         counts = await idle_harness.count_jobs(run_id)
-        again = await sweeps.sweep(Part.SLOW_BATCHES)
+        again = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         is_open = await idle_harness.value("SELECT closed_at IS NULL FROM dispatches WHERE id = $1", batch)
 
         gate.open()
         status = await idle_harness.end_of(run_id)
 
-    assert (young, asked, again) == (Report(), Report(1, 1), Report())
+    assert (young, asked, again) == (SweepCounts(), SweepCounts(1, 1), SweepCounts())
     assert counts == {"completed": 1, "in_progress": jobs - 1}
     assert is_open
     assert status == "completed"
@@ -67,7 +67,7 @@ async def test_job_that_failed_beside_one_that_lasts_is_tried_again_meanwhile(
         await idle_harness.pool.execute(AGE_BATCHES)
         await idle_harness.pool.execute(AGE_STAGED)
 
-        await sweeps.sweep(Part.SLOW_BATCHES)
+        await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await sweeps.relay()
         await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE failures = 1 AND status = 'pending'")
         await idle_harness.end_back_off(run_id)

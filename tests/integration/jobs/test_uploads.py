@@ -11,7 +11,7 @@ import httpx2
 import pytest
 
 from runlane.core.errors import Invalid, Unavailable
-from runlane.maintenance.model import Part
+from runlane.maintenance.model import SweepPart
 from runlane.registry.jobs import staging
 from runlane.settings import Settings
 from runlane.storage import Signer, Storage, StorageConfig
@@ -206,10 +206,10 @@ async def test_sweep_removes_what_was_never_staged_and_what_came_back_after_its_
         await deployment.pool.execute(
             "UPDATE uploads SET staged_at = now() WHERE object_key = $1", merged["key"]
         )
-        assert (await swept.sweep(Part.UPLOADS)).examined == 0
+        assert (await swept.sweep(SweepPart.UPLOADS)).examined == 0
 
         await deployment.pool.execute("UPDATE uploads SET expires_at = expires_at - interval '1 hour'")
-        report = await swept.sweep(Part.UPLOADS)
+        report = await swept.sweep(SweepPart.UPLOADS)
 
     assert (report.examined, report.changed, report.failed) == (3, 3, 0)
     sizes = [await storage.size_of(given["key"]) for given in (left, staged, merged)]

@@ -84,14 +84,14 @@ BREACHES = {
         UPDATE job_attempts SET ended_at = NULL, outcome = NULL, charged = false WHERE job_id = '{first}'
         """,
     "I1.one_owner": "UPDATE job_attempts SET ended_at = NULL, outcome = NULL WHERE job_id = '{second}'",
-    "I2.one_verdict_one_event": "UPDATE outbox SET type = 'job.failed' WHERE type = 'job.skipped'",
+    "I2.one_terminal_event": "UPDATE outbox SET type = 'job.failed' WHERE type = 'job.skipped'",
     "I3.no_double_merge": """
         UPDATE job_attempts SET outcome = 'completed' WHERE job_id = '{first}' AND attempt = 1
         """,
     "I3.merged_is_completed": """
         UPDATE job_attempts SET outcome = 'lost' WHERE job_id = '{second}'
         """,
-    "I4.blame": "UPDATE jobs SET failures = 0 WHERE id = '{first}'",
+    "I4.failure_count": "UPDATE jobs SET failures = 0 WHERE id = '{first}'",
     "I5.closed_runs_have_no_live_jobs": """
         UPDATE jobs SET status = 'pending', completed_at = NULL WHERE id = '{skipped}'
         """,
@@ -106,7 +106,7 @@ BREACHES = {
     "I6.subjects_keep_their_order": """
         UPDATE outbox SET bus_seq = 14 - bus_seq
         """,
-    "I7.steps_of_one": "UPDATE outbox SET bus_seq = bus_seq + 1 WHERE bus_seq > 5",
+    "I7.contiguous_sequence": "UPDATE outbox SET bus_seq = bus_seq + 1 WHERE bus_seq > 5",
     "I7.all_published": "UPDATE bus_state SET published_seq = 9",
     "I7.stream_is_the_outbox": "UPDATE outbox SET bus_seq = bus_seq + 1",
     "I8.lanes_are_done": "UPDATE lane_checkpoints SET last_seq = 9",
@@ -131,7 +131,7 @@ BREACHES = {
         UPDATE jobs SET network_id = n.id FROM n
         """,
     "I9.shared": "UPDATE workers SET scope = 'shared', workspace_id = NULL",
-    "I9.inside": """
+    "I9.restricted_jobs": """
         UPDATE jobs SET workspace_workers_only = true;
         UPDATE workers SET scope = 'shared', workspace_id = NULL;
         UPDATE workspaces SET allow_shared = true
@@ -280,14 +280,14 @@ async def test_verdict_of_a_live_job_is_seen(scene: Scene) -> None:
         """
     )
 
-    assert "I2.one_verdict_one_event" in await scene.broken(at_rest=False)
+    assert "I2.one_terminal_event" in await scene.broken(at_rest=False)
 
 
 async def test_job_older_than_the_outbox_is_not_asked_for_its_event(scene: Scene) -> None:
     await scene.plant("UPDATE jobs SET completed_at = now() - interval '8 days' WHERE id = '{second}'")
     await scene.plant("DELETE FROM outbox WHERE subject = 'job/{second}'")
 
-    assert "I2.one_verdict_one_event" not in await scene.broken(at_rest=False)
+    assert "I2.one_terminal_event" not in await scene.broken(at_rest=False)
 
 
 async def test_hole_in_the_stream_is_seen(scene: Scene) -> None:

@@ -18,8 +18,8 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.doctor.results import CheckLevel
 from runlane.doctor.temporal import check_sweeps
-from runlane.maintenance.model import SWEEPS, Part, Retention
-from runlane.maintenance.retention import rules
+from runlane.maintenance.model import SWEEPS, Retention, SweepPart
+from runlane.maintenance.retention import build_prune_rules
 from runlane.settings import Settings
 from runlane.worker import RUNNER, keep_schedules
 from tests.support.cli import run_cli
@@ -36,7 +36,7 @@ from workflows.sweeps import PartReport, SweepWorkflow
 
 pytestmark = pytest.mark.integration
 
-RULES = rules(Retention())
+RULES = build_prune_rules(Retention())
 
 
 @pytest_asyncio.fixture
@@ -136,7 +136,7 @@ async def test_part_that_cannot_be_done_keeps_no_other_from_its_turn_and_fails_t
     sweeps: SweepWorld, settings: Settings
 ) -> None:
     await ensure_schedules(sweeps.temporal)
-    unknown = cast(Part, "no_such_part")  # as of a version that is not there yet
+    unknown = cast(SweepPart, "no_such_part")  # as of a version that is not there yet
     broken = replace(SWEEPS["rows"], parts=(unknown, *SWEEPS["rows"].parts))
     schedule = sweeps.temporal.get_schedule_handle(names.sweep_schedule_id("rows"))
     await schedule.update(lambda _: ScheduleUpdate(build_schedule(broken)))

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs
 from tests.support.registry.dispatched_run import dispatched_run
@@ -36,9 +36,9 @@ async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due
     run_id = await waiting(sweeps.pool, workspace_id)
     await sweeps.pool.execute(PUT_OFF, timedelta(days=365))
 
-    report, again = await sweeps.sweep(Part.FAR_OFF), await sweeps.sweep(Part.FAR_OFF)
+    report, again = await sweeps.sweep(SweepPart.FAR_FUTURE), await sweeps.sweep(SweepPart.FAR_FUTURE)
 
-    assert (report, again) == (Report(1, 1), Report())
+    assert (report, again) == (SweepCounts(1, 1), SweepCounts())
     assert await sweeps.pool.fetchval(DUE, run_id)
     assert await sweeps.pool.fetchval(NUDGED, run_id)
 
@@ -57,16 +57,16 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
         await defer_dispatched_jobs(conn, workspace_id, held.dispatches[0])
     await pool.execute("UPDATE job_histories SET nudged_at = NULL")
 
-    report = await sweeps.sweep(Part.FAR_OFF)
+    report = await sweeps.sweep(SweepPart.FAR_FUTURE)
     for run_id in (backing_off, held.run_id):
         assert not await pool.fetchval(DUE, run_id)
         assert not await pool.fetchval(NUDGED, run_id)
     await pool.execute(
         "UPDATE blackout_windows SET ends_at = clock_timestamp()"
     )  # open in that other time only
-    after = await sweeps.sweep(Part.FAR_OFF)
+    after = await sweeps.sweep(SweepPart.FAR_FUTURE)
 
-    assert (report, after) == (Report(1, 0), Report(1, 1))
+    assert (report, after) == (SweepCounts(1, 0), SweepCounts(1, 1))
     assert await pool.fetchval(DUE, held.run_id)
 
 
@@ -81,7 +81,7 @@ async def test_command_that_was_put_off_for_a_year_is_told_and_a_delivery_of_tom
         workspace_id,
     )
 
-    report = await sweeps.sweep(Part.FAR_OFF)
+    report = await sweeps.sweep(SweepPart.FAR_FUTURE)
 
     due = await sweeps.pool.fetch("SELECT kind FROM commands WHERE due_at <= clock_timestamp()")
-    assert (report, [row["kind"] for row in due]) == (Report(1, 1), ["start_run"])
+    assert (report, [row["kind"] for row in due]) == (SweepCounts(1, 1), ["start_run"])

@@ -8,7 +8,7 @@ import pytest
 from activities.results import EndedBatch, FinalizeInput
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.core.errors import Conflict
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.cancel import cancel_run, cancel_step
@@ -44,10 +44,10 @@ async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_cha
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
 
-    report = await sweeps.sweep(Part.FAILED_MERGES)
-    again = await sweeps.sweep(Part.FAILED_MERGES)
+    report = await sweeps.sweep(SweepPart.FAILED_MERGES)
+    again = await sweeps.sweep(SweepPart.FAILED_MERGES)
 
-    assert (report, again) == (Report(1, 1), Report())
+    assert (report, again) == (SweepCounts(1, 1), SweepCounts())
     rows = await idle_harness.pool.fetch(
         """SELECT run_id = $1, status, retryable, generation, failures, failures_before, retry_of IS NOT NULL
            FROM jobs ORDER BY generation""",
@@ -68,7 +68,7 @@ async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two
         await close_step(conn, run.run_id, "only")
         await close_run(conn, run.run_id, RunVerb.FAIL)
 
-    reports = await asyncio.gather(*(sweeps.sweep(Part.FAILED_MERGES) for _ in range(2)))
+    reports = await asyncio.gather(*(sweeps.sweep(SweepPart.FAILED_MERGES) for _ in range(2)))
     (new,) = [
         row["id"]
         for row in await idle_harness.pool.fetch(
@@ -101,7 +101,7 @@ async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run.run_id)
-        others = [asyncio.create_task(each) for each in (sweeps.sweep(Part.FAILED_MERGES), merged())]
+        others = [asyncio.create_task(each) for each in (sweeps.sweep(SweepPart.FAILED_MERGES), merged())]
         await idle_harness.until(
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE datname = current_database()"
             " AND wait_event_type = 'Lock'"
@@ -110,8 +110,8 @@ async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
     ends = await asyncio.gather(*others, return_exceptions=True)
 
     assert {type(end) for end in ends} in (
-        {Report, Conflict},
-        {Report, type(None)},
+        {SweepCounts, Conflict},
+        {SweepCounts, type(None)},
     )  # the second finds it done
     assert await idle_harness.value("SELECT count(*) FROM jobs") == 2
 
@@ -127,9 +127,9 @@ async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
         else:
             await cancel_step(conn, StepRef(idle_harness.workspace_id, run.run_id, step_id))
 
-    report = await sweeps.sweep(Part.FAILED_MERGES)
+    report = await sweeps.sweep(SweepPart.FAILED_MERGES)
 
-    assert report == Report()
+    assert report == SweepCounts()
     assert await idle_harness.value("SELECT count(*) FROM jobs") == 1
 
 
@@ -150,7 +150,7 @@ async def test_failed_job_without_budget_or_asset_is_left_alone_by_every_sweep(
     await idle_harness.pool.execute(why)
     before = await idle_harness.row("SELECT xmin::text, status FROM jobs")
 
-    reports = [await sweeps.sweep(Part.FAILED_MERGES) for _ in range(2)]
+    reports = [await sweeps.sweep(SweepPart.FAILED_MERGES) for _ in range(2)]
 
-    assert reports == [Report(), Report()]
+    assert reports == [SweepCounts(), SweepCounts()]
     assert await idle_harness.row("SELECT xmin::text, status FROM jobs") == before

@@ -9,7 +9,7 @@ import pytest
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
-from runlane.maintenance.model import Part
+from runlane.maintenance.model import SweepPart
 from runlane.tools import Category
 from tests.support.registry.merge_harness import World, screenshot
 from tests.support.registry.sweep_harness import SweepWorld
@@ -45,7 +45,7 @@ async def test_screenshots_without_a_row_are_removed_but_young_ones_stay(
         await screenshots.put(key, b"x")
         age_screenshot(stack, key, timedelta(days=29 if key == young else 31))
 
-    report = await sweeps.sweep(Part.SCREENSHOTS)
+    report = await sweeps.sweep(SweepPart.SCREENSHOTS)
 
     assert set(await screenshots.keys(f"{world.workspace_id}/")) == {kept, young}
     assert (report.changed, report.failed) == (1, 0)

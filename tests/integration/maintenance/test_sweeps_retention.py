@@ -15,7 +15,7 @@ from minio import Minio
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
 from runlane.storage import object_key
 from tests.support.api_harness import open_api
@@ -99,10 +99,10 @@ async def test_old_jobs_go_with_what_is_theirs_and_their_run_leaves_the_list(
     }
     await pool.execute(EVIDENCE, workspace_id, old[0])
 
-    report = await sweeps.sweep(Part.OLD_JOBS)
-    again = await sweeps.sweep(Part.OLD_JOBS)
+    report = await sweeps.sweep(SweepPart.OLD_JOBS)
+    again = await sweeps.sweep(SweepPart.OLD_JOBS)
 
-    assert (report, again) == (Report(2, 2), Report())
+    assert (report, again) == (SweepCounts(2, 2), SweepCounts())
     assert {row["id"] for row in await pool.fetch("SELECT id FROM jobs")} == kept
     assert await pool.fetchval("SELECT count(*) FROM job_attempts") == 0
     assert await pool.fetchval("SELECT count(*) FROM job_error_logs") == 0
@@ -131,9 +131,9 @@ async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
     )
     await owner.close()
 
-    report = await sweeps.sweep(Part.OLD_JOBS)
+    report = await sweeps.sweep(SweepPart.OLD_JOBS)
 
-    assert report == Report(3, 2, 1)
+    assert report == SweepCounts(3, 2, 1)
     assert [row["id"] for row in await pool.fetch("SELECT id FROM jobs")] == jobs[:1]
     assert await pool.fetchval("SELECT jobs_pruned_at FROM job_histories") is None
 
@@ -154,10 +154,10 @@ async def test_staged_results_that_nobody_needs_are_removed_after_thirty_days(
     for of_key, kept, age in ((key, False, "31 days"), (None, True, "31 days"), (None, False, "29 days")):
         await pool.execute(RESULT, workspace_id, run.run_id, of_key, kept, age)
 
-    report = await sweeps.sweep(Part.STAGED_RESULTS)
-    again = await sweeps.sweep(Part.STAGED_RESULTS)
+    report = await sweeps.sweep(SweepPart.STAGED_RESULTS)
+    again = await sweeps.sweep(SweepPart.STAGED_RESULTS)
 
-    assert (report, again) == (Report(2, 2), Report())
+    assert (report, again) == (SweepCounts(2, 2), SweepCounts())
     left = await pool.fetch("SELECT id = $1 AS is_needed FROM job_results ORDER BY created_at", needed)
     assert [row["is_needed"] for row in left] == [True, False]
     assert key not in await sweeps.buckets.results.keys(f"{workspace_id}/")
@@ -184,7 +184,7 @@ async def test_objects_without_a_row_are_removed_but_those_of_others_and_young_o
         age_object(stack, key, timedelta(days=29 if key == young else 31))
     await pool.execute(RESULT, workspace_id, run_id, referred, True, "1 day")
 
-    report = await sweeps.sweep(Part.STAGED_OBJECTS)
+    report = await sweeps.sweep(SweepPart.STAGED_OBJECTS)
 
     left = set(await sweeps.buckets.results.keys(f"{workspace_id}/"))
     assert left == {young, referred, foreign}
@@ -207,10 +207,10 @@ async def test_old_audit_events_are_in_the_archive_before_they_leave_the_table(
 ) -> None:
     await pool.execute(AUDITED, workspace_id)
 
-    report = await sweeps.sweep(Part.AUDIT_EVENTS)
-    again = await sweeps.sweep(Part.AUDIT_EVENTS)
+    report = await sweeps.sweep(SweepPart.AUDIT_EVENTS)
+    again = await sweeps.sweep(SweepPart.AUDIT_EVENTS)
 
-    assert (report, again) == (Report(3, 3), Report())
+    assert (report, again) == (SweepCounts(3, 3), SweepCounts())
     assert await pool.fetchval("SELECT array_agg(bus_seq) FROM audit_events") == [4]
     (archived,) = await pool.fetch("SELECT * FROM audit_archives")
     assert (archived["first_id"], archived["last_id"], archived["events"]) == (1, 3, 3)
@@ -240,7 +240,7 @@ async def test_audit_events_stay_while_the_archive_cannot_be_written(
 
     async with sweep_world(away, pool) as sweeps:
         with pytest.raises(Exception, match="object storage"):
-            await sweeps.sweep(Part.AUDIT_EVENTS)
+            await sweeps.sweep(SweepPart.AUDIT_EVENTS)
 
     assert await pool.fetchval("SELECT count(*) FROM audit_events") == 4
 
@@ -268,19 +268,19 @@ async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 1, now())"
     )
 
-    behind = await sweeps.sweep(Part.OUTBOX_DAYS)
+    behind = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
     await pool.execute("UPDATE lane_checkpoints SET last_seq = 3")
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute(OLD_EVENT, datetime.now(UTC), 4)  # somebody writes an event for long
-        busy = await sweeps.sweep(Part.OUTBOX_DAYS)
+        busy = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
         is_kept = await conn.fetchval("SELECT to_regclass('outbox_20200102') IS NOT NULL")
     await pool.execute("UPDATE bus_state SET last_seq = 4, published_seq = 4")
-    done = await sweeps.sweep(Part.OUTBOX_DAYS)
+    done = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
 
-    assert behind == Report(2, 1)
-    assert busy == Report(2, 1, 1)  # the stray of March goes, which needs no lock of the table
+    assert behind == SweepCounts(2, 1)
+    assert busy == SweepCounts(2, 1, 1)  # the stray of March goes, which needs no lock of the table
     assert is_kept
-    assert done == Report(1, 1)
+    assert done == SweepCounts(1, 1)
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
 
 
@@ -309,7 +309,7 @@ async def test_rows_that_only_served_what_is_over_go_by_their_rules(
         workspace_id,
     )
 
-    report = await sweeps.sweep(Part.OLD_ROWS)
+    report = await sweeps.sweep(SweepPart.OLD_ROWS)
 
     assert (report.changed, report.failed) == (3, 0)
     assert await pool.fetchval("SELECT kind FROM commands") == "nudge"

@@ -11,8 +11,8 @@ from runlane.core import names
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.maintenance import recovery
-from runlane.maintenance.model import Part, Report
-from runlane.maintenance.workers import note_replica
+from runlane.maintenance.model import SweepCounts, SweepPart
+from runlane.maintenance.workers import record_replica_health
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
@@ -32,7 +32,7 @@ AGE_RUN = "UPDATE job_histories SET created_at = created_at - $2::interval WHERE
 async def see_streams(pool: Pool, *, for_s: float = 120) -> None:
     """A replica of the API has confirmed its streams for so long."""
     async with pool.acquire() as conn:
-        await note_replica(conn, "replica", for_s)
+        await record_replica_health(conn, "replica", for_s)
 
 
 async def silence(pool: Pool, host: FakeScanWorker) -> None:
@@ -67,14 +67,14 @@ async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
         await silence(idle_harness.pool, host)
         await see_streams(idle_harness.pool)
 
-        report = await sweeps.sweep(Part.SILENT_WORKERS)
-        again = await sweeps.sweep(Part.SILENT_WORKERS)
+        report = await sweeps.sweep(SweepPart.SILENT_WORKERS)
+        again = await sweeps.sweep(SweepPart.SILENT_WORKERS)
         await sweeps.relay()
         async with idle_harness.host(completed):
             status = await idle_harness.end_of(run_id)
         gate.open()
 
-    assert (report, again) == (Report(1, 1), Report())
+    assert (report, again) == (SweepCounts(1, 1), SweepCounts())
     assert status == "completed"
     assert await events_of(idle_harness.pool, "worker.timed_out") == 1
     assert await idle_harness.row("SELECT attempt, failures, free_attempts FROM jobs") == (2, 0, 1)
@@ -89,9 +89,9 @@ async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_th
     if steady_s is not None:
         await see_streams(idle_harness.pool, for_s=steady_s)
 
-    report = await sweeps.sweep(Part.SILENT_WORKERS)
+    report = await sweeps.sweep(SweepPart.SILENT_WORKERS)
 
-    assert report == Report()
+    assert report == SweepCounts()
     assert await idle_harness.value("SELECT status FROM workers") == "online"
 
 
@@ -111,14 +111,14 @@ async def test_open_run_whose_workflow_was_terminated_is_started_again(
         for run_id in (lost, healthy):
             await age(idle_harness.pool, run_id, timedelta(minutes=2))
 
-        report = await sweeps.sweep(Part.LOST_WORKFLOWS)
-        again = await sweeps.sweep(Part.LOST_WORKFLOWS)
+        report = await sweeps.sweep(SweepPart.LOST_WORKFLOWS)
+        again = await sweeps.sweep(SweepPart.LOST_WORKFLOWS)
         relayed = await sweeps.relay()
         async with idle_harness.host(completed):
             status = await idle_harness.end_of(lost)
             await idle_harness.end_of(healthy)
 
-    assert (report, again) == (Report(2, 1), Report(1, 0))
+    assert (report, again) == (SweepCounts(2, 1), SweepCounts(1, 0))
     assert relayed == 1
     assert status == "completed"
     assert await idle_harness.value("SELECT status FROM job_histories WHERE id = $1", young) != "completed"
@@ -134,11 +134,11 @@ async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
     late = "UPDATE job_histories SET nudged_at = nudged_at - interval '31 s'"
 
     await idle_harness.pool.execute(late)
-    untold = await sweeps.sweep(Part.LATE_NUDGES)
+    untold = await sweeps.sweep(SweepPart.LATE_NUDGES)
     await idle_harness.pool.execute(told)
-    first = await sweeps.sweep(Part.LATE_NUDGES)
+    first = await sweeps.sweep(SweepPart.LATE_NUDGES)
     await idle_harness.pool.execute(told)
-    at_once = await sweeps.sweep(Part.LATE_NUDGES)
+    at_once = await sweeps.sweep(SweepPart.LATE_NUDGES)
 
     assert [untold.changed, first.changed, at_once.changed] == [0, 1, 0]
     assert await idle_harness.value("SELECT count(*) FROM commands WHERE kind = 'nudge'") == 2
@@ -153,10 +153,10 @@ async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_rel
     await host.stage(await host.delivery(run.dispatches[0], [(first, FakeResult())]))
     await idle_harness.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() - interval '3 min'")
 
-    report = await sweeps.sweep(Part.ORPHANED_JOBS)
-    again = await sweeps.sweep(Part.ORPHANED_JOBS)
+    report = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
+    again = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
 
-    assert (report, again) == (Report(3, 3), Report())
+    assert (report, again) == (SweepCounts(3, 3), SweepCounts())
     rows = await idle_harness.pool.fetch(
         "SELECT status, attempt, dispatch_id IS NULL FROM jobs ORDER BY 1, 2"
     )
@@ -188,14 +188,14 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
         shard = names.shard_workflow_id(run_id, "a", 0)
         await sweeps.temporal.get_workflow_handle(shard).terminate("test")
         await small.until("SELECT closed_at IS NOT NULL FROM run_shards WHERE workflow_id = $1", shard)
-        young = await sweeps.sweep(Part.ORPHANED_JOBS)
+        young = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
         await small.pool.execute("UPDATE run_shards SET closed_at = closed_at - interval '3 min'")
 
-        report = await sweeps.sweep(Part.ORPHANED_JOBS)
+        report = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
         await small.relay()
         status = await small.end_of(run_id)
 
-    assert (young, report) == (Report(), Report(1, 1))
+    assert (young, report) == (SweepCounts(), SweepCounts(1, 1))
     assert status == "completed"
     assert await small.count_jobs(run_id) == {"completed": 3}
     assert await small.value("SELECT attempt FROM jobs WHERE id = $1", taken[1]) == 2
@@ -206,12 +206,12 @@ async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await claimed(host, await dispatched_run(idle_harness.pool, idle_harness.workspace_id))
-    owned = await sweeps.sweep(Part.ORPHANED_JOBS)
+    owned = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
     await idle_harness.pool.execute("UPDATE workers SET status = 'offline'")
 
-    report = await sweeps.sweep(Part.ORPHANED_JOBS)
+    report = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
 
-    assert (owned, report) == (Report(), Report(1, 1))
+    assert (owned, report) == (SweepCounts(), SweepCounts(1, 1))
     assert await idle_harness.value("SELECT status FROM jobs") == "in_progress"
     assert await idle_harness.value("SELECT nudged_at IS NOT NULL FROM job_histories")
 
@@ -226,9 +226,9 @@ async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
         await age(idle_harness.pool, run_id, timedelta(minutes=3))
     await age(idle_harness.pool, ancient, timedelta(days=8))
 
-    report = await sweeps.sweep(Part.STALLED_RUNS)
+    report = await sweeps.sweep(SweepPart.STALLED_RUNS)
 
-    assert report == Report(1, 1)
+    assert report == SweepCounts(1, 1)
     assert await idle_harness.value("SELECT id FROM job_histories WHERE nudged_at IS NOT NULL") == stalled
 
 
@@ -239,7 +239,7 @@ async def test_stalled_sweep_takes_fifty_runs_at_most(sweeps: SweepWorld, idle_h
         idle_harness.workspace_id,
     )
 
-    first, second = await sweeps.sweep(Part.STALLED_RUNS), await sweeps.sweep(Part.STALLED_RUNS)
+    first, second = await sweeps.sweep(SweepPart.STALLED_RUNS), await sweeps.sweep(SweepPart.STALLED_RUNS)
 
-    assert first == Report(recovery.STALLED_AT_ONCE, recovery.STALLED_AT_ONCE)
-    assert second.examined == recovery.STALLED_AT_ONCE
+    assert first == SweepCounts(recovery.MAX_STALLED_RUNS, recovery.MAX_STALLED_RUNS)
+    assert second.examined == recovery.MAX_STALLED_RUNS

@@ -310,7 +310,9 @@ async def test_old_notifications_and_mutes_that_are_over_are_pruned(
     )
 
     async with pool.acquire() as conn:
-        mine = [rule for rule in retention.rules(Retention()) if rule.table.startswith("notification")]
+        mine = [
+            rule for rule in retention.build_prune_rules(Retention()) if rule.table.startswith("notification")
+        ]
         pruned = {rule.table: await retention.prune_rows(conn, rule, 100) for rule in mine}
 
     assert pruned == {"notifications": 1, "notification_mutes": 1}

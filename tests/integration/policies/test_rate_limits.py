@@ -165,7 +165,7 @@ async def test_shares_of_what_has_ended_go_after_the_last_rate_was_removed(
         first,
     )
 
-    (rule,) = (rule for rule in retention.rules(Retention()) if rule.table == "rate_shares")
+    (rule,) = (rule for rule in retention.build_prune_rules(Retention()) if rule.table == "rate_shares")
     async with pool.acquire() as conn:
         pruned = await retention.prune_rows(conn, rule, 10)
 

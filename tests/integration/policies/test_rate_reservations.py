@@ -165,7 +165,7 @@ async def test_who_waits_for_a_rate_no_more_leaves_the_line_and_what_is_forgotte
         """INSERT INTO rate_waiters (workspace_id, run_id, step_id, key, checked_at)
            SELECT workspace_id, id, 'only', id, clock_timestamp() - interval '2 days' FROM job_histories"""
     )
-    (rule,) = (rule for rule in retention.rules(Retention()) if rule.table == "rate_waiters")
+    (rule,) = (rule for rule in retention.build_prune_rules(Retention()) if rule.table == "rate_waiters")
     async with scene.pool.acquire() as conn:
         pruned = await retention.prune_rows(conn, rule, 10)
 

@@ -341,7 +341,7 @@ async def test_old_days_are_pruned_and_statistics_are_read_by_index(pool: Pool, 
         f"EXPLAIN (COSTS OFF) {daily._READ_SERIES}", workspace_id, ["jobs.failed"], None, 30, "day"
     )
     stale = await pool.fetch(f"EXPLAIN (COSTS OFF) {summaries_db._STALE}", 50)
-    (rule,) = (rule for rule in retention.rules(Retention()) if rule.table == "daily_statistics")
+    (rule,) = (rule for rule in retention.build_prune_rules(Retention()) if rule.table == "daily_statistics")
     async with pool.acquire() as conn:
         pruned = await retention.prune_rows(conn, rule, 10_000)
 

@@ -16,10 +16,10 @@ from runlane.db.pagination import PageRequest
 from runlane.events import Actor
 from runlane.settings import Settings
 from runlane.work import queries as work_queries
-from runlane.work.admin import cancel, retry, retry_many
+from runlane.work.admin import cancel_items, retry_item, retry_items
 from runlane.work.enqueue import enqueue
 from runlane.work.metrics import work_metrics
-from runlane.work.model import Refusal, Settled, Which
+from runlane.work.model import ItemSelector, RejectionReason, ReportOutcome
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
 from tests.support.work.work_queue_harness import OTHER, Queue, another_workspace, ids_of, item
@@ -52,7 +52,7 @@ async def test_cancel_ends_what_waits_and_what_runs_and_leaves_the_rest(queue: Q
     running, done, pending, runnable = await queue.add(
         item(priority=9), item(priority=8), item(after=(0,)), item()
     )
-    held, finished = (each.held for each in await queue.claim(2))
+    held, finished = (each.ref for each in await queue.claim(2))
     await queue.complete(finished)
 
     assert await queue.cancel(running, done, pending, runnable) == sorted([running, pending, runnable])
@@ -65,21 +65,21 @@ async def test_cancel_ends_what_waits_and_what_runs_and_leaves_the_rest(queue: Q
     ]
     assert await queue.outcomes(running) == ["cancelled"]
     assert [await queue.events(each) for each in (running, pending)] == [["cancelled"], ["cancelled"]]
-    assert (await queue.complete(held))[0].refusal is Refusal.CANCELLED
+    assert (await queue.complete(held))[0].rejection is RejectionReason.CANCELLED
     assert await queue.cancel(running, done, pending, runnable) == []
 
 
 async def test_cancel_by_filter_takes_a_portion_and_only_of_its_workspace(
     queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.admin.CHUNK", 3)
+    monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 3)
     other = await another_workspace(pool)
     (theirs,) = await other.add(item(source="doc/1"))
     await queue.add(*(item(n, source="doc/1") for n in range(5)), item(source="doc/2"))
 
     async def next_portion() -> int:
         async with pool.acquire() as conn, conn.transaction():
-            return len(await cancel(conn, queue.workspace_id, Which(source="doc/1"), PERSON))
+            return len(await cancel_items(conn, queue.workspace_id, ItemSelector(source="doc/1"), PERSON))
 
     assert [await next_portion() for _ in range(3)] == [3, 2, 0]
     assert await other.status(theirs) == ["runnable"]
@@ -89,8 +89,8 @@ async def test_cancel_by_filter_takes_a_portion_and_only_of_its_workspace(
 async def test_act_of_a_person_is_on_the_trail_without_secrets(queue: Queue, pool: Pool) -> None:
     one, first, second = await queue.add(item(), item(source="s"), item(source="s"))
     async with pool.acquire() as conn, conn.transaction():
-        await cancel(conn, queue.workspace_id, Which(ids=(one,)), PERSON)
-        await cancel(conn, queue.workspace_id, Which(source="s"), PERSON)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(one,)), PERSON)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(source="s"), PERSON)
 
     acts = await pool.fetch(
         "SELECT subject, data, attributes FROM outbox WHERE type = 'operator.acted' ORDER BY id"
@@ -107,9 +107,9 @@ async def test_act_of_a_person_is_on_the_trail_without_secrets(queue: Queue, poo
 
 async def test_act_on_everything_must_be_asked_for_by_something(queue: Queue, pool: Pool) -> None:
     async with pool.acquire() as conn:
-        for act in (cancel, retry_many):
+        for act in (cancel_items, retry_items):
             with pytest.raises(Invalid) as refused:
-                await act(conn, queue.workspace_id, Which(), AuditContext())
+                await act(conn, queue.workspace_id, ItemSelector(), AuditContext())
             assert refused.value.code == "filter.empty"
 
 
@@ -126,9 +126,9 @@ async def test_failed_item_that_is_retried_begins_anew_with_its_whole_budget(
     assert (row["status"], row["failures"], row["epoch"], row["attempt"]) == ("runnable", 0, 1, 1)
     assert (row["reason"], row["lease_token"], row["ended_at"]) == (None, None, None)
     assert await pool.fetchval("SELECT last_error FROM work_item_details WHERE item_id = $1", added) is None
-    assert (await queue.complete(old))[0].refusal is Refusal.RESET
+    assert (await queue.complete(old))[0].rejection is RejectionReason.RESET
     held = await queue.claim_one()
-    assert (await queue.fail(held, transient=True))[0].settled is Settled.RETRIED
+    assert (await queue.fail(held, transient=True))[0].outcome is ReportOutcome.RETRIED
     await queue.make_due()
     await queue.complete(await queue.claim_one())
     assert await queue.status(added, waiting) == ["done", "runnable"]
@@ -171,13 +171,13 @@ async def test_item_of_another_workspace_is_neither_retried_nor_cancelled_nor_se
 async def test_many_failed_items_are_retried_a_portion_at_a_time(
     queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.admin.CHUNK", 2)
+    monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
     await queue.add(*(item(n) for n in range(3)), item(kind=OTHER))
-    await queue.fail(*(each.held for each in await queue.claim(4)))
+    await queue.fail(*(each.ref for each in await queue.claim(4)))
 
     async def next_portion() -> int:
         async with pool.acquire() as conn, conn.transaction():
-            return len(await retry_many(conn, queue.workspace_id, Which(kind="render_doc"), PERSON))
+            return len(await retry_items(conn, queue.workspace_id, ItemSelector(kind="render_doc"), PERSON))
 
     assert [await next_portion() for _ in range(3)] == [2, 1, 0]
     assert len(await queue.claim(10)) == 3
@@ -204,7 +204,7 @@ async def test_archived_item_keeps_its_place_and_comes_back_whole(
     assert await pool.fetchval("SELECT count(*) FROM work_item_archive") == 0
     (claimed,) = await queue.claim(1)
     assert (claimed.payload, claimed.attempt) == ({"a": [1, None]}, 2)
-    await queue.complete(claimed.held, usage={"tokens": 1})
+    await queue.complete(claimed.ref, usage={"tokens": 1})
     assert (await shown(api_pool, queue, failed))["usage"] == {"tokens": 4}
     assert await queue.outcomes(failed) == ["failed", "done"]
     assert await queue.status(waiting) == ["runnable"]
@@ -219,7 +219,7 @@ async def test_archive_takes_what_ended_in_portions_and_nothing_that_is_under_wa
     queue: Queue, pool: Pool
 ) -> None:
     await queue.add(*(item(n) for n in range(5)), item("waits"))
-    await queue.complete(*(each.held for each in await queue.claim(3)))
+    await queue.complete(*(each.ref for each in await queue.claim(3)))
     await queue.cancel(*ids_of(await queue.claim(1)))
     await queue.claim(1)
 
@@ -244,9 +244,11 @@ async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(queue: Qu
 
 async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_pool: Pool) -> None:
     await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER, lane="extraction"))
-    await queue.fail(*(each.held for each in await queue.claim(3)))
+    await queue.fail(*(each.ref for each in await queue.claim(3)))
     await queue.archive(limit=1)
-    wanted = ItemFilter(Which(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1"))
+    wanted = ItemFilter(
+        ItemSelector(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1")
+    )
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         first = await work_queries.list_items(conn, queue.workspace_id, wanted, PageRequest(limit=2))
@@ -255,7 +257,7 @@ async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_
         )
         everything = await work_queries.list_items(conn, queue.workspace_id, ItemFilter(), PageRequest())
         chosen = await work_queries.list_items(
-            conn, queue.workspace_id, ItemFilter(Which(ids=(uuid4(),))), PageRequest()
+            conn, queue.workspace_id, ItemFilter(ItemSelector(ids=(uuid4(),))), PageRequest()
         )
 
     found = first.items + second.items
@@ -299,8 +301,8 @@ async def test_api_enqueues_retries_and_cancels_in_its_own_workspace_only(
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         (made,) = await enqueue(conn, queue.workspace_id, [item(key="k")])
-        await retry(conn, queue.workspace_id, failed, PERSON)
-        await cancel(conn, queue.workspace_id, Which(ids=(made.id,)), PERSON)
+        await retry_item(conn, queue.workspace_id, failed, PERSON)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(made.id,)), PERSON)
     with pytest.raises(Exception, match="row-level security"):
         async with workspace_transaction(api_pool, queue.workspace_id) as conn:
             await enqueue(conn, other.workspace_id, [item()])

@@ -237,13 +237,13 @@ async def test_item_that_is_archived_while_it_is_looked_at_is_shown_whole(
     caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed = await failed_item(queue)
-    look = work_queries._wide
+    look = work_queries._fetch_details
 
     async def archived_first(*values: Any) -> dict[str, object]:
         assert await queue.archive() == 1
         return await look(*values)
 
-    monkeypatch.setattr(work_queries, "_wide", archived_first)
+    monkeypatch.setattr(work_queries, "_fetch_details", archived_first)
     shown = await read(caller, f"/{failed}")
 
     assert (shown["archived_at"], shown["last_error"], len(shown["attempts"])) == (None, "it broke", 1)
@@ -252,7 +252,7 @@ async def test_item_that_is_archived_while_it_is_looked_at_is_shown_whole(
 async def test_history_without_end_is_shown_by_its_end(
     caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.queries.MAX_SHOWN", 2)
+    monkeypatch.setattr("runlane.work.queries.MAX_LIST_LENGTH", 2)
     (added,) = await queue.add(item())
     for _ in range(2):
         await queue.release(await queue.claim_one())
@@ -348,7 +348,7 @@ async def test_running_item_is_not_retried(caller: Caller, queue: Queue) -> None
 async def test_failed_items_are_retried_by_filter_and_counted(
     caller: Caller, queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.admin.CHUNK", 2)
+    monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
     failed = [await failed_item(queue, source="doc/1") for _ in range(3)]
     other = await failed_item(queue, source="doc/2")
 

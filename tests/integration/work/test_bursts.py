@@ -6,10 +6,10 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Connection, Pool, open_pool
-from runlane.work.claims import PLANNER, claim, next_due
-from runlane.work.completion import complete, fail
-from runlane.work.leases import find_lost, release, renew
-from runlane.work.model import Failed, Finished, NewItem, Offer, Renewal
+from runlane.work.claims import PLANNER_SETTINGS, claim_items, time_until_due
+from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.leases import find_lost_claims, release_leases, renew_leases
+from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
 from runlane.work.states import LEASE
 from tests.support.databases import Database
 from tests.support.work.work_queue_harness import LEASES, Queue, item
@@ -38,14 +38,21 @@ async def entries_read(conn: Connection) -> int:
     async with conn.transaction():
         before = await conn.fetchval(_READ)
         for lane in ("general", "extraction"):
-            await next_due(conn, "w", lane, list(LEASES))
-        held = [each.held for each in await claim(conn, Offer("w", {"extraction": 1, "general": 3}, LEASES))]
-        await renew(conn, [Renewal(each, LEASE, {"note": "half"}) for each in held])
-        await find_lost(conn, held)
+            await time_until_due(conn, "w", lane, list(LEASES))
+        held = [
+            each.ref
+            for each in await claim_items(
+                conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES)
+            )
+        ]
+        await renew_leases(conn, [LeaseRenewal(each, LEASE, {"note": "half"}) for each in held])
+        await find_lost_claims(conn, held)
         follows = item(key=str(held[0].id), after=(held[1].id,))
-        await complete(conn, [Finished(held[0], {"tokens": 1}, (follows,))])
-        await fail(conn, [Failed(each, "no", is_transient=False, max_attempts=1) for each in held[:2]])
-        await release(conn, held[2:])
+        await complete_items(conn, [AttemptSuccess(held[0], {"tokens": 1}, (follows,))])
+        await fail_attempts(
+            conn, [AttemptFailure(each, "no", is_transient=False, max_attempts=1) for each in held[:2]]
+        )
+        await release_leases(conn, held[2:])
         return int(await conn.fetchval(_READ) - before)
 
 
@@ -60,7 +67,7 @@ async def test_burst_after_a_quiet_time_is_not_read_whole_for_each_item(
     queue = Queue(pool, workspace_id)
     await queue.add(*pairs(done or 0))
     while claimed := await queue.claim(1_000):
-        await queue.complete(*(each.held for each in claimed))
+        await queue.complete(*(each.ref for each in claimed))
     await pool.execute(_ARCHIVED, workspace_id, archived)
     if done is not None:
         async with await open_pool(database.owner, size=1) as owner:
@@ -68,7 +75,10 @@ async def test_burst_after_a_quiet_time_is_not_read_whole_for_each_item(
                 "VACUUM ANALYZE work_items, work_item_edges, work_item_details, work_attempts"
             )
 
-    async with await open_pool(database.system, size=1, planner=PLANNER) as own, own.acquire() as conn:
+    async with (
+        await open_pool(database.system, size=1, planner=PLANNER_SETTINGS) as own,
+        own.acquire() as conn,
+    ):
         await queue.add(*pairs(6))
         await entries_read(conn)
         await queue.add(*pairs(BURST))

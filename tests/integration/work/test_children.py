@@ -118,7 +118,7 @@ async def test_stray_does_not_outlive_a_child_that_is_killed(works: WorkWorld) -
 
         os.kill(await first_pid(works, "begin"), signal.SIGKILL)
         await works.becomes(item, "failed")
-        await until(lambda: host.room("general"))
+        await until(lambda: host.capacity("general"))
 
         await until(lambda: not lives(stray))
 

@@ -8,8 +8,8 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool, encode_json
-from runlane.work.claims import claim
-from runlane.work.model import Offer, Settled
+from runlane.work.claims import claim_items
+from runlane.work.model import ReportOutcome, WorkClaimRequest
 from runlane.work.states import GRACE, LEASE, QUARANTINED
 from tests.support.work.work_queue_harness import KIND, LEASES, OTHER, Queue, another_workspace, ids_of, item
 
@@ -26,13 +26,13 @@ async def test_claim_gives_the_item_with_all_that_its_work_needs(queue: Queue) -
 
     (claimed,) = await queue.claim(5, worker="host/1")
 
-    assert (claimed.held.id, claimed.held.workspace_id) == (added.id, queue.workspace_id)
+    assert (claimed.ref.id, claimed.ref.workspace_id) == (added.id, queue.workspace_id)
     assert (claimed.kind, claimed.lane, claimed.priority) == (KIND, "general", 5)
     assert (claimed.payload, claimed.provenance) == ({"n": 7}, {"by": "test"})
     assert (claimed.key, claimed.source, claimed.progress) == ("k", "doc/1", None)
     assert (claimed.attempt, claimed.failures, claimed.epoch) == (1, 0, 0)
     row = await queue.row(added.id)
-    assert (row["status"], row["worker"], row["lease_token"]) == ("running", "host/1", claimed.held.token)
+    assert (row["status"], row["worker"], row["lease_token"]) == ("running", "host/1", claimed.ref.token)
     assert await queue.claim(5) == []
 
 
@@ -93,13 +93,13 @@ async def test_lane_without_room_waits_and_so_does_a_worker_without_any(queue: Q
 
 async def test_worker_is_given_no_kind_that_it_cannot_do(queue: Queue) -> None:
     _, other = await queue.add(item(priority=9), item(kind=OTHER))
-    offer = Offer("w", {"general": 5}, {OTHER: timedelta(seconds=900)})
+    offer = WorkClaimRequest("w", {"general": 5}, {OTHER: timedelta(seconds=900)})
 
     async with queue.pool.acquire() as conn, conn.transaction():
-        (claimed,) = await claim(conn, offer)
+        (claimed,) = await claim_items(conn, offer)
         now = await conn.fetchval("SELECT clock_timestamp()")
 
-    assert claimed.held.id == other
+    assert claimed.ref.id == other
     assert timedelta(seconds=890) < claimed.lease_expires_at - now <= timedelta(seconds=900)
 
 
@@ -137,7 +137,7 @@ async def test_item_of_a_worker_that_is_gone_comes_back_after_the_grace_and_not_
     await queue.let_leases_run_out(timedelta(seconds=10) - LEASE)
     (claimed,) = await queue.claim(1, "w2")
 
-    assert (claimed.held.id, claimed.attempt, claimed.failures) == (added, 2, 0)
+    assert (claimed.ref.id, claimed.attempt, claimed.failures) == (added, 2, 0)
     assert await queue.outcomes(added) == ["expired", None]
     assert await queue.events(added) == ["released"]
 
@@ -173,7 +173,7 @@ async def test_what_ran_beside_an_item_that_ends_workers_is_not_quarantined_with
         if added[1] in ids_of(claimed):
             await queue.let_leases_run_out()
         else:
-            await queue.complete(*(each.held for each in claimed))
+            await queue.complete(*(each.ref for each in claimed))
 
     assert await queue.status(*added) == ["done", "failed", "done"]
 
@@ -206,13 +206,13 @@ async def test_word_of_a_worker_ends_the_row_of_losses(queue: Queue) -> None:
     held = await queue.claim_one("f")
 
     assert held.id == added
-    assert (await queue.complete(held))[0].settled is Settled.DONE
+    assert (await queue.complete(held))[0].outcome is ReportOutcome.DONE
 
 
 async def test_recovery_of_many_leases_takes_a_portion_at_a_time(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.work.claims.MOST_RECOVERED", 4)
+    monkeypatch.setattr("runlane.work.claims.MAX_RECOVERED_PER_CLAIM", 4)
     await queue.add(*(item(n) for n in range(10)))
     await queue.claim(10, "dead")
     await queue.let_leases_run_out()

@@ -10,10 +10,10 @@ import pytest
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.work.completion import complete
-from runlane.work.effects import MAX_KEY
+from runlane.work.completion import complete_items
+from runlane.work.effects import MAX_KEY_LENGTH
 from runlane.work.enqueue import enqueue
-from runlane.work.model import Finished, NewItem
+from runlane.work.model import AttemptSuccess, NewItem
 from runlane.work.states import WorkStatus
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import Queue, another_workspace, ids_of, item
@@ -51,7 +51,7 @@ async def test_dependency_that_is_done_is_waited_for_by_nobody_and_one_that_fail
     queue: Queue,
 ) -> None:
     good, bad = await queue.add(item("good"), item("bad"))
-    for held in (each.held for each in await queue.claim(2)):
+    for held in (each.ref for each in await queue.claim(2)):
         await (queue.complete(held) if held.id == good else queue.fail(held))
 
     after_good, after_bad, after_both = await queue.add(
@@ -182,7 +182,7 @@ async def test_dependency_that_ends_while_an_item_is_being_added_is_not_waited_f
         await conn.execute("UPDATE work_items SET priority = priority WHERE id = $1", dependency)
         adding = asyncio.create_task(queue.add(item(after=(dependency,))))
         await until(lambda: _is_waited_for(queue.pool))
-        await complete(conn, [Finished(held)])
+        await complete_items(conn, [AttemptSuccess(held)])
         await transaction.commit()
 
     (added,) = await adding
@@ -211,7 +211,7 @@ async def test_completion_and_enqueue_that_meet_on_several_items_do_not_end_each
     """Enqueue has locked a dependent of what is completed, and comes to another item that is completed."""
     _, dependent = await queue.add(item("first"), item("dependent", after=(0,)))
     (last,) = await queue.add(item("last"))
-    held = [each.held for each in await queue.claim(2)]
+    held = [each.ref for each in await queue.claim(2)]
 
     async with queue.pool.acquire() as conn:
         transaction = conn.transaction()
@@ -243,7 +243,7 @@ async def test_item_waits_until_its_time_and_then_it_is_claimed(queue: Queue) ->
 
 @pytest.mark.parametrize(
     "change",
-    [{"key": "x" * (MAX_KEY + 1)}, {"key": ""}, {"key": "a\0b"}, {"source": "\ud800"}, {"source": ""}],
+    [{"key": "x" * (MAX_KEY_LENGTH + 1)}, {"key": ""}, {"key": "a\0b"}, {"source": "\ud800"}, {"source": ""}],
     ids=["long", "empty", "NUL", "half a pair", "no source"],
 )
 async def test_text_that_cannot_be_stored_is_refused(queue: Queue, change: dict[str, object]) -> None:

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from runlane.work.runner.executor import Host
+from runlane.work.runner.executor import WorkExecutor
 from tests.support.waiting import lives, until
 from tests.support.work.work_runner_harness import WorkWorld
 
@@ -56,7 +56,7 @@ async def test_item_whose_process_is_killed_is_tried_again_and_fails_when_its_bu
         row = await works.becomes(item, "runnable")
         assert row["failures"] == 1
         await works.queue.make_due()
-        await until(lambda: host.room("general"))
+        await until(lambda: host.capacity("general"))
         assert await host.claim("general") == 1
         row = await works.becomes(item, "failed")
     assert row["reason"] == "budget"
@@ -69,7 +69,7 @@ async def test_another_process_takes_the_place_of_one_that_was_killed(works: Wor
         await host.claim("general")
         (begun,) = await works.noted("begin")
         os.kill(int(begun.split()[1]), signal.SIGKILL)
-        await until(lambda: host.room("general"))
+        await until(lambda: host.capacity("general"))
         item = await works.ask("note")
         await host.claim("general")
         await works.becomes(item, "done")
@@ -92,7 +92,7 @@ async def test_cancelled_item_stops_its_handler_without_waiting_for_a_renewal(wo
         await host.claim("general")
         (begun,) = await works.noted("begin")
         await works.queue.cancel(item)
-        await until(lambda: host.room("general"))
+        await until(lambda: host.capacity("general"))
         assert lives(int(begun.split()[1])), "it stopped when it was asked"
     assert works.notes("end") == []
     assert await works.queue.status(item) == ["cancelled"]
@@ -104,7 +104,7 @@ async def test_handler_that_does_not_stop_when_asked_is_killed(works: WorkWorld)
         await host.claim("general")
         (begun,) = await works.noted("begin")
         await works.queue.cancel(item)
-        await until(lambda: host.room("general"))
+        await until(lambda: host.capacity("general"))
         assert not lives(int(begun.split()[1]))
 
 
@@ -135,7 +135,7 @@ async def test_follow_ups_are_there_with_the_end_of_their_parent(works: WorkWorl
         rows = await works.pool.fetch("SELECT * FROM work_items WHERE id <> $1 ORDER BY id", item)
         assert sorted(row["status"] for row in rows) == ["pending", "runnable"]
         for row in sorted(rows, key=lambda row: str(row["status"]), reverse=True):
-            await until(lambda: host.room("general"))
+            await until(lambda: host.capacity("general"))
             await host.claim("general")
             await works.becomes(row["id"], "done")
     assert (await works.details(item))["usage"] == {"tokens": 5}
@@ -178,7 +178,7 @@ async def test_room_for_extraction_stays_free_and_extraction_uses_the_rest_too(w
         for _ in range(2):
             await works.ask("hang", kind="read")
         assert await host.claim("extraction") == 1
-        assert (host.room("general"), host.room("extraction")) == (0, 0)
+        assert (host.capacity("general"), host.capacity("extraction")) == (0, 0)
     async with works.host(total=3, extraction=1, worker="w2") as host:
         await works.pool.execute(
             "UPDATE work_items SET run_after = now() + interval '1 day' WHERE kind = 'deed'"
@@ -207,7 +207,7 @@ async def test_drain_lets_handlers_end_and_gives_back_the_rest_uncharged(works: 
 async def test_what_is_claimed_is_worked_on_though_whoever_asked_is_cancelled(works: WorkWorld) -> None:
     item = await works.ask("note")
 
-    async def ask(host: Host) -> None:
+    async def ask(host: WorkExecutor) -> None:
         await host.claim("general")
 
     async with works.host() as host:

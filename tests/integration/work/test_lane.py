@@ -16,8 +16,8 @@ from activities.work import WorkActivities
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.work import Registry
-from runlane.work.runner.executor import Host, Plan, Slots
+from runlane.work import KindRegistry
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.worker import connect_temporal
 from tests.support.waiting import WAIT_S, until
 from workflows.work_lane import WorkLane, WorkLaneInput
@@ -27,14 +27,14 @@ pytestmark = pytest.mark.integration
 LONG_S = 3_600.0
 
 
-class Counting(Host):
+class Counting(WorkExecutor):
     """A host with nothing to do, which counts how often a pump looks for room."""
 
     looks = 0
 
-    def room(self, lane: str) -> int:
+    def capacity(self, lane: str) -> int:
         self.looks += 1
-        return super().room(lane)
+        return super().capacity(lane)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +48,10 @@ class Lane:
     @asynccontextmanager
     async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, Counting, WorkActivities]]:
         """A worker whose pumps last so long."""
-        host = Counting(self.pool, Plan("w1", Registry(), Slots(1, 0), {}))
-        activities = WorkActivities(host, turn_s=LONG_S, idle_s=idle_s)
+        host = Counting(self.pool, ExecutorConfig("w1", KindRegistry(), WorkerSlots(1, 0), {}))
+        activities = WorkActivities(host, max_duration_s=LONG_S, idle_s=idle_s)
         queue = names.work_queue(uuid4().hex)
-        async with Worker(self.temporal, task_queue=queue, activities=[activities.pump]):
+        async with Worker(self.temporal, task_queue=queue, activities=[activities.poll]):
             yield queue, host, activities
 
     async def ask(self, queue: str) -> WorkflowHandle[WorkLane, int]:
@@ -76,19 +76,19 @@ async def test_worker_is_pumped_while_the_last_pump_of_a_full_execution_goes_on(
     async with lane.worker(idle_s=0) as (short, idle, _):
         async with lane.worker(idle_s=LONG_S) as (long, _, busy):
             await lane.ask(long)
-            await until(partial(busy.is_pumping, lane.name))
+            await until(partial(busy.is_polling, lane.name))
             for _ in range(12):
                 idle.looks = 0
                 handle = await lane.ask(short)
                 await until(lambda: idle.looks)
-                await until(partial(busy.is_pumping, lane.name))  # nobody has asked for it again
+                await until(partial(busy.is_polling, lane.name))  # nobody has asked for it again
         assert await asyncio.wait_for(handle.result(), WAIT_S) <= 8, "the history stays small"
 
 
 async def test_pump_takes_the_place_of_the_one_before_it(lane: Lane) -> None:
     async with lane.worker(idle_s=LONG_S) as (long, host, activities), lane.worker(idle_s=0) as (short, _, _):
         handle = await lane.ask(long)
-        await until(partial(activities.is_pumping, lane.name))
+        await until(partial(activities.is_polling, lane.name))
         first = (await handle.describe()).run_id
         for _ in range(2):
             await lane.ask(short)
@@ -97,5 +97,5 @@ async def test_pump_takes_the_place_of_the_one_before_it(lane: Lane) -> None:
             return (await handle.describe()).run_id != first
 
         await until(has_gone_on)
-        await until(lambda: len(host.bell._heard) == 1)
-        assert activities.is_pumping(lane.name)
+        await until(lambda: len(host.notifier._subscribers) == 1)
+        assert activities.is_polling(lane.name)

@@ -24,8 +24,8 @@ from hypothesis.stateful import (
 
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Pool, encode_json, open_pool
-from runlane.maintenance.invariants import INVARIANTS, When
-from runlane.work.claims import PLANNER
+from runlane.maintenance.invariants import INVARIANTS, InvariantScope
+from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.model import NewItem
 from runlane.work.states import GRACE
 from tests.support.databases import Database
@@ -161,13 +161,13 @@ class WorkQueue(RuleBasedStateMachine):
         run_after = {row["id"]: row["run_after"] for row in rows}
         of_lane = self.model.expected(worker, reserved, "extraction", run_after)
         for each in claimed[: len(of_lane)]:
-            self.model.claim(each.held, worker)
+            self.model.claim(each.ref, worker)
         of_all = self.model.expected(worker, room, None, run_after)
         for each in claimed[len(of_lane) :]:
-            self.model.claim(each.held, worker)
-        assert [each.held.id for each in claimed] == of_lane + of_all
+            self.model.claim(each.ref, worker)
+        assert [each.ref.id for each in claimed] == of_lane + of_all
         for each in claimed:
-            item = self.model.items[each.held.id]
+            item = self.model.items[each.ref.id]
             assert (each.attempt, each.failures, each.epoch) == (item.attempt, item.failures, item.epoch)
 
     @rule(is_long=st.booleans())
@@ -190,7 +190,7 @@ class WorkQueue(RuleBasedStateMachine):
         in_force_first = sorted(chosen, key=lambda each: not self.model.may_complete(each))
         said = {each.held: self.model.complete(each) for each in in_force_first}
         verdicts = self.run(self.homes[0].complete(*(each.held for each in chosen)))
-        assert [(each.settled, each.refusal) for each in verdicts] == [said[each.held] for each in chosen]
+        assert [(each.outcome, each.rejection) for each in verdicts] == [said[each.held] for each in chosen]
 
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK, is_transient=st.booleans(), max_attempts=st.integers(1, 3))
@@ -200,7 +200,7 @@ class WorkQueue(RuleBasedStateMachine):
         (verdict,) = self.run(
             self.homes[0].fail(issued.held, transient=is_transient, max_attempts=max_attempts)
         )
-        assert (verdict.settled, verdict.refusal) == expected
+        assert (verdict.outcome, verdict.rejection) == expected
 
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
@@ -271,7 +271,7 @@ class WorkQueue(RuleBasedStateMachine):
     def rows(self) -> dict[UUID, tuple[object, ...]]:
         return {row["id"]: tuple(row.values())[1:] for row in self.run(self.pool.fetch(_ROWS))}
 
-    def broken(self, when: When) -> list[str]:
+    def broken(self, when: InvariantScope) -> list[str]:
         ours = [each for each in INVARIANTS if each.name.startswith("I10.") and each.when is when]
         assert ours
         return [each.name for each in ours if self.run(self.pool.fetch(each.sql))]
@@ -279,7 +279,7 @@ class WorkQueue(RuleBasedStateMachine):
     @invariant()
     def rows_are_as_the_model_says(self) -> None:
         assert self.rows() == self.model.seen
-        assert self.broken(When.ALWAYS) == []
+        assert self.broken(InvariantScope.ALWAYS) == []
         self.counts["steps"] += bool(self.model.items)
 
     def teardown(self) -> None:
@@ -287,14 +287,14 @@ class WorkQueue(RuleBasedStateMachine):
         queue = self.homes[0]
         self.run(queue.let_leases_run_out())
         while claimed := self.run(queue.claim(100, "last")):
-            self.run(queue.complete(*(each.held for each in claimed)))
-        assert self.broken(When.ALWAYS) + self.broken(When.REST) == []
+            self.run(queue.complete(*(each.ref for each in claimed)))
+        assert self.broken(InvariantScope.ALWAYS) + self.broken(InvariantScope.AT_REST) == []
 
 
 @pytest.fixture
 def machine(database: Database) -> Iterator[type[WorkQueue]]:
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER))
+        pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER_SETTINGS))
         made = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
         homes = tuple(Queue(pool, row["id"]) for row in made)
         yield type(

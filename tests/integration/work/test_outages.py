@@ -10,11 +10,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from runlane.db.connection import Pool, open_pool
-from runlane.work.kinds import Limits
-from runlane.work.model import Failed, Finished
-from runlane.work.runner.completer import Desk
-from runlane.work.runner.in_flight import Hand
-from runlane.work.runner.lease_renewal import Keeper
+from runlane.work.kinds import AttemptLimits
+from runlane.work.model import AttemptFailure, AttemptSuccess
+from runlane.work.runner.completer import BatchCompleter
+from runlane.work.runner.in_flight import InFlightItem
+from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane.work.states import LEASE
 from tests.support.databases import Database
 from tests.support.waiting import until
@@ -48,10 +48,10 @@ async def shut(database: Database) -> AsyncIterator[None]:
         await owner.close()
 
 
-async def write(pool: Pool, hands: list[Hand]) -> None:
+async def write(pool: Pool, hands: list[InFlightItem]) -> None:
     """Gives a desk all of these ends at once, and waits until it is through with them."""
-    over: list[Hand] = []
-    desk = Desk(pool, "w1", over.append)
+    over: list[InFlightItem] = []
+    desk = BatchCompleter(pool, "w1", over.append)
     for hand in hands:
         desk.put(hand)
     async with asyncio.TaskGroup() as group:
@@ -60,15 +60,18 @@ async def write(pool: Pool, hands: list[Hand]) -> None:
         running.cancel()
 
 
-async def finished(queue: Queue, count: int = 1) -> list[Hand]:
+async def finished(queue: Queue, count: int = 1) -> list[InFlightItem]:
     await queue.add(*(item(n) for n in range(count)))
-    return [Hand(each, LEASE, Limits(), end=Finished(each.held)) for each in await queue.claim(count)]
+    return [
+        InFlightItem(each, LEASE, AttemptLimits(), result=AttemptSuccess(each.ref))
+        for each in await queue.claim(count)
+    ]
 
 
 async def test_end_that_the_database_refuses_fails_its_item_and_holds_up_no_other(works: WorkWorld) -> None:
     hands = await finished(works.queue, 4)
-    ids = [hand.claimed.held.id for hand in hands]
-    hands[1].end = Finished(hands[1].claimed.held, follow_ups=(replace(item(), payload="{"),))
+    ids = [hand.claimed.ref.id for hand in hands]
+    hands[1].result = AttemptSuccess(hands[1].claimed.ref, follow_ups=(replace(item(), payload="{"),))
 
     await write(works.pool, hands)
 
@@ -79,19 +82,19 @@ async def test_end_that_the_database_refuses_fails_its_item_and_holds_up_no_othe
 async def test_failure_that_cannot_be_written_is_left_to_its_lease(works: WorkWorld) -> None:
     hands = await finished(works.queue, 2)
     for hand, most in zip(hands, (2**40, 1), strict=True):
-        hand.end = Failed(hand.claimed.held, "it broke", is_transient=False, max_attempts=most)
+        hand.result = AttemptFailure(hand.claimed.ref, "it broke", is_transient=False, max_attempts=most)
 
     await write(works.pool, hands)
 
-    assert await works.queue.status(*(hand.claimed.held.id for hand in hands)) == ["running", "failed"]
+    assert await works.queue.status(*(hand.claimed.ref.id for hand in hands)) == ["running", "failed"]
 
 
 async def test_end_is_not_thrown_away_while_connections_are_refused(
     works: WorkWorld, database: Database, apart: Pool
 ) -> None:
     (hand,) = await finished(works.queue)
-    over: list[Hand] = []
-    desk = Desk(apart, "w1", over.append)
+    over: list[InFlightItem] = []
+    desk = BatchCompleter(apart, "w1", over.append)
 
     async with asyncio.TaskGroup() as group:
         running = group.create_task(desk.run())
@@ -102,7 +105,7 @@ async def test_end_is_not_thrown_away_while_connections_are_refused(
         await until(lambda: over)
         running.cancel()
 
-    assert await works.queue.status(hand.claimed.held.id) == ["done"]
+    assert await works.queue.status(hand.claimed.ref.id) == ["done"]
 
 
 async def test_host_whose_connections_are_cut_writes_ends_and_hears_of_cancels(
@@ -126,14 +129,14 @@ async def test_handler_is_not_told_to_give_up_an_item_whose_end_would_count(
     works: WorkWorld, database: Database, apart: Pool
 ) -> None:
     (hand,) = await finished(works.queue)
-    keeper = Keeper(apart, [hand], lambda _hand: None, LEASE)
+    keeper = LeaseRenewer(apart, [hand], lambda _hand: None, LEASE)
 
     async with shut(database):
         assert await keeper.extend(hand, LEASE), "the database is away"
 
     await works.queue.let_leases_run_out()
     await works.queue.claim(0)
-    assert await works.queue.status(hand.claimed.held.id) == ["runnable"]
+    assert await works.queue.status(hand.claimed.ref.id) == ["runnable"]
     assert await keeper.extend(hand, LEASE), "taken back, and nobody has it"
 
     await works.queue.claim_one("w2")
@@ -149,7 +152,7 @@ async def test_handler_is_answered_though_a_cut_confuses_the_driver(
     (hand,) = await finished(works.queue)
 
     async with asyncpg.create_pool(database.system, min_size=0, setup=confused) as pool:
-        assert await Keeper(pool, [hand], lambda _hand: None, LEASE).extend(hand, LEASE)
+        assert await LeaseRenewer(pool, [hand], lambda _hand: None, LEASE).extend(hand, LEASE)
 
 
 async def test_item_that_its_own_worker_claims_anew_is_not_begun_again(works: WorkWorld) -> None:
@@ -158,7 +161,7 @@ async def test_item_that_its_own_worker_claims_anew_is_not_begun_again(works: Wo
         await host.claim("general")
         await works.noted("begin")
 
-        async with host._keeper._one_at_a_time:  # no renewal gets through, as when it is cut off
+        async with host._renewer._lock:  # no renewal gets through, as when it is cut off
             await works.queue.let_leases_run_out()
             assert await host.claim("general") == 1
         assert host.busy == 1
@@ -174,10 +177,10 @@ async def test_end_that_waits_is_written_under_the_new_claim_of_its_worker(works
     await works.queue.let_leases_run_out()
     (again,) = await works.queue.claim()
 
-    assert hand.hold_anew(again)
+    assert hand.adopt_claim(again)
     await write(works.pool, [hand])
 
-    assert await works.queue.outcomes(again.held.id) == ["expired", "done"]
+    assert await works.queue.outcomes(again.ref.id) == ["expired", "done"]
 
 
 @pytest.mark.parametrize("is_transient", [True, False])
@@ -185,14 +188,14 @@ async def test_failure_whose_answer_was_lost_is_not_charged_to_the_next_attempt(
     works: WorkWorld, is_transient: bool
 ) -> None:
     (hand,) = await finished(works.queue)
-    held = hand.claimed.held
-    hand.end = Failed(held, "it broke", is_transient, max_attempts=3)
+    held = hand.claimed.ref
+    hand.result = AttemptFailure(held, "it broke", is_transient, max_attempts=3)
     await works.queue.fail(held, transient=is_transient)
     if not is_transient:
         await works.queue.retry(held.id)
     (again,) = await works.queue.claim()
 
-    hand.hold_anew(again)
+    hand.adopt_claim(again)
     await write(works.pool, [hand])
 
     assert await works.queue.status(held.id) == ["running"]

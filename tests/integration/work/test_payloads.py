@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
-from runlane.work import Context, Kind, Payload, Registry, handler
+from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
 from tests.support.work.work_queue_harness import Queue, item
 
 pytestmark = pytest.mark.integration
@@ -30,11 +30,11 @@ class Anything(Payload):
     value: object
 
 
-KIND = Kind(name="anything", payload=Anything)
+KIND = WorkKind(name="anything", payload=Anything)
 
 
 @handler(KIND)
-async def accept(context: Context[Anything]) -> None:
+async def accept(context: HandlerContext[Anything]) -> None:
     await context.progress("accepted")
 
 
@@ -50,7 +50,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 )
 @given(VALUES)
 async def test_what_the_registry_accepts_is_claimed_as_it_was_said(queue: Queue, value: object) -> None:
-    registry = Registry()
+    registry = KindRegistry()
     registry.declare(KIND)
     registry.add(accept)
     try:
@@ -61,8 +61,8 @@ async def test_what_the_registry_accepts_is_claimed_as_it_was_said(queue: Queue,
 
     (claimed,) = await queue.claim()
 
-    assert claimed.held.id == added
-    read = registry.read("anything", encode_json(claimed.payload))
+    assert claimed.ref.id == added
+    read = registry.parse_payload("anything", encode_json(claimed.payload))
     assert isinstance(read, Anything)
     assert is_same(read.value, value)
 

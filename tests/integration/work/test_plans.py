@@ -12,7 +12,7 @@ from runlane.db.pagination import PageRequest
 from runlane.settings import Settings
 from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, retention
 from runlane.work import queries as work_queries
-from runlane.work.model import Which
+from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
 from tests.support.databases import Database
 from tests.support.work.work_queue_harness import KIND
@@ -80,17 +80,17 @@ CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extr
 
 
 async def test_claim_reads_the_first_of_each_queue_and_no_backlog(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, claims._TAKE, *CLAIM)
+    found = await plan(pool, claims._CLAIM, *CLAIM)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
     # sixteen items of fifty queues; the backlog alone has ten times as many entries as there are pages read
-    assert await blocks_read(pool, claims._TAKE, *CLAIM) < 3_000
+    assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 3_000
 
 
 async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, crowded: UUID) -> None:
-    before = await blocks_read(pool, claims._TAKE, *CLAIM)
+    before = await blocks_read(pool, claims._CLAIM, *CLAIM)
     await pool.execute(
         """WITH more AS (
              INSERT INTO work_items (workspace_id, kind, lane, status, priority)
@@ -102,12 +102,12 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
     )  # fmt: skip
     await pool.execute("VACUUM ANALYZE work_items")
 
-    assert await blocks_read(pool, claims._TAKE, *CLAIM) < 1.3 * before
+    assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 1.3 * before
 
 
 async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
-    recovery = await plan(pool, claims._TAKE, *CLAIM)
-    archival = await plan(pool, retention._FIND_ARCHIVING, 0, uuid4(), 10) + await plan(
+    recovery = await plan(pool, claims._CLAIM, *CLAIM)
+    archival = await plan(pool, retention._FIND_ARCHIVABLE, 0, uuid4(), 10) + await plan(
         pool, retention._ARCHIVE, 0, [uuid4()]
     )
 
@@ -117,16 +117,16 @@ async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, c
     assert "Seq Scan on work_items" not in recovery + archival
 
 
-async def test_ageing_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, retention._FIND, 60, 10, UUID(int=0), 1_000)
+async def test_aging_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
+    found = await plan(pool, retention._FIND_OVERDUE, 60, 10, UUID(int=0), 1_000)
 
     assert "work_items_list" in found
     assert "Seq Scan on work_items" not in found
 
 
 async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Database, crowded: UUID) -> None:
-    async with await open_pool(database.system, size=1, planner=claims.PLANNER) as own:
-        found = await plan(own, claims._NEXT, ["general"], [KIND], timedelta(0), "w")
+    async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
+        found = await plan(own, claims._NEXT_DUE, ["general"], [KIND], timedelta(0), "w")
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
@@ -137,9 +137,9 @@ async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Datab
 async def test_words_of_workers_go_by_id(pool: Pool, crowded: UUID) -> None:
     found = "".join(
         [
-            await plan(pool, completion._LOCK, [], []),
+            await plan(pool, completion._LOCK_WITH_DEPENDENTS, [], []),
             await plan(pool, completion._COMPLETE, [], [], [], []),
-            await plan(pool, completion._READY, [], [], []),
+            await plan(pool, completion._UNBLOCK_DEPENDENTS, [], [], []),
             await plan(pool, leases._RENEW, [], [], [], [], []),
             await plan(pool, leases._RELEASE, [], [], []),
             await plan(pool, enqueue._LOCK_DEPENDENCIES, crowded, [uuid4()]),
@@ -160,17 +160,19 @@ async def test_keys_and_dependents_are_looked_up(pool: Pool, crowded: UUID) -> N
     await pool.execute("UPDATE work_items SET key = id::text, body_hash = sha256('') WHERE status = 'done'")
     await pool.execute("VACUUM ANALYZE work_items, work_item_edges")
 
-    assert "work_items_key" in await plan(pool, enqueue._BY_KEY, crowded, ["k"])
-    assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY, [crowded], [uuid4()])
+    assert "work_items_key" in await plan(pool, enqueue._FIND_BY_KEY, crowded, ["k"])
+    assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY_EDGES, [crowded], [uuid4()])
 
 
 async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, settings: Settings) -> None:
     reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     try:
-        by_status = await _rows_read(reader, crowded, Which(status=WorkStatus.DONE))
-        by_source = await _rows_read(reader, crowded, Which(source="doc/17"))
-        everything = await _rows_read(reader, crowded, Which())
-        recent = await _rows_read(reader, crowded, Which(), since=datetime.now(UTC) - timedelta(hours=1))
+        by_status = await _rows_read(reader, crowded, ItemSelector(status=WorkStatus.DONE))
+        by_source = await _rows_read(reader, crowded, ItemSelector(source="doc/17"))
+        everything = await _rows_read(reader, crowded, ItemSelector())
+        recent = await _rows_read(
+            reader, crowded, ItemSelector(), since=datetime.now(UTC) - timedelta(hours=1)
+        )
     finally:
         await reader.close()
 
@@ -206,7 +208,7 @@ async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, 
     try:
         async with workspace_transaction(reader, crowded) as conn:
             before = await conn.fetchval(_READS)
-            page = await dead_letters.list_letters(
+            page = await dead_letters.list_dead_letters(
                 conn, crowded, dead_letters.WorkLetters(), PageRequest(limit=50)
             )
             after = await conn.fetchval(_READS)
@@ -217,7 +219,9 @@ async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, 
     assert after - before < 600
 
 
-async def _rows_read(reader: Pool, workspace_id: UUID, which: Which, since: datetime | None = None) -> int:
+async def _rows_read(
+    reader: Pool, workspace_id: UUID, which: ItemSelector, since: datetime | None = None
+) -> int:
     """Rows and entries that a page of a list reads, as the server's own counters say."""
     read, shown = await _read_by(reader, workspace_id, work_queries.ItemFilter(which, since=since))
     assert shown

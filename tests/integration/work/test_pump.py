@@ -13,7 +13,7 @@ import pytest_asyncio
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
-from runlane.queue_worker import run_work
+from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.worker import connect_temporal, run_core
 from tests.support.waiting import WAIT_S, lives, until
@@ -37,7 +37,7 @@ async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
     """A work worker in this process."""
     stop = asyncio.Event()
     values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
-    running = asyncio.create_task(run_work(settings.model_copy(update=values), stop))
+    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
     try:
         yield
     finally:
@@ -151,6 +151,6 @@ async def test_worker_that_is_stopped_gives_back_what_it_has_and_ends_orderly(
 async def test_worker_without_handlers_asks_nothing_of_servers_and_ends_when_told(settings: Settings) -> None:
     nowhere = {"temporal_address": "127.0.0.1:1", "database_system_url": "postgresql://127.0.0.1:1/none"}
     stop = asyncio.Event()
-    running = asyncio.create_task(run_work(settings.model_copy(update=nowhere), stop))
+    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=nowhere), stop))
     stop.set()
     await asyncio.wait_for(running, WAIT_S)

@@ -13,8 +13,8 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.events.catalog import EVENT_CATALOG
-from runlane.work.claims import claim
-from runlane.work.model import Held, Offer, Settled
+from runlane.work.claims import claim_items
+from runlane.work.model import ClaimRef, ReportOutcome, WorkClaimRequest
 from runlane.work.states import LEASE
 from tests.support.work.work_model import ModelItem
 from tests.support.work.work_overlaps import overlap, words_about
@@ -55,11 +55,14 @@ class Storm:
             if lease:
                 await self.settle(held, choose)
 
-    async def take(self, worker: str, lease: timedelta) -> list[Held]:
+    async def take(self, worker: str, lease: timedelta) -> list[ClaimRef]:
         async with self.queue.pool.acquire() as conn, conn.transaction():
-            return [each.held for each in await claim(conn, Offer(worker, {"general": 5}, {KIND: lease}))]
+            return [
+                each.ref
+                for each in await claim_items(conn, WorkClaimRequest(worker, {"general": 5}, {KIND: lease}))
+            ]
 
-    async def settle(self, held: list[Held], choose: random.Random) -> None:
+    async def settle(self, held: list[ClaimRef], choose: random.Random) -> None:
         fate = choose.random()
         if fate < 0.1:
             await self.queue.release(*held)
@@ -68,11 +71,11 @@ class Storm:
         else:
             await asyncio.gather(self.finish(held[::2]), self.finish(held[1::2]))
 
-    async def finish(self, held: list[Held]) -> None:
+    async def finish(self, held: list[ClaimRef]) -> None:
         """Says twice that it is done, as after a lost answer."""
         for _ in range(2):
             verdicts = await self.queue.complete(*held)
-        self.done.update(each.id for each in verdicts if each.settled is not Settled.REFUSED)
+        self.done.update(each.id for each in verdicts if each.outcome is not ReportOutcome.REJECTED)
 
     async def is_work_left(self) -> bool:
         found: bool = await self.queue.pool.fetchval(

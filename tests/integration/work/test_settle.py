@@ -9,7 +9,7 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.work.model import Held, Refusal, Settled
+from runlane.work.model import ClaimRef, RejectionReason, ReportOutcome
 from tests.support.work.work_queue_harness import Queue, ids_of, item
 
 pytestmark = pytest.mark.integration
@@ -28,11 +28,11 @@ async def details(pool: Pool, item_id: UUID) -> dict[str, Any]:
 
 async def test_completed_item_lets_those_go_on_that_wait_for_nothing_else(queue: Queue) -> None:
     a, b, both, after_a = await queue.add(item("a"), item("b"), item(after=(0, 1)), item(after=(0,)))
-    held = {each.held.id: each.held for each in await queue.claim(2)}
+    held = {each.ref.id: each.ref for each in await queue.claim(2)}
 
     (verdict,) = await queue.complete(held[a])
 
-    assert (verdict.id, verdict.settled, verdict.refusal) == (a, Settled.DONE, None)
+    assert (verdict.id, verdict.outcome, verdict.rejection) == (a, ReportOutcome.DONE, None)
     assert await queue.status(a, b, both, after_a) == ["done", "running", "pending", "runnable"]
     await queue.complete(held[b])
     assert await queue.status(both) == ["runnable"]
@@ -43,7 +43,7 @@ async def test_completed_item_lets_those_go_on_that_wait_for_nothing_else(queue:
 async def test_two_dependencies_that_end_at_once_do_not_leave_their_dependent_waiting(queue: Queue) -> None:
     ids = await queue.add(*(item(n) for n in range(20)))
     waiting = await queue.add(*(item(f"w{n}", after=tuple(ids)) for n in range(10)))
-    held = [each.held for each in await queue.claim(20)]
+    held = [each.ref for each in await queue.claim(20)]
 
     await asyncio.gather(*(queue.complete(each) for each in held))
 
@@ -59,7 +59,7 @@ async def test_second_word_that_it_is_done_is_answered_alike_and_changes_nothing
 
     (again,) = await queue.complete(held, usage={"tokens": 5}, follow_ups=(item("next"),))
 
-    assert (again.settled, again.enqueued) == (Settled.DONE, ())
+    assert (again.outcome, again.enqueued) == (ReportOutcome.DONE, ())
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 2
     assert (await details(pool, added))["usage"] == {"tokens": 5}
     assert await queue.events(added) == ["done"]
@@ -76,7 +76,7 @@ async def test_late_finish_of_a_lease_that_was_taken_back_counts_while_nobody_ha
 
     (verdict,) = await queue.complete(held)
 
-    assert verdict.settled is Settled.LATE_DONE
+    assert verdict.outcome is ReportOutcome.LATE_DONE
     assert await queue.status(added) == ["done"]
     assert await queue.outcomes(added) == ["late_done"]
     assert await queue.events(added) == ["released", "done"]
@@ -87,14 +87,14 @@ async def test_late_finish_is_refused_once_somebody_else_has_the_item_or_had_it(
     slow = await queue.claim_one("slow")
     await queue.let_leases_run_out()
     second = await queue.claim_one("second")
-    assert (await queue.complete(slow))[0].refusal is Refusal.NEWER
+    assert (await queue.complete(slow))[0].rejection is RejectionReason.NEWER
     await queue.let_leases_run_out()
     await queue.claim(0)
     assert await queue.status(added) == ["runnable"]
-    assert (await queue.complete(slow))[0].refusal is Refusal.NEWER
+    assert (await queue.complete(slow))[0].rejection is RejectionReason.NEWER
 
-    assert (await queue.complete(second))[0].settled is Settled.LATE_DONE
-    assert (await queue.complete(slow))[0].refusal is Refusal.DONE
+    assert (await queue.complete(second))[0].outcome is ReportOutcome.LATE_DONE
+    assert (await queue.complete(slow))[0].rejection is RejectionReason.DONE
     assert await queue.outcomes(added) == ["expired", "late_done"]
 
 
@@ -102,23 +102,23 @@ async def test_word_about_what_was_cancelled_retried_or_never_claimed_is_refused
     queue: Queue,
 ) -> None:
     await queue.add(item("cancelled"), item("retried"), item("again"), item("failed"))
-    cancelled, retried, again, failed = (each.held for each in await queue.claim(4))
+    cancelled, retried, again, failed = (each.ref for each in await queue.claim(4))
     await queue.cancel(cancelled.id)
     await queue.fail(retried)
     await queue.retry(retried.id)
     await queue.fail(again, transient=True)
     await queue.fail(failed)
-    made_up = Held(queue.workspace_id, again.id, uuid4())
-    nowhere = Held(queue.workspace_id, uuid4(), uuid4())
-    elsewhere = Held(uuid4(), cancelled.id, cancelled.token)
+    made_up = ClaimRef(queue.workspace_id, again.id, uuid4())
+    nowhere = ClaimRef(queue.workspace_id, uuid4(), uuid4())
+    elsewhere = ClaimRef(uuid4(), cancelled.id, cancelled.token)
 
     said = (cancelled, retried, again, failed, made_up, nowhere, elsewhere)
     expected = [
-        Refusal.CANCELLED, Refusal.RESET, Refusal.ENDED, Refusal.FAILED, Refusal.UNKNOWN, Refusal.UNKNOWN,
-        Refusal.UNKNOWN,
+        RejectionReason.CANCELLED, RejectionReason.RESET, RejectionReason.ENDED, RejectionReason.FAILED, RejectionReason.UNKNOWN, RejectionReason.UNKNOWN,
+        RejectionReason.UNKNOWN,
     ]  # fmt: skip
-    assert [each.refusal for each in await queue.complete(*said)] == expected
-    assert [each.refusal for each in await queue.fail(*said)] == expected
+    assert [each.rejection for each in await queue.complete(*said)] == expected
+    assert [each.rejection for each in await queue.fail(*said)] == expected
     assert await queue.renew(*said) == set()
     assert await queue.release(*said) == set()
     assert await queue.status(cancelled.id, retried.id, again.id, failed.id) == [
@@ -128,17 +128,17 @@ async def test_word_about_what_was_cancelled_retried_or_never_claimed_is_refused
 
 async def test_one_bad_word_among_many_leaves_the_others_alone(queue: Queue) -> None:
     await queue.add(item(1), item(2))
-    good, lost = (each.held for each in await queue.claim(2))
+    good, lost = (each.ref for each in await queue.claim(2))
     await queue.cancel(lost.id)
 
     verdicts = await queue.complete(lost, good)
 
-    assert [each.settled for each in verdicts] == [Settled.REFUSED, Settled.DONE]
+    assert [each.outcome for each in verdicts] == [ReportOutcome.REJECTED, ReportOutcome.DONE]
 
 
 async def test_what_follows_is_enqueued_with_the_completion(queue: Queue, pool: Pool) -> None:
     await queue.add(item("one"), item("two"))
-    held = [each.held for each in await queue.claim(2)]
+    held = [each.ref for each in await queue.claim(2)]
     follow_ups = (item("render"), item("read", after=(0,), key=None), item("own", after=(held[0].id,)))
 
     first, second = await queue.complete(*held, follow_ups=follow_ups)
@@ -158,7 +158,7 @@ async def test_more_follow_ups_than_one_call_takes_are_enqueued_in_several(
     monkeypatch.setattr("runlane.work.enqueue.MAX_ITEMS", 5)
     monkeypatch.setattr("runlane.work.completion.MAX_ITEMS", 5)
     await queue.add(*(item(n) for n in range(4)))
-    held = [each.held for each in await queue.claim(4)]
+    held = [each.ref for each in await queue.claim(4)]
 
     verdicts = await queue.complete(*held, follow_ups=(item("a"), item("b", after=(0,))))
 
@@ -184,7 +184,7 @@ async def test_transient_failure_is_repeated_later_until_the_budget_is_spent(
     (added,) = await queue.add(item())
     for failures in (1, 2):
         (verdict,) = await queue.fail(await queue.claim_one(), transient=True, delay=timedelta(hours=1))
-        assert verdict.settled is Settled.RETRIED
+        assert verdict.outcome is ReportOutcome.RETRIED
         row = await queue.row(added)
         assert (row["status"], row["failures"], row["reason"]) == ("runnable", failures, None)
         assert await queue.claim(1) == []
@@ -192,7 +192,7 @@ async def test_transient_failure_is_repeated_later_until_the_budget_is_spent(
 
     (verdict,) = await queue.fail(await queue.claim_one(), transient=True)
 
-    assert verdict.settled is Settled.FAILED
+    assert verdict.outcome is ReportOutcome.FAILED
     row = await queue.row(added)
     assert (row["status"], row["failures"], row["reason"], row["attempt"]) == ("failed", 3, "budget", 3)
     assert await queue.outcomes(added) == ["retried", "retried", "failed"]
@@ -207,7 +207,7 @@ async def test_permanent_failure_is_final_and_a_barrier_for_what_waits(queue: Qu
 
     (verdict,) = await queue.fail(await queue.claim_one(), reason="timeout", error="after 30 minutes")
 
-    assert verdict.settled is Settled.FAILED
+    assert verdict.outcome is ReportOutcome.FAILED
     row = await queue.row(added)
     assert (row["status"], row["failures"], row["reason"]) == ("failed", 0, "timeout")
     assert (await details(pool, added))["last_error"] == "after 30 minutes"
@@ -223,7 +223,7 @@ async def test_loss_of_a_lease_and_a_drain_cost_nothing_of_the_budget(queue: Que
 
     (verdict,) = await queue.fail(await queue.claim_one("w3"), transient=True)
 
-    assert verdict.settled is Settled.RETRIED
+    assert verdict.outcome is ReportOutcome.RETRIED
     assert (await queue.row(added))["failures"] == 1
     assert await queue.outcomes(added) == ["expired", "released", "retried"]
 
@@ -296,5 +296,5 @@ async def test_what_was_given_back_and_done_all_the_same_counts_while_nobody_has
     held = await queue.claim_one()
     await queue.release(held)
 
-    assert (await queue.complete(held))[0].settled is Settled.LATE_DONE
+    assert (await queue.complete(held))[0].outcome is ReportOutcome.LATE_DONE
     assert await queue.status(added) == ["done"]

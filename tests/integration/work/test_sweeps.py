@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
 from tests.support.registry.sweep_harness import sweep_world
 from tests.support.work.work_queue_harness import Queue, another_workspace, ids_of, item
@@ -20,12 +20,12 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 
 
 @pytest.fixture
-def ageing(settings: Settings) -> Settings:
+def aging(settings: Settings) -> Settings:
     """A step a minute."""
-    return settings.model_copy(update={"work_ageing_interval_s": 60})
+    return settings.model_copy(update={"work_aging_interval_s": 60})
 
 
-async def sweep_after(passed: timedelta, part: Part, settings: Settings, queue: Queue) -> Report:
+async def sweep_after(passed: timedelta, part: SweepPart, settings: Settings, queue: Queue) -> SweepCounts:
     await queue.pool.execute(
         """UPDATE work_items SET run_after = run_after - $1::interval, created_at = created_at - $1::interval,
              ended_at = ended_at - $1::interval""",
@@ -40,46 +40,46 @@ async def ranks(queue: Queue, ids: list[UUID]) -> list[tuple[int, int]]:
     return [(row["priority"], row["aged"]) for row in rows]
 
 
-async def test_priority_is_strict_unless_ageing_is_asked_for(queue: Queue, settings: Settings) -> None:
+async def test_priority_is_strict_unless_aging_is_asked_for(queue: Queue, settings: Settings) -> None:
     added = await queue.add(item(priority=1))
 
-    assert await sweep_after(timedelta(days=1), Part.WAITING_WORK, settings, queue) == Report()
+    assert await sweep_after(timedelta(days=1), SweepPart.WAITING_WORK, settings, queue) == SweepCounts()
     assert await ranks(queue, added) == [(1, 0)]
 
 
-async def test_what_is_due_rises_a_step_at_a_time_up_to_the_ceiling(queue: Queue, ageing: Settings) -> None:
+async def test_what_is_due_rises_a_step_at_a_time_up_to_the_ceiling(queue: Queue, aging: Settings) -> None:
     added = await queue.add(
         item(priority=1), item(priority=9), item(priority=11), item(delay=timedelta(days=1)), item(after=(0,))
     )
 
-    first = await sweep_after(timedelta(minutes=3), Part.WAITING_WORK, ageing, queue)
-    again = await sweep_after(timedelta(0), Part.WAITING_WORK, ageing, queue)
+    first = await sweep_after(timedelta(minutes=3), SweepPart.WAITING_WORK, aging, queue)
+    again = await sweep_after(timedelta(0), SweepPart.WAITING_WORK, aging, queue)
 
-    assert (first, again) == (Report(2, 2), Report())
+    assert (first, again) == (SweepCounts(2, 2), SweepCounts())
     assert await ranks(queue, added) == [(4, 3), (10, 1), (11, 0), (5, 0), (5, 0)]
 
 
-async def test_growing_backlog_of_a_higher_priority_starves_nothing(queue: Queue, ageing: Settings) -> None:
+async def test_growing_backlog_of_a_higher_priority_starves_nothing(queue: Queue, aging: Settings) -> None:
     (low,) = await queue.add(item(priority=1))
     claimed = []
 
     for _ in range(9):
         await queue.add(*[item(priority=10)] * 9)
-        await sweep_after(timedelta(minutes=1), Part.WAITING_WORK, ageing, queue)
+        await sweep_after(timedelta(minutes=1), SweepPart.WAITING_WORK, aging, queue)
         claimed += ids_of(await queue.claim(1))
 
     assert claimed.index(low) == 8
 
 
-async def test_time_in_the_past_buys_no_priority(queue: Queue, ageing: Settings) -> None:
+async def test_time_in_the_past_buys_no_priority(queue: Queue, aging: Settings) -> None:
     await queue.add(item(run_after=datetime(2001, 1, 1, tzinfo=UTC)))
 
-    assert await sweep_after(timedelta(0), Part.WAITING_WORK, ageing, queue) == Report()
+    assert await sweep_after(timedelta(0), SweepPart.WAITING_WORK, aging, queue) == SweepCounts()
 
 
-async def test_retry_by_hand_begins_with_the_priority_asked_for(queue: Queue, ageing: Settings) -> None:
+async def test_retry_by_hand_begins_with_the_priority_asked_for(queue: Queue, aging: Settings) -> None:
     added = await queue.add(item(priority=1))
-    assert await sweep_after(timedelta(hours=1), Part.WAITING_WORK, ageing, queue) == Report(1, 1)
+    assert await sweep_after(timedelta(hours=1), SweepPart.WAITING_WORK, aging, queue) == SweepCounts(1, 1)
     await queue.fail(await queue.claim_one())
 
     await queue.retry(added[0])
@@ -90,19 +90,19 @@ async def test_retry_by_hand_begins_with_the_priority_asked_for(queue: Queue, ag
 async def test_what_ended_long_ago_is_archived_page_by_page_and_past_a_bad_row(
     queue: Queue, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("activities.sweeps.PAGE", 2)
+    monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 2)
     bad, *good = await queue.add(*[item()] * 4)
     good += await (await another_workspace(queue.pool)).add(item())
-    await queue.complete(*(each.held for each in await queue.claim(5)))
+    await queue.complete(*(each.ref for each in await queue.claim(5)))
     await queue.add(item())
     await queue.pool.execute(
         "INSERT INTO work_item_archive VALUES ($1, $2, '{}', '[]')", queue.workspace_id, bad
     )
 
-    early = await sweep_after(timedelta(days=6), Part.ENDED_WORK, settings, queue)
-    in_time = await sweep_after(timedelta(days=2), Part.ENDED_WORK, settings, queue)
+    early = await sweep_after(timedelta(days=6), SweepPart.ENDED_WORK, settings, queue)
+    in_time = await sweep_after(timedelta(days=2), SweepPart.ENDED_WORK, settings, queue)
     await queue.pool.execute("DELETE FROM work_item_archive WHERE item_id = $1", bad)
 
-    assert (early, in_time) == (Report(), Report(5, 4, 1))
+    assert (early, in_time) == (SweepCounts(), SweepCounts(5, 4, 1))
     archived = await queue.pool.fetch("SELECT id FROM work_items WHERE archived_at IS NOT NULL")
     assert {row["id"] for row in archived} == set(good)

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.work.claims import next_due
+from runlane.work.claims import time_until_due
 from runlane.work.states import GRACE, LEASE
 from tests.support.work.work_queue_harness import KIND, OTHER, Queue, item
 
@@ -17,7 +17,7 @@ HOUR = timedelta(hours=1)
 
 async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta | None:
     async with pool.acquire() as conn:
-        return await next_due(conn, "w1", lane, [kind])
+        return await time_until_due(conn, "w1", lane, [kind])
 
 
 async def test_nothing_is_due_for_a_worker_that_can_do_nothing_of_what_waits(

@@ -8,11 +8,11 @@ from temporalio.client import Client
 from temporalio.testing import ActivityEnvironment
 
 from activities.results import FinalizeInput, ResultActivities
-from activities.sweeps import Buckets, SweepActivities, SweepTurn
+from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
 from lanes.relays.commands import relay_once
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.maintenance.model import Part, Report
+from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from workflows.dispatcher import DispatchLimits
@@ -24,15 +24,15 @@ class SweepWorld:
 
     pool: Pool
     temporal: Client
-    buckets: Buckets
+    buckets: SweepBuckets
     activities: SweepActivities
 
-    async def sweep(self, part: Part) -> Report:
+    async def sweep(self, part: SweepPart) -> SweepCounts:
         """All turns of a part."""
-        report, cursor = Report(), ""
+        report, cursor = SweepCounts(), ""
         while True:
-            answer = await ActivityEnvironment().run(self.activities.sweep, SweepTurn(part, cursor))
-            report += Report(answer.examined, answer.changed, answer.failed)
+            answer = await ActivityEnvironment().run(self.activities.sweep, SweepPartInput(part, cursor))
+            report += SweepCounts(answer.examined, answer.changed, answer.failed)
             if not answer.cursor:
                 return report
             cursor = answer.cursor
@@ -52,5 +52,5 @@ async def sweep_world(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorl
     """Sweeps on the test's database."""
     client = await Client.connect(settings.temporal_address)
     config = StorageConfig(**settings.bucket)
-    buckets = Buckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
+    buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     yield SweepWorld(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_bounds))

@@ -7,7 +7,7 @@ import os
 import time
 from pathlib import Path
 
-from runlane.work import Context, Kind, Options, Payload, Registry, handler
+from runlane.work import FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
 from runlane.work.runner.ipc import frame
 
 GARBAGE = {
@@ -26,11 +26,11 @@ class Deed(Payload):
     gate: str
 
 
-DEED = Kind(name="deed", payload=Deed, max_attempts=1)
+DEED = WorkKind(name="deed", payload=Deed, max_attempts=1)
 
 
 @handler(DEED)
-async def do(context: Context[Deed]) -> None:
+async def do(context: HandlerContext[Deed]) -> None:
     deed = context.item.payload
     note(deed, "begin", context.item.attempt)
     match deed.do:
@@ -54,10 +54,10 @@ async def do(context: Context[Deed]) -> None:
             forked.join()
         case "follow_by_halves":
             context.use(tokens=3)
-            context.follow_up(DEED, deed, options=Options(priority=10 / 2))  # type: ignore[arg-type]  # the mischief
+            context.follow_up(DEED, deed, options=FollowUpOptions(priority=10 / 2))  # type: ignore[arg-type]  # the mischief
         case name if name in GARBAGE:
             (channel,) = (each for each in gc.get_objects() if type(each).__name__ == "Channel")
-            os.write(channel._says.fileno(), GARBAGE[name])
+            os.write(channel._writer.fileno(), GARBAGE[name])
             await asyncio.sleep(600)
 
 
@@ -71,6 +71,6 @@ def note(deed: Deed, what: str, value: object) -> None:
         log.write(f"{what} {value} {os.getpid()}\n")
 
 
-def register(registry: Registry) -> None:
+def register(registry: KindRegistry) -> None:
     registry.declare(DEED)
     registry.add(do)

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from runlane.work.packages import ENTRY_POINTS
+from runlane.work.packages import ENTRY_POINT_GROUP
 from tests.support.paths import ROOT
 
 EXAMPLE: Final = ROOT / "examples/kinds"
@@ -31,7 +31,7 @@ def installing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Inst
 def install_example(install: Install) -> None:
     """Installs the example package as its own description says."""
     document = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())
-    points = document["project"]["entry-points"][ENTRY_POINTS]
+    points = document["project"]["entry-points"][ENTRY_POINT_GROUP]
     files = document["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
     modules = {name.removesuffix(".py"): (EXAMPLE / name).read_text() for name in files}
     install(document["project"]["name"], points, **modules)
@@ -48,7 +48,7 @@ def _put(site: Path, name: str, points: dict[str, str], **modules: str) -> None:
     info = site / f"{name.replace('-', '_')}-0.1.0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 0.1.0\n")
-    lines = [f"[{ENTRY_POINTS}]", *(f"{point} = {value}" for point, value in points.items())]
+    lines = [f"[{ENTRY_POINT_GROUP}]", *(f"{point} = {value}" for point, value in points.items())]
     (info / "entry_points.txt").write_text("\n".join(lines) + "\n")
     for module, source in modules.items():
         (site / f"{module}.py").write_text(source)

@@ -9,7 +9,17 @@ from pathlib import Path
 from typing import Literal
 from uuid import UUID
 
-from runlane.work import Context, Kind, Lane, Options, Payload, Permanent, Registry, Transient, handler
+from runlane.work import (
+    ClaimLane,
+    FollowUpOptions,
+    HandlerContext,
+    KindRegistry,
+    Payload,
+    PermanentError,
+    TransientError,
+    WorkKind,
+    handler,
+)
 
 
 class Deed(Payload):
@@ -23,12 +33,12 @@ class Deed(Payload):
     """File that it waits for, blocking its loop."""
 
 
-DEED = Kind(name="deed", payload=Deed, max_attempts=2)
-READ = Kind(name="read", payload=Deed, lane=Lane.EXTRACTION)
-SHORT = Kind(name="short_deed", payload=Deed, timeout=timedelta(seconds=1))
+DEED = WorkKind(name="deed", payload=Deed, max_attempts=2)
+READ = WorkKind(name="read", payload=Deed, lane=ClaimLane.EXTRACTION)
+SHORT = WorkKind(name="short_deed", payload=Deed, timeout=timedelta(seconds=1))
 
 
-async def do(context: Context[Deed]) -> None:
+async def do(context: HandlerContext[Deed]) -> None:
     deed = context.item.payload
     note(deed, "begin", context.item.attempt)
     match deed.do:
@@ -42,14 +52,14 @@ async def do(context: Context[Deed]) -> None:
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
         case "break":
-            raise Transient("the other side is busy")
+            raise TransientError("the other side is busy")
         case "fall":
             context.use(tokens=7)
-            raise Permanent("there is no such thing", code="deed.unknown")
+            raise PermanentError("there is no such thing", code="deed.unknown")
         case "follow":
             following = Deed(do="note", log=deed.log)
             first = context.follow_up(DEED, following)
-            context.follow_up(DEED, following, after=[first], options=Options(key="second"))
+            context.follow_up(DEED, following, after=[first], options=FollowUpOptions(key="second"))
             context.use(tokens=5)
         case "follow_wrongly":
             context.follow_up(DEED, Deed(do="note", log=deed.log), after=[UUID(int=1)])
@@ -75,7 +85,7 @@ def note(deed: Deed, what: str, value: object) -> None:
         log.write(f"{what} {value} {os.getpid()}\n")
 
 
-def register(registry: Registry) -> None:
+def register(registry: KindRegistry) -> None:
     for kind in (DEED, READ, SHORT):
         registry.declare(kind)
         registry.add(handler(kind)(do))

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from uuid import UUID
 
-from runlane.work.model import Held, NewItem, Refusal, Settled
+from runlane.work.model import ClaimRef, NewItem, RejectionReason, ReportOutcome
 from runlane.work.states import MAX_LOSSES
 
 
@@ -53,7 +53,7 @@ class ModelItem:
 class Issued:
     """A claim that was given out, at any time."""
 
-    held: Held
+    held: ClaimRef
     attempt: int
     epoch: int
 
@@ -121,7 +121,7 @@ class Model:
             item.is_stale = item.has_run_out = False
         return is_held
 
-    def claim(self, held: Held, worker: str) -> None:
+    def claim(self, held: ClaimRef, worker: str) -> None:
         """An item was given to a worker."""
         item = self.items[held.id]
         item.status, item.worker, item.token = "running", worker, held.token
@@ -139,13 +139,13 @@ class Model:
         item = self.items[issued.held.id]
         return item.token == issued.held.token and item.status in {"running", "runnable"}
 
-    def complete(self, issued: Issued) -> tuple[Settled, Refusal | None]:
+    def complete(self, issued: Issued) -> tuple[ReportOutcome, RejectionReason | None]:
         """A worker says that it is done."""
         item = self.items[issued.held.id]
         if not self.may_complete(issued):
             refusal = self._refusal(issued)
-            return (Settled.DONE, None) if refusal is None else (Settled.REFUSED, refusal)
-        settled = Settled.DONE if item.status == "running" else Settled.LATE_DONE
+            return (ReportOutcome.DONE, None) if refusal is None else (ReportOutcome.REJECTED, refusal)
+        settled = ReportOutcome.DONE if item.status == "running" else ReportOutcome.LATE_DONE
         item.status, item.losers = "done", []
         for other in self.items.values():
             if item.id in other.open_deps:
@@ -156,18 +156,18 @@ class Model:
 
     def fail(
         self, issued: Issued, *, is_transient: bool, max_attempts: int
-    ) -> tuple[Settled, Refusal | None]:
+    ) -> tuple[ReportOutcome, RejectionReason | None]:
         """A worker says that it failed."""
         item = self.items[issued.held.id]
         if not self.holds(issued):
-            return Settled.REFUSED, self._refusal(issued) or Refusal.DONE
+            return ReportOutcome.REJECTED, self._refusal(issued) or RejectionReason.DONE
         item.failures += is_transient
         item.losers = []
         if is_transient and item.failures < max_attempts:
             item.status, item.token = "runnable", None
-            return Settled.RETRIED, None
+            return ReportOutcome.RETRIED, None
         item.status = "failed"
-        return Settled.FAILED, None
+        return ReportOutcome.FAILED, None
 
     def release(self, issued: Issued) -> bool:
         """A worker gives it back."""
@@ -206,15 +206,15 @@ class Model:
             item.is_archived = True
         return len(ended)
 
-    def _refusal(self, issued: Issued) -> Refusal | None:
+    def _refusal(self, issued: Issued) -> RejectionReason | None:
         item = self.items[issued.held.id]
         match item.status:
             case "done":
-                return None if item.token == issued.held.token else Refusal.DONE
+                return None if item.token == issued.held.token else RejectionReason.DONE
             case "cancelled":
-                return Refusal.CANCELLED
+                return RejectionReason.CANCELLED
             case "failed":
-                return Refusal.FAILED
+                return RejectionReason.FAILED
         if issued.epoch < item.epoch:
-            return Refusal.RESET
-        return Refusal.NEWER if issued.attempt < item.attempt else Refusal.ENDED
+            return RejectionReason.RESET
+        return RejectionReason.NEWER if issued.attempt < item.attempt else RejectionReason.ENDED

@@ -14,13 +14,21 @@ from uuid import UUID
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
-from runlane.work.admin import cancel, retry_many
-from runlane.work.claims import MOST, claim
-from runlane.work.completion import complete, fail
+from runlane.work.admin import cancel_items, retry_items
+from runlane.work.claims import MAX_CLAIM_SIZE, claim_items
+from runlane.work.completion import complete_items, fail_attempts
 from runlane.work.enqueue import enqueue
-from runlane.work.leases import release, renew
-from runlane.work.model import Claimed, Enqueued, Failed, Finished, Offer, Renewal, Which
-from runlane.work.retention import archive
+from runlane.work.leases import release_leases, renew_leases
+from runlane.work.model import (
+    AttemptFailure,
+    AttemptSuccess,
+    ClaimedItem,
+    EnqueueResult,
+    ItemSelector,
+    LeaseRenewal,
+    WorkClaimRequest,
+)
+from runlane.work.retention import archive_items
 from runlane.work.states import LEASE
 from tests.support.waiting import until
 from tests.support.work.work_model import Issued, Model, ModelItem
@@ -49,38 +57,43 @@ Said = Callable[[Model], bool]
 
 def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
     """What anybody may say that concerns an item."""
-    home, which, dependent = about.workspace_id, Which(ids=(about.id,)), item(after=(about.id,))
+    home, which, dependent = about.workspace_id, ItemSelector(ids=(about.id,)), item(after=(about.id,))
 
-    def is_added(model: Model, made: list[Enqueued], _: set[UUID]) -> bool:
+    def is_added(model: Model, made: list[EnqueueResult], _: set[UUID]) -> bool:
         model.add(made[0].id, home, dependent, [about.id])
         return made[0].status == model.items[made[0].id].status
 
-    def is_recovered(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
+    def is_recovered(model: Model, claimed: list[ClaimedItem], free: set[UUID]) -> bool:
         model.recover(free)
         return not claimed
 
-    def is_claimed(model: Model, claimed: list[Claimed], free: set[UUID]) -> bool:
+    def is_claimed(model: Model, claimed: list[ClaimedItem], free: set[UUID]) -> bool:
         model.recover(free)
         runnable = model.live("runnable")
         at_hand = {each.id for each in runnable if each.id in free and not each.is_suspect}
         for each in claimed:
-            model.claim(each.held, worker)
+            model.claim(each.ref, worker)
         return at_hand <= set(ids_of(claimed)) <= {each.id for each in runnable}
 
     return {
         "enqueue": Word(lambda conn: enqueue(conn, home, [dependent]), is_added),
-        "claim": Word(lambda conn: claim(conn, Offer(worker, {"general": MOST}, LEASES)), is_claimed),
-        "recover": Word(lambda conn: claim(conn, Offer(worker, {"general": 0}, LEASES)), is_recovered),
+        "claim": Word(
+            lambda conn: claim_items(conn, WorkClaimRequest(worker, {"general": MAX_CLAIM_SIZE}, LEASES)),
+            is_claimed,
+        ),
+        "recover": Word(
+            lambda conn: claim_items(conn, WorkClaimRequest(worker, {"general": 0}, LEASES)), is_recovered
+        ),
         "cancel": Word(
-            lambda conn: cancel(conn, home, which, AuditContext()),
+            lambda conn: cancel_items(conn, home, which, AuditContext()),
             lambda model, ids, _: bool(ids) == model.cancel(about.id),
         ),
         "retry": Word(
-            lambda conn: retry_many(conn, home, which, AuditContext()),
+            lambda conn: retry_items(conn, home, which, AuditContext()),
             lambda model, ids, _: bool(ids) == model.retry(about.id),
         ),
         "archive": Word(
-            lambda conn: archive(conn, [about.id], 0),
+            lambda conn: archive_items(conn, [about.id], 0),
             lambda model, ids, free: len(ids) == model.archive(free & {about.id}),
         ),
     }
@@ -92,26 +105,27 @@ def words_under(issued: Issued) -> dict[str, Word[Any]]:
 
     def failing(*, is_transient: bool) -> Word[Any]:
         return Word(
-            lambda conn: fail(conn, [Failed(held, "it broke", is_transient, 3)]),
+            lambda conn: fail_attempts(conn, [AttemptFailure(held, "it broke", is_transient, 3)]),
             lambda model, said, _: (
-                (said[0].settled, said[0].refusal)
+                (said[0].outcome, said[0].rejection)
                 == model.fail(issued, is_transient=is_transient, max_attempts=3)
             ),
         )
 
     return {
         "complete": Word(
-            lambda conn: complete(conn, [Finished(held)]),
-            lambda model, said, _: (said[0].settled, said[0].refusal) == model.complete(issued),
+            lambda conn: complete_items(conn, [AttemptSuccess(held)]),
+            lambda model, said, _: (said[0].outcome, said[0].rejection) == model.complete(issued),
         ),
         "fail for now": failing(is_transient=True),
         "fail for good": failing(is_transient=False),
         "renew": Word(
-            lambda conn: renew(conn, [Renewal(held, LEASE)]),
+            lambda conn: renew_leases(conn, [LeaseRenewal(held, LEASE)]),
             lambda model, ids, _: bool(ids) == model.renew(issued),
         ),
         "release": Word(
-            lambda conn: release(conn, [held]), lambda model, ids, _: bool(ids) == model.release(issued)
+            lambda conn: release_leases(conn, [held]),
+            lambda model, ids, _: bool(ids) == model.release(issued),
         ),
     }
 

@@ -8,24 +8,24 @@ from uuid import UUID
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
-from runlane.work.admin import cancel, retry
-from runlane.work.claims import claim
-from runlane.work.completion import complete, fail
+from runlane.work.admin import cancel_items, retry_item
+from runlane.work.claims import claim_items
+from runlane.work.completion import complete_items, fail_attempts
 from runlane.work.enqueue import enqueue
-from runlane.work.leases import release, renew
+from runlane.work.leases import release_leases, renew_leases
 from runlane.work.model import (
-    Claimed,
-    Enqueued,
-    Failed,
-    Finished,
-    Held,
+    AttemptFailure,
+    AttemptSuccess,
+    ClaimedItem,
+    ClaimRef,
+    EnqueueResult,
+    ItemSelector,
+    LeaseRenewal,
     NewItem,
-    Offer,
-    Renewal,
-    Settlement,
-    Which,
+    ReportResult,
+    WorkClaimRequest,
 )
-from runlane.work.retention import archive, find_ended
+from runlane.work.retention import archive_items, find_archivable
 from runlane.work.states import GRACE, LEASE
 from tests.support.factories import insert_workspace
 
@@ -52,50 +52,50 @@ class Queue:
     pool: Pool
     workspace_id: UUID
 
-    async def enqueue(self, *items: NewItem) -> list[Enqueued]:
+    async def enqueue(self, *items: NewItem) -> list[EnqueueResult]:
         async with self.pool.acquire() as conn, conn.transaction():
             return await enqueue(conn, self.workspace_id, items)
 
     async def add(self, *items: NewItem) -> list[UUID]:
         return [each.id for each in await self.enqueue(*items)]
 
-    async def claim(self, room: int = 1, worker: str = "w1", **lanes: int) -> list[Claimed]:
-        offer = Offer(worker, {**lanes, "general": room}, LEASES)
+    async def claim(self, room: int = 1, worker: str = "w1", **lanes: int) -> list[ClaimedItem]:
+        offer = WorkClaimRequest(worker, {**lanes, "general": room}, LEASES)
         async with self.pool.acquire() as conn, conn.transaction():
-            return await claim(conn, offer)
+            return await claim_items(conn, offer)
 
-    async def claim_one(self, worker: str = "w1") -> Held:
+    async def claim_one(self, worker: str = "w1") -> ClaimRef:
         (claimed,) = await self.claim(1, worker)
-        return claimed.held
+        return claimed.ref
 
-    async def complete(self, *held: Held, **changes: Any) -> list[Settlement]:
+    async def complete(self, *held: ClaimRef, **changes: Any) -> list[ReportResult]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await complete(conn, [Finished(each, **changes) for each in held])
+            return await complete_items(conn, [AttemptSuccess(each, **changes) for each in held])
 
-    async def fail(self, *held: Held, transient: bool = False, **changes: Any) -> list[Settlement]:
+    async def fail(self, *held: ClaimRef, transient: bool = False, **changes: Any) -> list[ReportResult]:
         said: dict[str, Any] = {"error": "it broke", "is_transient": transient, "max_attempts": 3} | changes
         async with self.pool.acquire() as conn, conn.transaction():
-            return await fail(conn, [Failed(each, **said) for each in held])
+            return await fail_attempts(conn, [AttemptFailure(each, **said) for each in held])
 
-    async def renew(self, *held: Held, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
+    async def renew(self, *held: ClaimRef, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await renew(conn, [Renewal(each, lease, **changes) for each in held])
+            return await renew_leases(conn, [LeaseRenewal(each, lease, **changes) for each in held])
 
-    async def release(self, *held: Held) -> set[UUID]:
+    async def release(self, *held: ClaimRef) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await release(conn, held)
+            return await release_leases(conn, held)
 
     async def cancel(self, *ids: UUID) -> list[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await cancel(conn, self.workspace_id, Which(ids=ids), AuditContext())
+            return await cancel_items(conn, self.workspace_id, ItemSelector(ids=ids), AuditContext())
 
     async def retry(self, item_id: UUID) -> None:
         async with self.pool.acquire() as conn, conn.transaction():
-            await retry(conn, self.workspace_id, item_id, AuditContext())
+            await retry_item(conn, self.workspace_id, item_id, AuditContext())
 
     async def archive(self, days: int = 0, limit: int = 1_000) -> int:
         async with self.pool.acquire() as conn, conn.transaction():
-            return len(await archive(conn, await find_ended(conn, UUID(int=0), limit, days), days))
+            return len(await archive_items(conn, await find_archivable(conn, UUID(int=0), limit, days), days))
 
     async def let_leases_run_out(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
         """As if all leases, and what was claimed under them, had begun long enough ago."""
@@ -145,6 +145,6 @@ async def another_workspace(pool: Pool) -> Queue:
     return Queue(pool, workspace_id)
 
 
-def ids_of(claimed: Sequence[Claimed]) -> list[UUID]:
+def ids_of(claimed: Sequence[ClaimedItem]) -> list[UUID]:
     """The items that were claimed, in order."""
-    return [each.held.id for each in claimed]
+    return [each.ref.id for each in claimed]

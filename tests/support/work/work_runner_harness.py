@@ -12,11 +12,11 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool, encode_json
-from runlane.work.kinds import Limits
+from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
 from runlane.work.packages import load_registry
-from runlane.work.registry import Registry
-from runlane.work.runner.executor import Host, Plan, Slots
+from runlane.work.registry import KindRegistry
+from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.waiting import until
 from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import Queue
@@ -25,7 +25,7 @@ MODULE = Path(__file__).with_name("sample_handlers.py")
 
 
 @contextmanager
-def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[Registry]:
+def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[KindRegistry]:
     """The kinds of the tests as an installed package, here and in processes that are started."""
     site = install_module(folder, module)
     with pytest.MonkeyPatch.context() as patch:
@@ -41,7 +41,7 @@ class WorkWorld:
 
     pool: Pool
     workspace_id: UUID
-    registry: Registry
+    registry: KindRegistry
     folder: Path
     lease: timedelta = timedelta(seconds=30)
 
@@ -73,10 +73,12 @@ class WorkWorld:
     @asynccontextmanager
     async def host(
         self, total: int = 1, extraction: int = 0, worker: str = "w1", **changes: Any
-    ) -> AsyncIterator[Host]:
+    ) -> AsyncIterator[WorkExecutor]:
         leases = dict.fromkeys(self.registry.leases, self.lease)
-        plan = Plan(worker, self.registry, Slots(total, extraction), leases, Limits(), **changes)
-        async with Host.open(self.pool, plan) as host:
+        plan = ExecutorConfig(
+            worker, self.registry, WorkerSlots(total, extraction), leases, AttemptLimits(), **changes
+        )
+        async with WorkExecutor.open(self.pool, plan) as host:
             yield host
 
     def notes(self, what: str) -> list[str]:

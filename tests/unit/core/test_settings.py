@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from runlane.doctor.host import check_machine
 from runlane.doctor.results import CheckLevel
 from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
-from runlane.work.kinds import MAX_ATTEMPTS, Limits
+from runlane.work.kinds import MAX_ATTEMPTS, AttemptLimits
 
 ATTEMPTS, ATTEMPTS_ALIAS = "RUNLANE_WORK_MAX_ATTEMPTS", "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS"
 TIMEOUT, TIMEOUT_ALIAS = "RUNLANE_WORK_ITEM_TIMEOUT_S", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
@@ -45,7 +45,7 @@ def test_work_items_get_three_attempts_by_default(load: Load) -> None:
 def test_aliases_are_read(load: Load) -> None:
     settings = load(**{ATTEMPTS_ALIAS: "5", TIMEOUT_ALIAS: "900"})
 
-    assert settings.work_limits == Limits(max_attempts=5, timeout=timedelta(minutes=15))
+    assert settings.work_limits == AttemptLimits(max_attempts=5, timeout=timedelta(minutes=15))
     assert alias_conflicts(settings) == []
     assert set(ALIASES.values()) == {ATTEMPTS_ALIAS, TIMEOUT_ALIAS}
 

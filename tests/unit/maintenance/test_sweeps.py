@@ -10,7 +10,7 @@ import pytest
 
 from runlane.bus.audit_log import archive_of
 from runlane.core.errors import Defect
-from runlane.maintenance.model import SWEEPS, Part, Report, Retention
+from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.settings import Settings
 from runlane.storage import StoredObject, object_key, older, workspace_of_key
 from workflows.sweep_schedules import build_schedule
@@ -21,7 +21,7 @@ NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 def test_every_part_belongs_to_exactly_one_sweep() -> None:
     parts = [part for sweep in SWEEPS.values() for part in sweep.parts]
 
-    assert sorted(parts) == sorted(Part)
+    assert sorted(parts) == sorted(SweepPart)
 
 
 def test_periods_are_those_of_the_documents() -> None:
@@ -42,7 +42,7 @@ def test_missed_sweeps_are_made_up_for_by_one(name: str) -> None:
 
 
 def test_reports_add_up() -> None:
-    assert Report(1, 2, 3) + Report(10, 20, 30) == Report(11, 22, 33)
+    assert SweepCounts(1, 2, 3) + SweepCounts(10, 20, 30) == SweepCounts(11, 22, 33)
 
 
 def test_object_whose_age_cannot_be_told_is_never_old() -> None:

@@ -6,41 +6,45 @@ from uuid import UUID
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.work import Context, FollowUp, Kind, Options, Payload, Registry, handler
-from runlane.work.effects import MAX_AFTER, MAX_AMOUNT, MAX_FOLLOW_UPS, Effects
+from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
+from runlane.work.effects import MAX_AMOUNT, MAX_DEPENDENCIES, MAX_FOLLOW_UPS, AttemptEffects
 
 OTHER = UUID(int=1)
-PLAIN = Options()
+PLAIN = FollowUpOptions()
 
 
 class Letter(Payload):
     to: str
 
 
-SEND = Kind(name="send_letter", payload=Letter)
-BURN = Kind(name="burn_letter", payload=Letter)
+SEND = WorkKind(name="send_letter", payload=Letter)
+BURN = WorkKind(name="burn_letter", payload=Letter)
 
 
 @handler(SEND)
-async def send(context: Context[Letter]) -> None:
+async def send(context: HandlerContext[Letter]) -> None:
     context.use(letters=1)
 
 
 @pytest.fixture
-def effects() -> Effects:
+def effects() -> AttemptEffects:
     """Of an attempt that may leave letters."""
-    registry = Registry()
+    registry = KindRegistry()
     registry.declare(SEND)
     registry.declare(BURN)
     registry.add(send)
-    return Effects(registry)
+    return AttemptEffects(registry)
 
 
-def leave(effects: Effects, *after: FollowUp | UUID, options: Options = PLAIN, to: str = "x") -> FollowUp:
+def leave(
+    effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
+) -> FollowUp:
     return effects.follow_up(SEND, Letter(to=to), after, options)
 
 
-def fault(effects: Effects, *after: FollowUp | UUID, options: Options = PLAIN, to: str = "x") -> Invalid:
+def fault(
+    effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
+) -> Invalid:
     before = effects.follow_ups
     with pytest.raises(Invalid) as refused:
         leave(effects, *after, options=options, to=to)
@@ -48,7 +52,7 @@ def fault(effects: Effects, *after: FollowUp | UUID, options: Options = PLAIN, t
     return refused.value
 
 
-def test_amounts_add_up_by_name(effects: Effects) -> None:
+def test_amounts_add_up_by_name(effects: AttemptEffects) -> None:
     effects.use(tokens=800, seconds=0.5)
     effects.use(tokens=12)
 
@@ -70,7 +74,7 @@ def test_amounts_add_up_by_name(effects: Effects) -> None:
     ids=["negative", "nan", "infinite", "huge", "bool", "text", "capital", "long_name", "many_names"],
 )
 def test_amount_that_cannot_be_counted_is_refused_and_nothing_of_the_call_counts(
-    effects: Effects, amounts: dict[str, float]
+    effects: AttemptEffects, amounts: dict[str, float]
 ) -> None:
     effects.use(tokens=5)
 
@@ -81,7 +85,7 @@ def test_amount_that_cannot_be_counted_is_refused_and_nothing_of_the_call_counts
     assert effects.usage == {"tokens": 5}
 
 
-def test_sum_of_amounts_stays_where_every_unit_counts(effects: Effects) -> None:
+def test_sum_of_amounts_stays_where_every_unit_counts(effects: AttemptEffects) -> None:
     effects.use(tokens=MAX_AMOUNT)
 
     with pytest.raises(Invalid):
@@ -90,17 +94,19 @@ def test_sum_of_amounts_stays_where_every_unit_counts(effects: Effects) -> None:
     assert effects.usage == {"tokens": MAX_AMOUNT}
 
 
-def test_follow_ups_are_in_order_and_wait_for_earlier_ones_and_for_other_items(effects: Effects) -> None:
+def test_follow_ups_are_in_order_and_wait_for_earlier_ones_and_for_other_items(
+    effects: AttemptEffects,
+) -> None:
     first = leave(effects)
     second = leave(effects, first, OTHER, first)
 
     assert effects.follow_ups == (first, second)
-    assert (first.place, second.place) == (0, 1)
+    assert (first.index, second.index) == (0, 1)
     assert second.after == (first, OTHER)
 
 
-def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: Effects) -> None:
-    foreign = leave(Effects(effects.checks))
+def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: AttemptEffects) -> None:
+    foreign = leave(AttemptEffects(effects.validator))
     leave(effects)
 
     error = fault(effects, foreign)
@@ -108,7 +114,7 @@ def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: Effects) -
     assert (error.code, set(error.fields)) == ("work.follow_up", {"after"})
 
 
-def test_follow_up_without_a_handler_is_refused(effects: Effects) -> None:
+def test_follow_up_without_a_handler_is_refused(effects: AttemptEffects) -> None:
     with pytest.raises(Invalid) as refused:
         effects.follow_up(BURN, Letter(to="x"), (), PLAIN)
 
@@ -118,26 +124,26 @@ def test_follow_up_without_a_handler_is_refused(effects: Effects) -> None:
 @pytest.mark.parametrize(
     ("options", "field"),
     [
-        (Options(key=""), "key"),
-        (Options(key="x" * 256), "key"),
-        (Options(key="a\x00"), "key"),
-        (Options(source=""), "source"),
-        (Options(source="scan\n"), "source"),
-        (Options(priority=1_001), "priority"),
-        (Options(delay=timedelta(seconds=-1)), "delay"),
-        (Options(delay=timedelta(days=400)), "delay"),
+        (FollowUpOptions(key=""), "key"),
+        (FollowUpOptions(key="x" * 256), "key"),
+        (FollowUpOptions(key="a\x00"), "key"),
+        (FollowUpOptions(source=""), "source"),
+        (FollowUpOptions(source="scan\n"), "source"),
+        (FollowUpOptions(priority=1_001), "priority"),
+        (FollowUpOptions(delay=timedelta(seconds=-1)), "delay"),
+        (FollowUpOptions(delay=timedelta(days=400)), "delay"),
     ],
 )
 def test_what_is_said_of_a_follow_up_stays_in_its_bounds(
-    effects: Effects, options: Options, field: str
+    effects: AttemptEffects, options: FollowUpOptions, field: str
 ) -> None:
     assert set(fault(effects, options=options).fields) == {field}
 
 
-def test_follow_ups_are_bounded_in_number_size_and_in_what_they_wait_for(effects: Effects) -> None:
-    assert set(fault(effects, *(UUID(int=n) for n in range(MAX_AFTER + 1))).fields) == {"after"}
+def test_follow_ups_are_bounded_in_number_size_and_in_what_they_wait_for(effects: AttemptEffects) -> None:
+    assert set(fault(effects, *(UUID(int=n) for n in range(MAX_DEPENDENCIES + 1))).fields) == {"after"}
 
-    large = Effects(effects.checks)
+    large = AttemptEffects(effects.validator)
     for _ in range(32):
         leave(large, to="x" * (256 * 1024 - 100))
     assert set(fault(large, to="x" * 256 * 100).fields) == {"payload"}

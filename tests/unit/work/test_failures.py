@@ -15,9 +15,9 @@ import sqlalchemy.exc
 from pydantic import BaseModel, ValidationError
 
 from runlane.core.errors import Conflict, Defect, Invalid, Unavailable
-from runlane.work import Permanent, Transient
+from runlane.work import PermanentError, TransientError
 from runlane.work.failures import LifecycleTimeout, classify
-from runlane.work.retry_backoff import backoff
+from runlane.work.retry_backoff import retry_delay
 
 
 class Page(BaseModel):
@@ -63,7 +63,7 @@ def suppressing() -> Iterator[None]:
 
 
 TRANSIENT: list[BaseException] = [
-    Transient("validation: come back later"),
+    TransientError("validation: come back later"),
     Unavailable("the bucket does not answer"),
     ConnectionResetError(),
     BrokenPipeError(),
@@ -113,7 +113,7 @@ TRANSIENT: list[BaseException] = [
 ]
 
 PERMANENT: list[BaseException] = [
-    Permanent("timeout"),
+    PermanentError("timeout"),
     LifecycleTimeout("took longer than 30 minutes: timeout"),
     Invalid("rate limit must be a number"),
     Conflict("read or write conflict"),
@@ -173,7 +173,7 @@ def test_error_that_was_raised_while_another_was_handled_is_judged_by_itself() -
 
 
 def test_verdict_has_the_code_and_the_delay_of_a_typed_error() -> None:
-    verdict = classify(Transient("come back", code="model.busy", delay=timedelta(minutes=3)))
+    verdict = classify(TransientError("come back", code="model.busy", delay=timedelta(minutes=3)))
 
     assert (verdict.is_transient, verdict.code, verdict.delay) == (True, "model.busy", timedelta(minutes=3))
     assert classify(LifecycleTimeout("too long")).code == "work.timed_out"
@@ -182,7 +182,10 @@ def test_verdict_has_the_code_and_the_delay_of_a_typed_error() -> None:
 
 
 def test_group_waits_for_the_member_that_asks_for_most() -> None:
-    members = [Transient("a", delay=timedelta(seconds=1)), Transient("b", delay=timedelta(seconds=9))]
+    members = [
+        TransientError("a", delay=timedelta(seconds=1)),
+        TransientError("b", delay=timedelta(seconds=9)),
+    ]
 
     assert classify(ExceptionGroup("both", members)).delay == timedelta(seconds=9)
 
@@ -190,18 +193,18 @@ def test_group_waits_for_the_member_that_asks_for_most() -> None:
 def test_back_off_doubles_from_ten_seconds_to_two_minutes_less_a_fifth_at_most() -> None:
     documented = [10, 20, 40, 80, 120, 120]
 
-    pauses = [backoff(n, "seed").total_seconds() for n in range(1, 7)]
+    pauses = [retry_delay(n, "seed").total_seconds() for n in range(1, 7)]
 
     assert all(0.8 * most <= pause <= most for pause, most in zip(pauses, documented, strict=True))
 
 
 def test_back_off_is_as_long_as_a_handler_asks_but_for_an_hour_at_most() -> None:
-    assert backoff(1, "seed", timedelta(minutes=4)) == timedelta(minutes=4)
-    assert backoff(1, "seed", timedelta(days=4)) == timedelta(hours=1)
+    assert retry_delay(1, "seed", timedelta(minutes=4)) == timedelta(minutes=4)
+    assert retry_delay(1, "seed", timedelta(days=4)) == timedelta(hours=1)
 
 
 def test_items_that_failed_together_do_not_come_back_together() -> None:
-    pauses = {backoff(1, f"item-{n}") for n in range(100)}
+    pauses = {retry_delay(1, f"item-{n}") for n in range(100)}
 
     assert len(pauses) > 90
-    assert backoff(1, "item-1") == backoff(1, "item-1")
+    assert retry_delay(1, "item-1") == retry_delay(1, "item-1")

@@ -8,15 +8,15 @@ import pytest
 from pydantic import BaseModel, ConfigDict
 
 from runlane.core.errors import Invalid
-from runlane.work import Kind, Lane, Payload
+from runlane.work import ClaimLane, Payload, WorkKind
 from runlane.work.docs import render_kinds
 from runlane.work.kinds import (
+    BUILT_IN_KINDS,
     DEFAULT_PRIORITY,
-    DOCUMENTED,
     EXTRACT_ASSERTIONS,
     RECONCILE_LIVING_WIKI,
     RENDER_DOC,
-    Limits,
+    AttemptLimits,
 )
 from runlane.work.states import LEASE
 
@@ -46,30 +46,30 @@ class Foreign(BaseModel):
 
 
 def test_priorities_are_those_of_the_document_and_otherwise_in_the_middle() -> None:
-    assert {kind.name: kind.priority for kind in DOCUMENTED} == {
-        kind.name: PRIORITIES.get(kind.name, DEFAULT_PRIORITY) for kind in DOCUMENTED
+    assert {kind.name: kind.priority for kind in BUILT_IN_KINDS} == {
+        kind.name: PRIORITIES.get(kind.name, DEFAULT_PRIORITY) for kind in BUILT_IN_KINDS
     }
-    assert PRIORITIES.keys() <= {kind.name for kind in DOCUMENTED}
+    assert PRIORITIES.keys() <= {kind.name for kind in BUILT_IN_KINDS}
 
 
 def test_documented_kinds_have_different_names() -> None:
-    assert len({kind.name for kind in DOCUMENTED}) == len(DOCUMENTED) == 18
+    assert len({kind.name for kind in BUILT_IN_KINDS}) == len(BUILT_IN_KINDS) == 18
 
 
 def test_room_is_reserved_for_what_plans_and_reads() -> None:
-    reserved = {kind.name for kind in DOCUMENTED if kind.lane is Lane.EXTRACTION}
+    reserved = {kind.name for kind in BUILT_IN_KINDS if kind.lane is ClaimLane.EXTRACTION}
 
     assert reserved == {"plan_extraction", "extract_assertions"}
 
 
 def test_every_documented_payload_refuses_a_field_that_it_does_not_know() -> None:
-    schemas = {kind.name: kind.payload.model_json_schema() for kind in DOCUMENTED}
+    schemas = {kind.name: kind.payload.model_json_schema() for kind in BUILT_IN_KINDS}
 
     assert {name for name, schema in schemas.items() if schema["additionalProperties"] is not False} == set()
 
 
 def test_the_wiki_may_take_longer_than_what_the_operator_sets_for_all() -> None:
-    defaults = Limits(max_attempts=7, timeout=timedelta(minutes=5))
+    defaults = AttemptLimits(max_attempts=7, timeout=timedelta(minutes=5))
 
     assert RENDER_DOC.limits(defaults) == defaults
     assert RECONCILE_LIVING_WIKI.limits(defaults).timeout > timedelta(hours=1)
@@ -77,9 +77,9 @@ def test_the_wiki_may_take_longer_than_what_the_operator_sets_for_all() -> None:
 
 
 def test_a_kind_may_be_tried_once_only() -> None:
-    kind = Kind(name="send_letter", payload=Letter, max_attempts=1)
+    kind = WorkKind(name="send_letter", payload=Letter, max_attempts=1)
 
-    assert kind.limits(Limits()).max_attempts == 1
+    assert kind.limits(AttemptLimits()).max_attempts == 1
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_a_kind_that_cannot_be_is_refused_with_the_field(field: str, value: obje
     values: dict[str, Any] = {"name": "send_letter", "payload": Letter, field: value}
 
     with pytest.raises(Invalid) as refused:
-        Kind(**values)
+        WorkKind(**values)
 
     assert refused.value.code == "kind.contract"
     assert refused.value.fields.keys() == {field}
@@ -122,7 +122,7 @@ def test_a_kind_that_cannot_be_is_refused_with_the_field(field: str, value: obje
 
 def test_all_that_is_wrong_with_a_kind_is_said_at_once() -> None:
     with pytest.raises(Invalid) as refused:
-        Kind(name="?", payload=Letter, priority=5_000, max_attempts=0)
+        WorkKind(name="?", payload=Letter, priority=5_000, max_attempts=0)
 
     assert refused.value.fields.keys() == {"name", "priority", "max_attempts"}
 
@@ -130,10 +130,10 @@ def test_all_that_is_wrong_with_a_kind_is_said_at_once() -> None:
 def test_the_page_of_the_kinds_has_every_one_with_its_fields() -> None:
     page = render_kinds()
 
-    assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == [kind.name for kind in DOCUMENTED]
+    assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == [kind.name for kind in BUILT_IN_KINDS]
     assert (
         f"| `{EXTRACT_ASSERTIONS.name}` | extraction | 5 | 5 min | 30 min unless set | 3 unless set |" in page
     )
     assert {
-        name for kind in DOCUMENTED for name in kind.payload.model_fields if f"- `{name}`: " not in page
+        name for kind in BUILT_IN_KINDS for name in kind.payload.model_fields if f"- `{name}`: " not in page
     } == set()

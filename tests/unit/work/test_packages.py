@@ -15,24 +15,33 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.work import Context, FollowUp, Item, Kind, Options, Payload, Permanent, Registry
-from runlane.work.effects import Effects
+from runlane.work import (
+    CurrentItem,
+    FollowUp,
+    FollowUpOptions,
+    HandlerContext,
+    KindRegistry,
+    Payload,
+    PermanentError,
+    WorkKind,
+)
+from runlane.work.effects import AttemptEffects
 from runlane.work.failures import classify
 from runlane.work.handlers import PayloadT_co
-from runlane.work.kinds import DOCUMENTED
-from runlane.work.packages import ENTRY_POINTS, load_registry
+from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.packages import ENTRY_POINT_GROUP, load_registry
 from tests.support.paths import ROOT
 from tests.support.work.kind_packages import Install, install_example, installing
 
 PAGE = ROOT / "docs/guides/work-queue.md"
-PLAIN = Options()
+PLAIN = FollowUpOptions()
 
 
 install = pytest.fixture(installing)
 
 
 @pytest.fixture
-def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Registry:
+def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> KindRegistry:
     """What is known once the example is installed, which seals folders under `tmp_path`."""
     install_example(install)
     monkeypatch.setenv("SEALED_FOLDERS", str(tmp_path))
@@ -42,9 +51,9 @@ def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 class Attempt(Generic[PayloadT_co]):
     """One attempt whose effects can be looked at; nothing takes its item away."""
 
-    def __init__(self, registry: Registry, kind: str, payload: PayloadT_co) -> None:
-        self.effects = Effects(registry)
-        self.item = Item(uuid4(), uuid4(), kind, payload, attempt=1)
+    def __init__(self, registry: KindRegistry, kind: str, payload: PayloadT_co) -> None:
+        self.effects = AttemptEffects(registry)
+        self.item = CurrentItem(uuid4(), uuid4(), kind, payload, attempt=1)
         self.is_cancelled = False
         self.told: list[tuple[str, int | None, int | None]] = []
 
@@ -59,19 +68,19 @@ class Attempt(Generic[PayloadT_co]):
 
     def follow_up(
         self,
-        kind: Kind[Payload],
+        kind: WorkKind[Payload],
         payload: Payload,
         *,
         after: Sequence[FollowUp | UUID] = (),
-        options: Options = PLAIN,
+        options: FollowUpOptions = PLAIN,
     ) -> FollowUp:
         return self.effects.follow_up(kind, payload, after, options)
 
 
-async def carry_out(registry: Registry, kind: str, **fields: object) -> Attempt[Payload]:
+async def carry_out(registry: KindRegistry, kind: str, **fields: object) -> Attempt[Payload]:
     checked = registry.check(kind, fields)
-    attempt = Attempt(registry, kind, registry.read(kind, checked.payload))
-    context: Context[Payload] = attempt
+    attempt = Attempt(registry, kind, registry.parse_payload(kind, checked.payload))
+    context: HandlerContext[Payload] = attempt
     await registry.handler(kind).run(context)
     return attempt
 
@@ -84,11 +93,11 @@ def refusal() -> Invalid:
 
 
 def test_without_packages_the_documented_kinds_are_known() -> None:
-    assert {kind.name for kind in load_registry().kinds} == {kind.name for kind in DOCUMENTED}
+    assert {kind.name for kind in load_registry().kinds} == {kind.name for kind in BUILT_IN_KINDS}
 
 
-def test_example_is_found_once_it_is_installed(example: Registry) -> None:
-    own = {kind.name for kind in example.kinds} - {kind.name for kind in DOCUMENTED}
+def test_example_is_found_once_it_is_installed(example: KindRegistry) -> None:
+    own = {kind.name for kind in example.kinds} - {kind.name for kind in BUILT_IN_KINDS}
 
     assert own == {"digest_file", "seal_folder"}
     assert {example.handler(name).kind.name for name in own} == own
@@ -97,7 +106,7 @@ def test_example_is_found_once_it_is_installed(example: Registry) -> None:
 
 
 async def test_example_seals_a_folder_after_the_digests_that_it_needs(
-    example: Registry, tmp_path: Path
+    example: KindRegistry, tmp_path: Path
 ) -> None:
     (tmp_path / "box").mkdir()
     for name in ("a.txt", "b.txt"):
@@ -109,7 +118,7 @@ async def test_example_seals_a_folder_after_the_digests_that_it_needs(
         last = await carry_out(
             example,
             follow_up.work.kind.name,
-            **example.read(follow_up.work.kind.name, follow_up.work.payload).model_dump(),
+            **example.parse_payload(follow_up.work.kind.name, follow_up.work.payload).model_dump(),
         )
 
     assert first.effects.usage == {"read_bytes": 15}
@@ -124,7 +133,7 @@ async def test_example_seals_a_folder_after_the_digests_that_it_needs(
     assert (tmp_path / "box/.seal").read_text() == hashlib.sha256("".join(lines).encode()).hexdigest()
 
 
-async def test_example_run_twice_leaves_what_one_run_leaves(example: Registry, tmp_path: Path) -> None:
+async def test_example_run_twice_leaves_what_one_run_leaves(example: KindRegistry, tmp_path: Path) -> None:
     (tmp_path / "box").mkdir()
     (tmp_path / "box/a.txt").write_text("a")
 
@@ -138,15 +147,15 @@ async def test_example_run_twice_leaves_what_one_run_leaves(example: Registry, t
 
 
 @pytest.mark.parametrize("name", ["..", "a/b", ".digests", "", "a\n", "/etc/passwd"])
-def test_example_reads_no_file_outside_of_its_folder(example: Registry, name: str) -> None:
+def test_example_reads_no_file_outside_of_its_folder(example: KindRegistry, name: str) -> None:
     with pytest.raises(Invalid, match="does not fit digest_file"):
         example.check("digest_file", {"folder": "box", "name": name})
 
 
 async def test_example_fails_for_good_where_there_is_no_such_folder_or_file(
-    example: Registry, tmp_path: Path
+    example: KindRegistry, tmp_path: Path
 ) -> None:
-    with pytest.raises(Permanent, match="no folder box"):
+    with pytest.raises(PermanentError, match="no folder box"):
         await carry_out(example, "digest_file", folder="box", name="a.txt")
     (tmp_path / "box").mkdir()
     with pytest.raises(FileNotFoundError) as gone:
@@ -161,7 +170,7 @@ def fences(language: str) -> list[str]:
 
 async def test_package_of_the_page_is_found_and_does_its_work(install: Install) -> None:
     (source,), (declaration,) = fences("python"), fences("toml")
-    points = tomllib.loads(declaration)["project"]["entry-points"][ENTRY_POINTS]
+    points = tomllib.loads(declaration)["project"]["entry-points"][ENTRY_POINT_GROUP]
     install("letter-kinds", points, letter_kinds=source)
 
     attempt = await carry_out(load_registry(), "send_letter", letter_id="letter:1", copies=2)
@@ -173,12 +182,12 @@ async def test_package_of_the_page_is_found_and_does_its_work(install: Install) 
 
 
 KIND = """
-from runlane.work import Context, Kind, Payload, handler
+from runlane.work import HandlerContext, WorkKind, Payload, handler
 class Letter(Payload):
     to: str
-SEND = Kind(name="send_letter", payload=Letter)
+SEND = WorkKind(name="send_letter", payload=Letter)
 @handler(SEND)
-async def send(context: Context[Letter]) -> None: ...
+async def send(context: HandlerContext[Letter]) -> None: ...
 def register(registry):
     registry.declare(SEND)
     registry.add(send)
@@ -193,8 +202,8 @@ BROKEN = {
     "of_two": ("of_two:register", "def register(registry, more): ...", "TypeError"),
     "bad_kind": ("bad_kind:register", KIND.replace("send_letter", "Send"), "kind.contract"),
     "unknown": ("unknown:register", KIND.replace("    registry.declare(SEND)\n", ""), "kind.unknown"),
-    "taken": ("taken:register", KIND.replace("send_letter", "render_doc"), "kind.doubled"),
-    "twice": ("twice:register", KIND + "    registry.add(send)\n", "kind.handler_doubled"),
+    "taken": ("taken:register", KIND.replace("send_letter", "render_doc"), "kind.duplicate"),
+    "twice": ("twice:register", KIND + "    registry.add(send)\n", "kind.duplicate_handler"),
     "plain": ("plain:register", KIND.replace("async def", "def"), "kind.handler"),
 }
 
@@ -223,4 +232,6 @@ def test_two_packages_with_one_kind_are_refused(install: Install) -> None:
 
     error = refusal()
 
-    assert error.fields == {"posts (other-kinds 0.1.0)": "kind.doubled: there is a kind send_letter already"}
+    assert error.fields == {
+        "posts (other-kinds 0.1.0)": "kind.duplicate: there is a kind send_letter already"
+    }

@@ -46,6 +46,6 @@ def test_one_key_is_one_item_wherever_it_is_named(keys: list[str | None]) -> Non
 
     plan = make_plan(items)
 
-    assert [items[first].key for first in plan.first_of] == keys
+    assert [items[first].key for first in plan.first_index] == keys
     named = [key for key in keys if key is not None]
     assert len(plan.order) == len(keys) - len(named) + len(set(named))

@@ -8,11 +8,12 @@ from typing import cast
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.work import Context, Handler, Kind, Payload, Refs, Registry, handler
-from runlane.work.handlers import Run
-from runlane.work.kinds import DOCUMENTED, RENDER_DOC
+from runlane.core.validation import MAX_ERRORS
+from runlane.work import HandlerContext, KindRegistry, Payload, Refs, WorkHandler, WorkKind, handler
+from runlane.work.handlers import HandlerFunction
+from runlane.work.kinds import BUILT_IN_KINDS, RENDER_DOC
 from runlane.work.payloads import Document
-from runlane.work.registry import MAX_FAULTS, MAX_PAYLOAD_BYTES
+from runlane.work.registry import MAX_PAYLOAD_BYTES
 
 
 class Letter(Payload):
@@ -26,23 +27,23 @@ class Postcard(Payload):
     to: str
 
 
-SEND = Kind(name="send_letter", payload=Letter)
+SEND = WorkKind(name="send_letter", payload=Letter)
 
 
 @handler(SEND)
-async def send(context: Context[Letter]) -> None:
+async def send(context: HandlerContext[Letter]) -> None:
     context.use(letters=context.item.payload.copies)
 
 
 @handler(SEND)
-async def send_otherwise(context: Context[Letter]) -> None:
+async def send_otherwise(context: HandlerContext[Letter]) -> None:
     context.use(letters=0)
 
 
 @pytest.fixture
-def registry() -> Registry:
+def registry() -> KindRegistry:
     """One with a kind of its own and the kind's handler."""
-    registry = Registry()
+    registry = KindRegistry()
     registry.declare(SEND)
     registry.add(send)
     return registry
@@ -55,19 +56,19 @@ def refused(act: Callable[[], object]) -> Invalid:
 
 
 def test_documented_kinds_are_known_and_nothing_does_their_work() -> None:
-    registry = Registry()
+    registry = KindRegistry()
 
-    assert {kind.name for kind in registry.kinds} == {kind.name for kind in DOCUMENTED}
-    for kind in DOCUMENTED:
+    assert {kind.name for kind in registry.kinds} == {kind.name for kind in BUILT_IN_KINDS}
+    for kind in BUILT_IN_KINDS:
         assert refused(partial(registry.check, kind.name, {})).code == "kind.no_handler"
 
 
 def test_package_brings_the_handler_of_a_documented_kind() -> None:
     @handler(RENDER_DOC)
-    async def render(context: Context[Document]) -> None:
+    async def render(context: HandlerContext[Document]) -> None:
         await context.progress(context.item.payload.doc_id)
 
-    registry = Registry()
+    registry = KindRegistry()
     registry.add(render)
 
     assert registry.handler("render_doc") is render
@@ -77,64 +78,67 @@ def test_package_brings_the_handler_of_a_documented_kind() -> None:
 @pytest.mark.parametrize(
     "name", ["", "send_letters", "SEND_LETTER", "'; DROP TABLE work_items", "x" * 10_000]
 )
-def test_unknown_kind_is_refused_and_not_repeated_at_length(registry: Registry, name: str) -> None:
+def test_unknown_kind_is_refused_and_not_repeated_at_length(registry: KindRegistry, name: str) -> None:
     error = refused(lambda: registry.check(name, {}))
 
     assert error.code == "kind.unknown"
     assert len(error.detail) < 200
 
 
-def test_second_kind_of_a_name_is_refused(registry: Registry) -> None:
-    other = Kind(name="send_letter", payload=Postcard)
+def test_second_kind_of_a_name_is_refused(registry: KindRegistry) -> None:
+    other = WorkKind(name="send_letter", payload=Postcard)
 
-    assert refused(lambda: registry.declare(other)).code == "kind.doubled"
-    assert refused(lambda: registry.declare(Kind(name="render_doc", payload=Postcard))).code == "kind.doubled"
+    assert refused(lambda: registry.declare(other)).code == "kind.duplicate"
+    assert (
+        refused(lambda: registry.declare(WorkKind(name="render_doc", payload=Postcard))).code
+        == "kind.duplicate"
+    )
     assert registry.kind("send_letter") is SEND
 
 
-def test_second_handler_of_a_kind_is_refused_with_both_places(registry: Registry) -> None:
+def test_second_handler_of_a_kind_is_refused_with_both_places(registry: KindRegistry) -> None:
     error = refused(lambda: registry.add(send_otherwise))
 
-    assert error.code == "kind.handler_doubled"
+    assert error.code == "kind.duplicate_handler"
     assert ".send " in error.detail
     assert error.detail.endswith(".send_otherwise")
     assert registry.handler("send_letter") is send
 
 
 def test_handler_of_a_kind_that_nobody_declared_is_refused() -> None:
-    assert refused(lambda: Registry().add(send)).code == "kind.unknown"
+    assert refused(lambda: KindRegistry().add(send)).code == "kind.unknown"
 
 
-def test_handler_of_another_kind_of_the_same_name_is_refused(registry: Registry) -> None:
-    async def run(context: Context[Postcard]) -> None:
+def test_handler_of_another_kind_of_the_same_name_is_refused(registry: KindRegistry) -> None:
+    async def run(context: HandlerContext[Postcard]) -> None:
         await context.progress(context.item.payload.to)
 
-    other = Handler(Kind(name="send_letter", payload=Postcard), run)
+    other = WorkHandler(WorkKind(name="send_letter", payload=Postcard), run)
 
-    assert refused(lambda: registry.add(other)).code == "kind.doubled"
+    assert refused(lambda: registry.add(other)).code == "kind.duplicate"
 
 
 def test_handler_that_is_no_async_function_of_its_context_is_refused() -> None:
-    def plain(_context: Context[Letter]) -> None: ...
+    def plain(_context: HandlerContext[Letter]) -> None: ...
 
-    async def of_two(_context: Context[Letter], _more: str) -> None: ...
+    async def of_two(_context: HandlerContext[Letter], _more: str) -> None: ...
 
     async def of_none() -> None: ...
 
     for run in (plain, of_two, of_none, 7):
-        assert refused(partial(handler(SEND), cast("Run[Letter]", run))).code == "kind.handler"
+        assert refused(partial(handler(SEND), cast("HandlerFunction[Letter]", run))).code == "kind.handler"
 
 
-def test_payload_is_kept_as_it_was_said_with_its_keys_in_order(registry: Registry) -> None:
+def test_payload_is_kept_as_it_was_said_with_its_keys_in_order(registry: KindRegistry) -> None:
     said = registry.check("send_letter", {"to": "Zoë", "copies": 2})
     model = registry.check("send_letter", Letter(copies=2, to="Zoë"))
 
     assert said == model
     assert said.payload == '{"copies":2,"to":"Zoë"}'
-    assert registry.read("send_letter", said.payload) == Letter(to="Zoë", copies=2)
+    assert registry.parse_payload("send_letter", said.payload) == Letter(to="Zoë", copies=2)
 
 
-def test_all_faults_of_a_payload_are_told_at_once(registry: Registry) -> None:
+def test_all_faults_of_a_payload_are_told_at_once(registry: KindRegistry) -> None:
     payload = {"copies": "2", "pages": ["first", "second page", 3], "weight": 20}
 
     error = refused(lambda: registry.check("send_letter", payload))
@@ -143,15 +147,15 @@ def test_all_faults_of_a_payload_are_told_at_once(registry: Registry) -> None:
     assert error.fields.keys() == {"to", "copies", "pages.1", "pages.2", "weight"}
 
 
-def test_payload_of_thousands_of_faults_is_answered_in_short(registry: Registry) -> None:
+def test_payload_of_thousands_of_faults_is_answered_in_short(registry: KindRegistry) -> None:
     error = refused(lambda: registry.check("send_letter", {f"{n}-{'x' * 1_000}": n for n in range(150)}))
 
-    assert len(error.fields) == MAX_FAULTS
+    assert len(error.fields) == MAX_ERRORS
     assert len(json.dumps(error.fields)) < 50_000
     assert len(error.detail) < 1_500
 
 
-def test_payload_is_refused_by_its_size_in_bytes(registry: Registry) -> None:
+def test_payload_is_refused_by_its_size_in_bytes(registry: KindRegistry) -> None:
     frame = len('{"to":""}')
     most = "é" * ((MAX_PAYLOAD_BYTES - frame) // 2)
 
@@ -189,18 +193,23 @@ def deep() -> object:
     ],
 )
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_payload_that_cannot_be_stored_or_read_again_is_refused(registry: Registry, payload: object) -> None:
+def test_payload_that_cannot_be_stored_or_read_again_is_refused(
+    registry: KindRegistry, payload: object
+) -> None:
     error = refused(lambda: registry.check("send_letter", payload))  # type: ignore[arg-type]  # hostile
 
     assert error.code == "work.payload"
 
 
-def test_text_that_only_looks_like_a_nul_is_taken(registry: Registry) -> None:
+def test_text_that_only_looks_like_a_nul_is_taken(registry: KindRegistry) -> None:
     checked = registry.check("send_letter", {"to": "\\u0000"})
 
-    assert registry.read("send_letter", checked.payload) == Letter(to="\\u0000")
+    assert registry.parse_payload("send_letter", checked.payload) == Letter(to="\\u0000")
 
 
-def test_stored_payload_that_no_longer_fits_is_told(registry: Registry) -> None:
-    assert refused(lambda: registry.read("send_letter", '{"street":"x"}')).fields.keys() == {"to", "street"}
-    assert refused(lambda: registry.read("send_letter", "{")).code == "work.payload"
+def test_stored_payload_that_no_longer_fits_is_told(registry: KindRegistry) -> None:
+    assert refused(lambda: registry.parse_payload("send_letter", '{"street":"x"}')).fields.keys() == {
+        "to",
+        "street",
+    }
+    assert refused(lambda: registry.parse_payload("send_letter", "{")).code == "work.payload"

@@ -9,10 +9,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
-from runlane.work import Context, FollowUp, Kind, Options, Payload, Registry, handler
-from runlane.work.effects import Effects
+from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
+from runlane.work.effects import AttemptEffects
 from runlane.work.failures import classify
-from runlane.work.retry_backoff import BASE_DELAY, MAX_ASKED_DELAY, MAX_DELAY, backoff
+from runlane.work.retry_backoff import BASE_DELAY, MAX_DELAY, MAX_REQUESTED_DELAY, retry_delay
 from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
 
 PHRASES = st.sampled_from(
@@ -42,22 +42,22 @@ class Letter(Payload):
     to: str
 
 
-ANYTHING = Kind(name="anything", payload=Anything)
-SEND = Kind(name="send_letter", payload=Letter)
+ANYTHING = WorkKind(name="anything", payload=Anything)
+SEND = WorkKind(name="send_letter", payload=Letter)
 
 
 @handler(ANYTHING)
-async def accept(context: Context[Anything]) -> None:
+async def accept(context: HandlerContext[Anything]) -> None:
     await context.progress("accepted")
 
 
 @handler(SEND)
-async def send(context: Context[Letter]) -> None:
+async def send(context: HandlerContext[Letter]) -> None:
     await context.progress("sent")
 
 
-def registry() -> Registry:
-    known = Registry()
+def registry() -> KindRegistry:
+    known = KindRegistry()
     known.declare(ANYTHING)
     known.declare(SEND)
     known.add(accept)
@@ -104,10 +104,10 @@ def test_pause_is_between_a_first_and_a_longest_one_or_what_was_asked(
 ) -> None:
     documented = min(BASE_DELAY * 2 ** min(failures - 1, 30), MAX_DELAY)
 
-    pause, longer = backoff(failures, seed), backoff(failures, seed, asked)
+    pause, longer = retry_delay(failures, seed), retry_delay(failures, seed, asked)
 
     assert 0.8 * documented <= pause <= documented
-    assert longer == max(pause, min(asked, MAX_ASKED_DELAY))
+    assert longer == max(pause, min(asked, MAX_REQUESTED_DELAY))
 
 
 @given(st.lists(st.sampled_from(list(WorkVerb)), max_size=30))
@@ -135,7 +135,7 @@ def test_payload_is_stored_as_it_was_said_or_refused(value: object, note: str | 
 
     assert json.loads(checked.payload) == payload
     assert registry().check("anything", dict(reversed(payload.items()))) == checked
-    assert registry().read("anything", checked.payload) == Anything.model_validate(payload)
+    assert registry().parse_payload("anything", checked.payload) == Anything.model_validate(payload)
 
 
 def is_storable(value: object) -> bool:
@@ -157,15 +157,15 @@ def is_storable(value: object) -> bool:
 
 @given(st.lists(st.lists(st.integers(0, 30), max_size=4), max_size=12))
 def test_follow_ups_wait_only_for_what_is_written_before_them(wishes: list[list[int]]) -> None:
-    effects = Effects(registry())
+    effects = AttemptEffects(registry())
     for wish in wishes:
         earlier = effects.follow_ups
         after: list[FollowUp | UUID] = [earlier[n] if n < len(earlier) else UUID(int=n) for n in wish]
-        effects.follow_up(SEND, Letter(to="x"), after, Options())
+        effects.follow_up(SEND, Letter(to="x"), after, FollowUpOptions())
 
     for place, follow_up in enumerate(effects.follow_ups):
-        assert follow_up.place == place
-        assert all(each.place < place for each in follow_up.after if isinstance(each, FollowUp))
+        assert follow_up.index == place
+        assert all(each.index < place for each in follow_up.after if isinstance(each, FollowUp))
         assert len(set(follow_up.after)) == len(follow_up.after)
 
 
