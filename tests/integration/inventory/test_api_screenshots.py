@@ -1,4 +1,4 @@
-"""Screenshots as the API gives them: a list, and each as the PNG that was taken."""
+"""Listing and downloading screenshots through the API and CLI."""
 
 import base64
 import json
@@ -34,16 +34,16 @@ async def take_screenshot(inventory: World, settings: Settings) -> Storage:
     return screenshots
 
 
-async def test_screenshots_are_listed_and_given_to_their_workspace_alone(
+async def test_screenshots_are_visible_only_to_their_workspace(
     api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
     inventory = await World.make(pool)
     await take_screenshot(inventory, settings)
 
-    async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as stranger:
+    async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as other_tenant:
         (row,) = (await owner.http.get("/v1/screenshots")).json()["items"]
         image = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
-        narrowed = [
+        filtered = [
             len((await owner.http.get(f"/v1/screenshots?{name}={value}")).json()["items"])
             for name, value in (
                 ("target", inventory.target_id),
@@ -52,8 +52,8 @@ async def test_screenshots_are_listed_and_given_to_their_workspace_alone(
                 ("run", UUID(int=7)),
             )
         ]
-        theirs = (await stranger.http.get("/v1/screenshots")).json()["items"]
-        refused = await stranger.http.get(f"/v1/screenshots/{row['id']}/image")
+        other_items = (await other_tenant.http.get("/v1/screenshots")).json()["items"]
+        refused = await other_tenant.http.get(f"/v1/screenshots/{row['id']}/image")
 
     assert (row["url"], row["host"], row["width"], row["size_bytes"]) == (
         URL,
@@ -63,11 +63,11 @@ async def test_screenshots_are_listed_and_given_to_their_workspace_alone(
     )
     assert (image.content, image.headers["content-type"]) == (png(), "image/png")
     assert image.headers["x-content-type-options"] == "nosniff"
-    assert (narrowed, theirs) == ([1, 1, 1, 0], [])
+    assert (filtered, other_items) == ([1, 1, 1, 0], [])
     assert_problem(refused, 404, "screenshot.not_found")
 
 
-async def test_screenshot_is_saved_to_a_new_file(
+async def test_cli_download_does_not_overwrite_a_file(
     api: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
     inventory = await World.make(pool)
@@ -84,15 +84,13 @@ async def test_screenshot_is_saved_to_a_new_file(
     assert (tmp_path / "page.png").read_bytes() == png()
 
 
-async def test_screenshot_that_is_not_the_one_that_was_merged_is_not_given(
-    api: ApiWorld, pool: Pool, settings: Settings
-) -> None:
+async def test_corrupt_screenshot_returns_409(api: ApiWorld, pool: Pool, settings: Settings) -> None:
     inventory = await World.make(pool)
     screenshots = await take_screenshot(inventory, settings)
     row = await inventory.row("SELECT id, object_key FROM screenshots WHERE workspace_id = $1")
     await screenshots.put(row["object_key"], png(b"else"))
 
     async with api.caller_of(inventory.workspace_id) as owner:
-        answer = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
+        response = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
 
-    assert_problem(answer, 409, "screenshot.unreadable")
+    assert_problem(response, 409, "screenshot.unreadable")

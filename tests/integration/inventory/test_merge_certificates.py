@@ -1,4 +1,4 @@
-"""A certificate that a service shows past its time is told once."""
+"""The `asset.certificate.expired` event."""
 
 import pytest
 
@@ -11,28 +11,32 @@ pytestmark = pytest.mark.integration
 WEB = Category.HTTP_PROBE
 
 
-def answer(minute: float | None, name: str = "app.lab.test") -> object:
-    """A web record whose certificate ends at a minute of the scene."""
-    shown = None if minute is None else at(minute).isoformat()
-    tls = {"version": "TLSv1.3", "subject_cn": name, "not_after": shown, "expired": False}
+def http_record(minute: float | None, name: str = "app.lab.test") -> object:
+    """Build an HTTP record whose certificate expires at the given minute."""
+    not_after = None if minute is None else at(minute).isoformat()
+    tls = {"version": "TLSv1.3", "subject_cn": name, "not_after": not_after, "expired": False}
     return {"url": "https://app.lab.test:8443/", "status": 200, "tls": tls}
 
 
-async def told(world: World, minute: float, ends: float | None, name: str = "app.lab.test") -> list[str]:
-    merged = await world.merge(WEB, world.job(WEB, answer(ends, name), minute=minute))
+async def merge_certificate(
+    harness: World, minute: float, expires: float | None, name: str = "app.lab.test"
+) -> list[str]:
+    merged = await harness.merge(WEB, harness.job(WEB, http_record(expires, name), minute=minute))
     return [
-        str(each.data["expired_at"]) for each in merged.envelopes if each.type == "asset.certificate.expired"
+        str(event.data["expired_at"])
+        for event in merged.envelopes
+        if event.type == "asset.certificate.expired"
     ]
 
 
-async def test_certificate_is_told_once_when_it_is_seen_past_its_time_and_so_is_the_next_one(
+async def test_each_expired_certificate_emits_one_event(
     pool: Pool,
 ) -> None:
-    world = await World.make(pool)
+    harness = await World.make(pool)
 
     seen = [
-        await told(world, minute, ends)
-        for minute, ends in (
+        await merge_certificate(harness, minute, expires)
+        for minute, expires in (
             (1, 3),
             (2, 3),
             (4, 3),
@@ -45,24 +49,24 @@ async def test_certificate_is_told_once_when_it_is_seen_past_its_time_and_so_is_
         )
     ]
 
-    assert [len(each) for each in seen] == [0, 0, 1, 0, 0, 0, 1, 1, 0]
+    assert [len(events) for events in seen] == [0, 0, 1, 0, 0, 0, 1, 1, 0]
     assert seen[2] == [at(3).isoformat()]
 
 
-async def test_certificate_that_is_past_its_time_at_first_sight_is_told_with_service_and_run(
+async def test_expiry_event_identifies_the_service_and_run(
     pool: Pool,
 ) -> None:
-    world = await World.make(pool)
+    harness = await World.make(pool)
 
-    merged = await world.merge(WEB, world.job(WEB, answer(1, "old.lab.test"), minute=2))
+    merged = await harness.merge(WEB, harness.job(WEB, http_record(1, "old.lab.test"), minute=2))
 
-    (expired,) = [each for each in merged.envelopes if each.type == "asset.certificate.expired"]
-    service = await world.row("SELECT id FROM asset_services WHERE workspace_id = $1")
+    (expired,) = [event for event in merged.envelopes if event.type == "asset.certificate.expired"]
+    service = await harness.row("SELECT id FROM asset_services WHERE workspace_id = $1")
     assert expired.subject == f"service/{service['id']}"
     assert expired.data == {
         "service_id": str(service["id"]),
-        "asset_id": str(world.asset_id),
+        "asset_id": str(harness.asset_id),
         "subject": "old.lab.test",
         "expired_at": at(1).isoformat(),
-        "run_id": str(world.run_id),
+        "run_id": str(harness.run_id),
     }

@@ -1,4 +1,4 @@
-"""Merges that meet: at the same time, in any order, in any grouping."""
+"""Merges that run concurrently, out of order or in different groupings."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ HOSTS = ("a.lab.test", "b.lab.test", "c.lab.test", "d.lab.test")
 ADDRESS = "127.7.0.3"
 Groups = Mapping[Category, Sequence[MergeJob]]
 
-# everything but ids, the moment of writing and which run came first among equals
+# The inventory's state, without generated IDs and write times.
 STATE = (
     "SELECT value, is_primary, records, addresses, run_id, first_seen, last_seen FROM assets"
     " WHERE workspace_id = $1 ORDER BY value",
@@ -67,34 +67,34 @@ SELECT coalesce(sum(missed), 0) FROM (
 """
 
 
-def some_record(dice: random.Random, category: Category, host: str) -> dict[str, object]:
-    """A record from a small set, so that many jobs see the same thing differently."""
-    origin = f"http://{host}:{dice.choice((8080, 8081))}/"
-    status = dice.choice((200, 404, None))
+def random_record(rng: random.Random, category: Category, host: str) -> dict[str, object]:
+    """Pick a record from a small set, so that jobs often report conflicting values."""
+    origin = f"http://{host}:{rng.choice((8080, 8081))}/"
+    status = rng.choice((200, 404, None))
     match category:
         case Category.SUBDOMAINS:
-            name = dice.choice((*HOSTS, "lab.test", "e.lab.test"))
-            return {"name": name, "records": {"A": [ADDRESS, f"127.0.0.{dice.randint(1, 9)}"]}}
+            name = rng.choice((*HOSTS, "lab.test", "e.lab.test"))
+            return {"name": name, "records": {"A": [ADDRESS, f"127.0.0.{rng.randint(1, 9)}"]}}
         case Category.PORTS_SCANNER:
-            address, port = dice.choice((ADDRESS, "127.7.0.4")), dice.choice((22, 80, 443, 8080))
-            banner = dice.choice((None, "x", "y"))
+            address, port = rng.choice((ADDRESS, "127.7.0.4")), rng.choice((22, 80, 443, 8080))
+            banner = rng.choice((None, "x", "y"))
             return {"port": port, "protocol": "tcp", "address": address, "banner": banner, "tls": None}
         case Category.HTTP_PROBE:
-            technologies = [{"name": "nginx", "version": dice.choice(("1", "2", None))}]
-            title = dice.choice(("x", "y"))
+            technologies = [{"name": "nginx", "version": rng.choice(("1", "2", None))}]
+            title = rng.choice(("x", "y"))
             return {"url": origin, "status": status or 500, "title": title, "technologies": technologies}
         case Category.URL_DISCOVERY:
-            url = origin + dice.choice("abc")
-            return {"url": url, "status": status, "depth": dice.randint(0, 3), "source": "link"}
+            url = origin + rng.choice("abc")
+            return {"url": url, "status": status, "depth": rng.randint(0, 3), "source": "link"}
         case Category.SCREENSHOT:
-            return screenshot(origin, dice.choice((b"x", b"y")))
+            return screenshot(origin, rng.choice((b"x", b"y")))
         case _:
-            url, severity = origin + dice.choice("ab"), dice.choice(("low", "high"))
+            url, severity = origin + rng.choice("ab"), rng.choice(("low", "high"))
             return {"check": "exposed-git", "name": "n", "severity": severity, "url": url}
 
 
-def coverage_of(category: Category, host: str) -> dict[str, object]:
-    """Coverage of everything that `some_record` makes for that category."""
+def make_coverage(category: Category, host: str) -> dict[str, object]:
+    """Return a coverage that overlaps the records from `random_record`."""
     match category:
         case Category.SUBDOMAINS:
             return {"zone": "lab.test", "method": ["axfr"]}
@@ -107,25 +107,25 @@ def coverage_of(category: Category, host: str) -> dict[str, object]:
 
 
 async def merge_all(conn: Connection, groups: Groups) -> None:
-    """One transaction as the settling of a mixed group makes it."""
+    """Merge several categories in one transaction, as job finalization does."""
     async with conn.transaction():
         await lock_subjects(conn, groups)
         for category, jobs in groups.items():
             await merge(conn, category, jobs, untold)
 
 
-async def test_merges_of_the_same_assets_at_the_same_time_never_deadlock(merge_harness: World) -> None:
+async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harness: World) -> None:
     assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS}
-    dice = random.Random(7)
+    rng = random.Random(7)
 
-    def some_groups(minute: int) -> Groups:
+    def random_groups(minute: int) -> Groups:
         groups: dict[Category, list[MergeJob]] = {}
-        for category in dice.sample(list(TOOL_OF), k=3):
-            for host in dice.sample(HOSTS, k=3):
-                raws = [some_record(dice, category, host) for _ in range(dice.randint(0, 4))]
-                looked = coverage_of(category, host)
+        for category in rng.sample(list(TOOL_OF), k=3):
+            for host in rng.sample(HOSTS, k=3):
+                raws = [random_record(rng, category, host) for _ in range(rng.randint(0, 4))]
+                coverage = make_coverage(category, host)
                 job = merge_harness.job(
-                    category, *raws, minute=minute, coverage=looked, asset_id=assets[host]
+                    category, *raws, minute=minute, coverage=coverage, asset_id=assets[host]
                 )
                 groups.setdefault(category, []).append(job)
         return groups
@@ -136,15 +136,15 @@ async def test_merges_of_the_same_assets_at_the_same_time_never_deadlock(merge_h
         merge_harness.pool.acquire() as third,
     ):
         for minute in range(ROUNDS):
-            batches = [some_groups(minute) for _ in range(3)]
+            batches = [random_groups(minute) for _ in range(3)]
             pairs = zip((first, second, third), batches, strict=True)
             await asyncio.gather(*(merge_all(conn, groups) for conn, groups in pairs))
 
     closed = await merge_harness.rows("SELECT FROM ports WHERE workspace_id = $1 AND closed_at IS NOT NULL")
-    assert closed  # the rounds did close and reopen things
+    assert closed  # Confirms that the closing statements ran.
 
 
-async def test_two_new_names_in_opposite_order_at_the_same_time_never_deadlock(merge_harness: World) -> None:
+async def test_concurrent_inserts_in_opposite_order_do_not_deadlock(merge_harness: World) -> None:
     async def merge_names(conn: Connection, names: Sequence[str], minute: int) -> None:
         raws = [{"name": f"{name}{minute}.lab.test"} for name in names]
         async with conn.transaction():
@@ -172,35 +172,35 @@ def in_two_halves(jobs: Sequence[MergeJob]) -> list[Sequence[MergeJob]]:
 
 
 @pytest.mark.parametrize("category", list(TOOL_OF))
-@pytest.mark.parametrize("grouping", [one_by_one, in_two_halves], ids=lambda each: each.__name__)
-async def test_any_order_of_merging_gives_the_same_inventory(
+@pytest.mark.parametrize("grouping", [one_by_one, in_two_halves], ids=lambda grouping: grouping.__name__)
+async def test_inventory_is_independent_of_merge_order(
     merge_harness: World,
     category: Category,
     grouping: Callable[[Sequence[MergeJob]], list[Sequence[MergeJob]]],
 ) -> None:
     assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS[:2]}
     await merge_harness.add_asset("lab.test")
-    dice = random.Random(f"{category} {grouping.__name__}")
+    rng = random.Random(f"{category} {grouping.__name__}")
     runs = [await merge_harness.add_run() for _ in range(3)]
     jobs: list[MergeJob] = []
     for minute in range(1, 15):
-        host = dice.choice(HOSTS[:2])
-        raws = [some_record(dice, category, host) for _ in range(dice.randint(0, 5))]
+        host = rng.choice(HOSTS[:2])
+        raws = [random_record(rng, category, host) for _ in range(rng.randint(0, 5))]
         jobs.append(
-            merge_harness.job(category, *raws, minute=minute, asset_id=assets[host], run_id=dice.choice(runs))
+            merge_harness.job(category, *raws, minute=minute, asset_id=assets[host], run_id=rng.choice(runs))
         )
 
     states = set()
     for _ in range(4):
         transaction_states = await _state_after(merge_harness, category, grouping(jobs))
         states.add(transaction_states)
-        dice.shuffle(jobs)
+        rng.shuffle(jobs)
 
     assert len(states) == 1
 
 
 async def _state_after(merge_harness: World, category: Category, groups: Sequence[Sequence[MergeJob]]) -> str:
-    """What the inventory would be; rolled back afterwards."""
+    """Merge the groups, return the resulting state and roll back."""
     async with merge_harness.pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
@@ -215,30 +215,28 @@ async def _state_after(merge_harness: World, category: Category, groups: Sequenc
 
 
 @pytest.mark.parametrize("category", list(SEEN))
-async def test_slow_look_that_is_merged_after_a_newer_one_misses_nothing(
-    merge_harness: World, category: Category
-) -> None:
-    looked = coverage_of(category, "app.lab.test")
+async def test_older_scan_merged_late_counts_no_misses(merge_harness: World, category: Category) -> None:
+    coverage = make_coverage(category, "app.lab.test")
 
-    async def merge_look(minute: int, *raws: Mapping[str, object]) -> int:
+    async def merge_scan(minute: int, *raws: Mapping[str, object]) -> int:
         await merge_harness.merge(
-            category, merge_harness.job(category, *raws, minute=minute, coverage=looked)
+            category, merge_harness.job(category, *raws, minute=minute, coverage=coverage)
         )
         return int(await merge_harness.pool.fetchval(MISSES, merge_harness.workspace_id, at(9)))
 
-    await merge_look(9, SEEN[category])
-    slow = [await merge_look(minute) for minute in (1, 2, 3)]
-    newer = await merge_look(10)
+    await merge_scan(9, SEEN[category])
+    slow = [await merge_scan(minute) for minute in (1, 2, 3)]
+    newer = await merge_scan(10)
 
     assert slow == [0, 0, 0]
     assert newer > 0
 
 
-async def test_repeated_merge_of_the_same_results_changes_nothing_more(merge_harness: World) -> None:
-    dice = random.Random(3)
+async def test_merge_is_idempotent(merge_harness: World) -> None:
+    rng = random.Random(3)
     jobs = [
         merge_harness.job(
-            category, *(some_record(dice, category, "app.lab.test") for _ in range(6)), minute=index
+            category, *(random_record(rng, category, "app.lab.test") for _ in range(6)), minute=index
         )
         for index, category in enumerate(TOOL_OF)
     ]
@@ -253,7 +251,9 @@ async def test_repeated_merge_of_the_same_results_changes_nothing_more(merge_har
     assert all(states[0])
 
 
-def test_lock_keys_fit_the_database() -> None:
-    greatest = UUID(int=(1 << 128) - 1)
+async def test_largest_uuid_is_a_valid_lock_key(merge_harness: World) -> None:
+    job = merge_harness.job(Category.PORTS_SCANNER, asset_id=UUID(int=(1 << 128) - 1))
 
-    assert -(2**31) <= int.from_bytes(greatest.bytes[-4:], signed=True) < 2**31
+    merged = await merge_harness.merge(Category.PORTS_SCANNER, job)
+
+    assert merged.summaries.keys() == {job.job_id}

@@ -1,4 +1,4 @@
-"""Findings become vulnerabilities, and resolve when they are looked for and not found."""
+"""Merging, resolving and reopening of findings."""
 
 import pytest
 
@@ -12,7 +12,7 @@ FINDINGS = Category.VULNERABILITIES
 ROW = "SELECT * FROM vulnerabilities WHERE workspace_id = $1"
 
 
-async def test_finding_is_stored_with_its_place_and_one_event(merge_harness: World) -> None:
+async def test_new_finding_is_stored_with_one_event(merge_harness: World) -> None:
     web = {"url": ORIGIN, "status": 200}
     await merge_harness.merge(Category.HTTP_PROBE, merge_harness.job(Category.HTTP_PROBE, web))
     job = merge_harness.job(
@@ -35,7 +35,7 @@ async def test_finding_is_stored_with_its_place_and_one_event(merge_harness: Wor
     assert merged.summaries[job.job_id].new == 1
 
 
-async def test_same_fault_at_another_place_or_asset_is_another_finding(merge_harness: World) -> None:
+async def test_findings_are_distinct_per_port_and_asset(merge_harness: World) -> None:
     other = await merge_harness.add_asset("app2.lab.test")
     here = merge_harness.job(
         FINDINGS, finding(), finding(url="http://app.lab.test:9090/.git/HEAD"), finding()
@@ -48,7 +48,7 @@ async def test_same_fault_at_another_place_or_asset_is_another_finding(merge_har
     assert (merged.summaries[here.job_id].new, merged.summaries[here.job_id].updated) == (2, 1)
 
 
-async def test_finding_about_a_foreign_host_is_left_out(merge_harness: World) -> None:
+async def test_finding_on_another_host_is_skipped(merge_harness: World) -> None:
     job = merge_harness.job(FINDINGS, finding(url="http://bank.example/.git/HEAD"))
 
     assert (await merge_harness.merge(FINDINGS, job)).summaries[job.job_id].outside == 1
@@ -66,7 +66,7 @@ async def test_secret_in_the_evidence_is_masked(merge_harness: World) -> None:
     assert evidence.endswith("and more")
 
 
-async def test_late_result_of_an_earlier_check_changes_no_attribute(merge_harness: World) -> None:
+async def test_older_result_does_not_overwrite_a_finding(merge_harness: World) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(severity="critical"), minute=9))
 
     await merge_harness.merge(
@@ -84,15 +84,15 @@ async def test_late_result_of_an_earlier_check_changes_no_attribute(merge_harnes
 
 async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harness: World) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
-    told: list[list[str]] = []
+    events: list[list[str]] = []
     for minute in (1, 2):
         merged = await merge_harness.merge(
             FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE)
         )
-        told.append(types(merged))
+        events.append(types(merged))
     row = await merge_harness.row(ROW)
     assert (row["status"], row["resolved_at"], row["missed"]) == ("resolved", at(2), 2)
-    assert told == [[], ["vulnerability.resolved"]]
+    assert events == [[], ["vulnerability.resolved"]]
 
     back = await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=3))
 
@@ -101,8 +101,8 @@ async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harn
     assert (row["status"], row["resolved_at"], row["missed"]) == ("open", None, 0)
 
 
-async def test_every_event_of_a_finding_names_the_run_that_saw_it(merge_harness: World) -> None:
-    """Whoever is told of many gets one digest of each run."""
+async def test_finding_events_include_the_run_id(merge_harness: World) -> None:
+    """Notifications use the run ID to group events into digests."""
     merges = [
         await merge_harness.merge(
             FINDINGS, merge_harness.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
@@ -110,16 +110,16 @@ async def test_every_event_of_a_finding_names_the_run_that_saw_it(merge_harness:
         for minute, found in enumerate(((finding(),), (), (), (finding(),)))
     ]
 
-    told = [(event.type, event.data["run_id"]) for merged in merges for event in merged.envelopes]
+    events = [(event.type, event.data["run_id"]) for merged in merges for event in merged.envelopes]
     run_id = str(merge_harness.run_id)
-    assert told == [
+    assert events == [
         ("vulnerability.detected", run_id),
         ("vulnerability.resolved", run_id),
         ("vulnerability.reopened", run_id),
     ]
 
 
-async def test_late_sighting_from_before_the_misses_reopens_nothing(merge_harness: World) -> None:
+async def test_older_observation_does_not_reopen_a_finding(merge_harness: World) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.merge(
         FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE) for minute in (4, 5))
@@ -132,7 +132,7 @@ async def test_late_sighting_from_before_the_misses_reopens_nothing(merge_harnes
 
 
 @pytest.mark.parametrize("status", ["accepted", "false_positive"])
-async def test_judgement_of_a_person_stays(merge_harness: World, status: str) -> None:
+async def test_scans_keep_a_manual_triage_status(merge_harness: World, status: str) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.pool.execute("UPDATE vulnerabilities SET status = $1", status)
 
@@ -155,7 +155,7 @@ async def test_judgement_of_a_person_stays(merge_harness: World, status: str) ->
         {"coverage": {"url": ORIGIN}},
     ],
 )
-async def test_check_that_did_not_look_there_resolves_nothing(
+async def test_scan_that_does_not_cover_a_finding_counts_no_miss(
     merge_harness: World, changes: dict[str, object]
 ) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))

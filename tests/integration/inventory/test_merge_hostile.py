@@ -1,4 +1,4 @@
-"""Whatever a hostile host answers costs its own record at most, never the merge."""
+"""Hostile values can invalidate their own record but never fail a merge."""
 
 import pytest
 import pytest_asyncio
@@ -9,8 +9,8 @@ from tests.support.registry.merge_harness import World
 
 pytestmark = pytest.mark.integration
 
-NASTY = "\x00\ud800\U0010ffff'\"\\{},;--$1 %s\u202e\u2028"
-LONG = NASTY + "x" * 3_000_000
+SPECIAL = "\x00\ud800\U0010ffff'\"\\{},;--$1 %s\u202e\u2028"
+LONG = SPECIAL + "x" * 3_000_000
 DEEP: object = None
 for _ in range(500):
     DEEP = [DEEP, {"a": DEEP}] if DEEP is None else [DEEP]
@@ -18,7 +18,10 @@ for _ in range(500):
 WEB = "http://app.lab.test:8080/"
 RAWS: dict[Category, list[object]] = {
     Category.SUBDOMAINS: [
-        {"name": "a" * 63 + "." + "b" * 63 + "." + "c" * 63 + ".lab.test", "records": {"TXT": [LONG, NASTY]}},
+        {
+            "name": "a" * 63 + "." + "b" * 63 + "." + "c" * 63 + ".lab.test",
+            "records": {"TXT": [LONG, SPECIAL]},
+        },
         {
             "name": "x.lab.test",
             "records": {"A": [LONG, "1.2.3.4", "::ffff:1.2.3.4"], "AAAA": ["fe80::1%eth0"]},
@@ -26,22 +29,22 @@ RAWS: dict[Category, list[object]] = {
     ],
     Category.PORTS_SCANNER: [
         {"port": 1, "protocol": "tcp", "address": "::ffff:127.0.0.1", "banner": LONG, "tls": None},
-        {"port": 65_535, "protocol": "udp", "address": "2001:DB8::0:1", "banner": NASTY, "tls": True},
+        {"port": 65_535, "protocol": "udp", "address": "2001:DB8::0:1", "banner": SPECIAL, "tls": True},
     ],
     Category.HTTP_PROBE: [
         {
             "url": WEB,
             "status": 999,
             "title": LONG,
-            "server": NASTY,
+            "server": SPECIAL,
             "content_type": LONG,
-            "headers": {NASTY: LONG, "a" * 5_000: NASTY, "": ""},
+            "headers": {SPECIAL: LONG, "a" * 5_000: SPECIAL, "": ""},
             "redirects": [{"url": "x" * 4_000, "status": 301}],
             "technologies": [
-                {"name": NASTY[:50], "version": LONG},
+                {"name": SPECIAL[:50], "version": LONG},
                 {"name": "\U0001f600" * 100, "version": None},
             ],
-            "tls": {"san": [LONG] * 500, "subject_cn": NASTY, "not_before": "0001-01-01T00:00:00+14:00"},
+            "tls": {"san": [LONG] * 500, "subject_cn": SPECIAL, "not_before": "0001-01-01T00:00:00+14:00"},
             "response_ms": 2**31 - 1,
             "content_length": 2**63 - 1,
             "extra": DEEP,
@@ -61,12 +64,12 @@ RAWS: dict[Category, list[object]] = {
     Category.VULNERABILITIES: [
         {
             "check": "c" * 200,
-            "name": NASTY,
+            "name": SPECIAL,
             "severity": "critical",
             "url": WEB + "y" * 4_000,
             "description": LONG,
             "evidence": LONG,
-            "remediation": NASTY,
+            "remediation": SPECIAL,
             "references": [LONG] * 100,
             "cwe": ["CWE-1"] * 100,
         }
@@ -76,14 +79,14 @@ RAWS: dict[Category, list[object]] = {
 
 @pytest_asyncio.fixture
 async def merge_harness(pool: Pool) -> World:
-    world = await World.make(pool)
+    harness = await World.make(pool)
     await pool.execute("UPDATE assets SET addresses = '{127.7.0.3,127.0.0.1,2001:db8::1}'")
-    return world
+    return harness
 
 
 @pytest.mark.parametrize("category", list(RAWS))
-async def test_hostile_values_are_merged_and_announced(merge_harness: World, category: Category) -> None:
-    parsed = parse_records(category, [*RAWS[category], DEEP, LONG, {NASTY: LONG}])
+async def test_hostile_values_are_merged(merge_harness: World, category: Category) -> None:
+    parsed = parse_records(category, [*RAWS[category], DEEP, LONG, {SPECIAL: LONG}])
     job = merge_harness.job_of(category, parsed.records, minute=1)
 
     merged = await merge_harness.merge(category, job)
@@ -128,14 +131,14 @@ async def test_hostile_coverage_closes_nothing(merge_harness: World, category: C
 KEYS = ("address", "ports", "protocol", "zone", "method", "scope", "url", "checks")
 
 
-async def test_thousand_ranges_are_one_scan(merge_harness: World) -> None:
+async def test_coverage_with_thousands_of_ranges_closes_ports(merge_harness: World) -> None:
     port = {"port": 9, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": None}
     ports = Category.PORTS_SCANNER
     await merge_harness.merge(ports, merge_harness.job(ports, port))
-    looked = {"address": "127.7.0.3", "ports": ",".join(str(n) for n in range(65_535, 0, -2))}
+    coverage = {"address": "127.7.0.3", "ports": ",".join(str(n) for n in range(65_535, 0, -2))}
 
     await merge_harness.merge(
-        ports, *(merge_harness.job(ports, minute=minute, coverage=looked) for minute in (1, 2))
+        ports, *(merge_harness.job(ports, minute=minute, coverage=coverage) for minute in (1, 2))
     )
 
     row = await merge_harness.row("SELECT closed_at FROM ports WHERE workspace_id = $1")

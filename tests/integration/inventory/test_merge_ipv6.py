@@ -1,4 +1,4 @@
-"""Assets at IPv6 addresses are merged like the others: ports, services, answers and URLs."""
+"""Merging of ports, services and URLs for IPv6 assets."""
 
 import pytest
 
@@ -14,43 +14,43 @@ OPEN = {"port": 8080, "protocol": "tcp", "address": "2001:DB8:0:0::7", "banner":
 COVERAGE = {"ports": "1-9000", "address": "2001:db8:0::7", "protocol": "tcp"}
 
 
-async def world_of(pool: Pool) -> World:
-    world = await World.make(pool, host="other.lab.test")
-    world.asset_id = await world.add_asset(ADDRESS, ADDRESS)
-    return world
+async def make_ipv6_harness(pool: Pool) -> World:
+    harness = await World.make(pool, host="other.lab.test")
+    harness.asset_id = await harness.add_asset(ADDRESS, ADDRESS)
+    return harness
 
 
-async def test_port_of_an_ipv6_address_is_one_port_in_every_spelling(pool: Pool) -> None:
-    world = await world_of(pool)
+async def test_equivalent_ipv6_notations_merge_into_one_port(pool: Pool) -> None:
+    harness = await make_ipv6_harness(pool)
     ports = Category.PORTS_SCANNER
 
-    await world.merge(ports, world.job(ports, OPEN))
-    await world.merge(ports, world.job(ports, OPEN | {"address": ADDRESS}, minute=1))
+    await harness.merge(ports, harness.job(ports, OPEN))
+    await harness.merge(ports, harness.job(ports, OPEN | {"address": ADDRESS}, minute=1))
 
-    row = await world.row("SELECT host(address) AS address, port FROM ports WHERE workspace_id = $1")
+    row = await harness.row("SELECT host(address) AS address, port FROM ports WHERE workspace_id = $1")
     assert (row["address"], row["port"]) == (ADDRESS, 8080)
 
 
 async def test_port_of_an_ipv6_address_is_closed_after_two_misses(pool: Pool) -> None:
-    world = await world_of(pool)
+    harness = await make_ipv6_harness(pool)
     ports = Category.PORTS_SCANNER
-    await world.merge(ports, world.job(ports, OPEN, coverage=COVERAGE))
+    await harness.merge(ports, harness.job(ports, OPEN, coverage=COVERAGE))
 
     for minute in (1, 2):
-        await world.merge(ports, world.job(ports, minute=minute, coverage=COVERAGE))
+        await harness.merge(ports, harness.job(ports, minute=minute, coverage=COVERAGE))
 
-    assert (await world.row("SELECT closed_at FROM ports WHERE workspace_id = $1"))["closed_at"]
+    assert (await harness.row("SELECT closed_at FROM ports WHERE workspace_id = $1"))["closed_at"]
 
 
-async def test_answers_and_urls_of_an_ipv6_literal_belong_to_their_asset(pool: Pool) -> None:
-    world = await world_of(pool)
+async def test_urls_with_an_ipv6_literal_belong_to_their_asset(pool: Pool) -> None:
+    harness = await make_ipv6_harness(pool)
     web, urls = Category.HTTP_PROBE, Category.URL_DISCOVERY
-    await world.merge(web, world.job(web, {"url": ORIGIN, "status": 200}))
+    await harness.merge(web, harness.job(web, {"url": ORIGIN, "status": 200}))
 
     found = {"url": "http://[2001:DB8::0:7]:8080/x", "status": 200, "depth": 1, "source": "link"}
-    merged = await world.merge(urls, world.job(urls, found, minute=1))
+    merged = await harness.merge(urls, harness.job(urls, found, minute=1))
 
-    assert sum(each.outside for each in merged.summaries.values()) == 0
-    service = await world.row("SELECT id, url FROM asset_services WHERE workspace_id = $1")
-    row = await world.row("SELECT url, service_id FROM urls WHERE workspace_id = $1")
+    assert sum(summary.outside for summary in merged.summaries.values()) == 0
+    service = await harness.row("SELECT id, url FROM asset_services WHERE workspace_id = $1")
+    row = await harness.row("SELECT url, service_id FROM urls WHERE workspace_id = $1")
     assert (service["url"], row["url"], row["service_id"]) == (ORIGIN, f"{ORIGIN}x", service["id"])

@@ -1,4 +1,4 @@
-"""Size: memory of large merges."""
+"""Memory use of large merges."""
 
 import gc
 import tracemalloc
@@ -14,15 +14,15 @@ from tests.support.registry.merge_harness import World
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 URLS = Category.URL_DISCOVERY
-MANY = 30_000
-MEMORY_OF_A_CHUNK = 48 * 1024 * 1024
+RECORD_COUNT = 30_000
+MAX_PEAK_BYTES = 48 * 1024 * 1024
 
 
 class LazyUrls(Sequence[UrlRecord]):
-    """Records that are made when they are read, as those of a large staged result are."""
+    """Records generated on demand, like those of a large staged result."""
 
     def __len__(self) -> int:
-        return MANY
+        return RECORD_COUNT
 
     @overload
     def __getitem__(self, index: int) -> UrlRecord: ...
@@ -30,25 +30,29 @@ class LazyUrls(Sequence[UrlRecord]):
     def __getitem__(self, index: slice) -> Sequence[UrlRecord]: ...
     def __getitem__(self, index: int | slice) -> UrlRecord | Sequence[UrlRecord]:
         if isinstance(index, slice):
-            return [self[i] for i in range(MANY)[index]]
-        if index >= MANY:
+            return [self[i] for i in range(RECORD_COUNT)[index]]
+        if index >= RECORD_COUNT:
             raise IndexError(index)
-        # each URL twice, far apart: duplicates must not need the same chunk
-        url = f"http://app.lab.test:8080/{'p' * 60}/{index % (MANY // 2)}"
+        # Each URL appears twice, in different chunks.
+        url = f"http://app.lab.test:8080/{'p' * 60}/{index % (RECORD_COUNT // 2)}"
         return UrlRecord(digest(url), url, "app.lab.test", 8080, 200, "text/html", 1, "link")
 
     def __iter__(self) -> Iterator[UrlRecord]:
-        return (self[index] for index in range(MANY))
+        return (self[index] for index in range(RECORD_COUNT))
 
 
-async def test_thirty_thousand_records_merge_in_flat_memory(merge_harness: World) -> None:
+async def test_large_result_merges_in_bounded_memory(merge_harness: World) -> None:
     job = merge_harness.job_of(URLS, LazyUrls())
 
     merged = await merge_harness.merge(URLS, job)
 
     summary = merged.summaries[job.job_id]
-    assert (summary.records, summary.new, summary.updated) == (MANY, MANY // 2, MANY // 2)
-    assert len(merged.envelopes) == MANY // 2
+    assert (summary.records, summary.new, summary.updated) == (
+        RECORD_COUNT,
+        RECORD_COUNT // 2,
+        RECORD_COUNT // 2,
+    )
+    assert len(merged.envelopes) == RECORD_COUNT // 2
     del merged
 
     gc.collect()
@@ -59,6 +63,6 @@ async def test_thirty_thousand_records_merge_in_flat_memory(merge_harness: World
     finally:
         tracemalloc.stop()
 
-    # nothing is new the second time, so what is measured is the merge and not its events
+    # The second merge emits no events, so the peak excludes the events that the harness collects.
     assert again.envelopes == []
-    assert peak < MEMORY_OF_A_CHUNK
+    assert peak < MAX_PEAK_BYTES

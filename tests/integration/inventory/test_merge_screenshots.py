@@ -1,4 +1,4 @@
-"""Screenshots of web services: a row for each job, and the object that it refers to."""
+"""Merging of screenshot metadata."""
 
 import pytest
 import pytest_asyncio
@@ -15,20 +15,20 @@ ROW = "SELECT * FROM screenshots WHERE workspace_id = $1"
 
 @pytest_asyncio.fixture
 async def merge_harness(pool: Pool) -> World:
-    world = await World.make(pool)
+    harness = await World.make(pool)
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
-    await world.merge(PORTS, world.job(PORTS, scan))
-    return world
+    await harness.merge(PORTS, harness.job(PORTS, scan))
+    return harness
 
 
-async def test_screenshot_is_a_row_of_its_service_and_run(merge_harness: World) -> None:
+async def test_screenshot_is_stored_with_its_service_and_run(merge_harness: World) -> None:
     job = merge_harness.job(SCREENSHOT, screenshot(URL), minute=1)
 
     merged = await merge_harness.merge(SCREENSHOT, job)
     again = await merge_harness.merge(SCREENSHOT, job)
 
     assert merged.summaries[job.job_id].new == 1
-    assert [each.type for each in merged.envelopes] == ["asset.screenshot.captured"]
+    assert [event.type for event in merged.envelopes] == ["asset.screenshot.captured"]
     assert again.envelopes == []
     row = await merge_harness.row(ROW)
     service = await merge_harness.row("SELECT id FROM asset_services WHERE workspace_id = $1")
@@ -45,7 +45,7 @@ async def test_screenshot_is_a_row_of_its_service_and_run(merge_harness: World) 
     assert row["observed_at"] == at(1)
 
 
-async def test_screenshot_of_another_host_or_an_unknown_port_is_left_out(merge_harness: World) -> None:
+async def test_screenshot_of_another_host_or_unknown_port_is_skipped(merge_harness: World) -> None:
     job = merge_harness.job(
         SCREENSHOT, screenshot("http://else.test:8080/"), screenshot("http://app.lab.test:81/")
     )
@@ -65,7 +65,7 @@ async def test_only_the_first_screenshot_of_a_job_counts(merge_harness: World) -
     assert (await merge_harness.row(ROW))["size_bytes"] == len(png())
 
 
-async def test_screenshot_goes_with_its_run(merge_harness: World) -> None:
+async def test_deleting_a_run_deletes_its_screenshots(merge_harness: World) -> None:
     await merge_harness.merge(SCREENSHOT, merge_harness.job(SCREENSHOT, screenshot(URL)))
 
     await merge_harness.pool.execute("DELETE FROM job_histories WHERE id = $1", merge_harness.run_id)

@@ -1,4 +1,4 @@
-"""Names found under a domain become assets."""
+"""Merging of subdomains into assets, and creation of a target's initial assets."""
 
 from datetime import datetime
 from uuid import UUID
@@ -37,15 +37,15 @@ async def test_new_names_become_assets_with_one_event_each(merge_harness: World)
     assert (summary.records, summary.new, summary.updated, summary.outside) == (2, 2, 0, 0)
     row = await merge_harness.row(ASSET, "a.lab.test")
     assert (row["first_seen"], row["last_seen"], row["run_id"]) == (at(1), at(1), merge_harness.run_id)
-    assert [str(each) for each in row["addresses"]] == ["127.7.0.9"]
+    assert [str(address) for address in row["addresses"]] == ["127.7.0.9"]
     assert row["records"] == {"A": ["127.7.0.9"]}
-    assert types(merged) == ["asset.discovered"] * 3  # and the target's own name
-    event = next(each for each in merged.envelopes if each.data["value"] == "a.lab.test")
+    assert types(merged) == ["asset.discovered"] * 3  # includes the primary asset
+    event = next(event for event in merged.envelopes if event.data["value"] == "a.lab.test")
     assert event.subject == f"asset/{row['id']}"
     assert event.data["run_id"] == str(merge_harness.run_id)
 
 
-async def test_repeated_merge_moves_last_seen_and_is_no_event(merge_harness: World) -> None:
+async def test_repeated_merge_updates_last_seen_without_an_event(merge_harness: World) -> None:
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, name("a.lab.test"), minute=1))
     again = merge_harness.job(NAMES, name("a.lab.test"), minute=5)
 
@@ -57,7 +57,7 @@ async def test_repeated_merge_moves_last_seen_and_is_no_event(merge_harness: Wor
     assert (row["first_seen"], row["last_seen"]) == (at(1), at(5))
 
 
-async def test_one_name_of_two_jobs_counts_for_the_earlier(merge_harness: World) -> None:
+async def test_name_reported_by_two_jobs_counts_for_the_earlier(merge_harness: World) -> None:
     late = merge_harness.job(NAMES, name("a.lab.test", "127.7.0.2"), minute=2)
     early = merge_harness.job(
         NAMES, name("a.lab.test", "127.7.0.1"), minute=1, run_id=await merge_harness.add_run()
@@ -68,11 +68,11 @@ async def test_one_name_of_two_jobs_counts_for_the_earlier(merge_harness: World)
     assert (merged.summaries[early.job_id].new, merged.summaries[late.job_id].new) == (1, 0)
     row = await merge_harness.row(ASSET, "a.lab.test")
     assert row["run_id"] == early.run_id
-    assert [str(each) for each in row["addresses"]] == ["127.7.0.2"]
+    assert [str(address) for address in row["addresses"]] == ["127.7.0.2"]
     assert (row["first_seen"], row["last_seen"]) == (at(1), at(2))
 
 
-async def test_name_outside_the_domain_is_left_out(merge_harness: World) -> None:
+async def test_name_outside_the_domain_is_skipped(merge_harness: World) -> None:
     job = merge_harness.job(NAMES, name("evil.example"), name("notlab.test"), name("in.lab.test"))
 
     merged = await merge_harness.merge(NAMES, job)
@@ -90,7 +90,7 @@ async def test_job_of_a_deleted_target_merges_nothing(merge_harness: World) -> N
 
     merged = await merge_harness.merge(NAMES, gone, unknown)
 
-    assert {each.outside for each in merged.summaries.values()} == {1}
+    assert {summary.outside for summary in merged.summaries.values()} == {1}
     assert merged.envelopes == []
 
 
@@ -104,14 +104,14 @@ async def test_target_of_another_workspace_is_not_touched(merge_harness: World, 
     assert len(await other.rows("SELECT FROM assets WHERE workspace_id = $1")) == 1
 
 
-async def test_unlisted_own_name_is_the_primary_asset(merge_harness: World) -> None:
+async def test_primary_asset_is_created_even_if_not_reported(merge_harness: World) -> None:
     merged = await merge_harness.merge(NAMES, merge_harness.job(NAMES))
 
     assert (await merge_harness.row(ASSET, "lab.test"))["is_primary"]
     assert types(merged) == ["asset.discovered"]
 
 
-async def test_listed_own_name_is_the_primary_asset(merge_harness: World) -> None:
+async def test_reported_target_name_is_the_primary_asset(merge_harness: World) -> None:
     await merge_harness.merge(
         NAMES, merge_harness.job(NAMES, name("lab.test", "127.7.0.1"), name("a.lab.test"))
     )
@@ -120,7 +120,7 @@ async def test_listed_own_name_is_the_primary_asset(merge_harness: World) -> Non
     assert [row["value"] for row in primary] == ["lab.test"]
 
 
-async def test_records_of_the_own_name_stay_when_a_scan_does_not_list_it(merge_harness: World) -> None:
+async def test_primary_asset_keeps_its_records_if_not_reported(merge_harness: World) -> None:
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, name("lab.test", "127.7.0.1"), minute=1))
 
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, name("a.lab.test"), minute=2))
@@ -128,17 +128,17 @@ async def test_records_of_the_own_name_stay_when_a_scan_does_not_list_it(merge_h
     assert (await merge_harness.row(ASSET, "lab.test"))["records"] == {"A": ["127.7.0.1"]}
 
 
-async def test_address_that_is_none_stays_a_record_only(merge_harness: World) -> None:
+async def test_invalid_a_record_is_not_stored_as_an_address(merge_harness: World) -> None:
     await merge_harness.merge(
         NAMES, merge_harness.job(NAMES, name("a.lab.test", "127.7.0.1", "}, {junk", "300.1.1.1"))
     )
 
     row = await merge_harness.row(ASSET, "a.lab.test")
-    assert [str(each) for each in row["addresses"]] == ["127.7.0.1"]
+    assert [str(address) for address in row["addresses"]] == ["127.7.0.1"]
     assert row["records"]["A"] == ["127.7.0.1", "300.1.1.1", "}, {junk"]
 
 
-async def test_late_result_of_an_earlier_scan_changes_no_attribute(merge_harness: World) -> None:
+async def test_older_scan_does_not_overwrite_an_asset(merge_harness: World) -> None:
     first_run, second_run = await merge_harness.add_run(), await merge_harness.add_run()
     await merge_harness.merge(
         NAMES, merge_harness.job(NAMES, name("a.lab.test", "127.7.0.2"), minute=9, run_id=second_run)
@@ -149,11 +149,11 @@ async def test_late_result_of_an_earlier_scan_changes_no_attribute(merge_harness
     )
 
     row = await merge_harness.row(ASSET, "a.lab.test")
-    assert [str(each) for each in row["addresses"]] == ["127.7.0.2"]
+    assert [str(address) for address in row["addresses"]] == ["127.7.0.2"]
     assert (row["first_seen"], row["last_seen"], row["run_id"]) == (at(3), at(9), first_run)
 
 
-async def test_name_missed_twice_by_a_zone_listing_is_gone(merge_harness: World) -> None:
+async def test_name_missing_from_two_zone_transfers_is_marked_gone(merge_harness: World) -> None:
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, minute=1, coverage=ZONE))
     row = await merge_harness.row(ASSET, "old.lab.test")
     assert (row["missed"], row["gone_at"]) == (1, None)
@@ -164,7 +164,7 @@ async def test_name_missed_twice_by_a_zone_listing_is_gone(merge_harness: World)
     assert (row["missed"], row["gone_at"], row["last_seen"]) == (2, at(2), START)
 
 
-async def test_name_seen_in_between_is_not_gone(merge_harness: World) -> None:
+async def test_observation_resets_the_miss_count(merge_harness: World) -> None:
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, minute=1, coverage=ZONE))
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, name("old.lab.test"), minute=2, coverage=ZONE))
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, minute=3, coverage=ZONE))
@@ -173,7 +173,7 @@ async def test_name_seen_in_between_is_not_gone(merge_harness: World) -> None:
     assert (row["missed"], row["gone_at"]) == (1, None)
 
 
-async def test_two_listings_in_one_merge_are_two_misses(merge_harness: World) -> None:
+async def test_two_transfers_in_one_merge_count_as_two_misses(merge_harness: World) -> None:
     jobs = [merge_harness.job(NAMES, minute=minute, coverage=ZONE) for minute in (1, 2)]
 
     await merge_harness.merge(NAMES, *jobs)
@@ -181,7 +181,7 @@ async def test_two_listings_in_one_merge_are_two_misses(merge_harness: World) ->
     assert (await merge_harness.row(ASSET, "old.lab.test"))["gone_at"] == at(2)
 
 
-async def test_gone_name_seen_again_is_back(merge_harness: World) -> None:
+async def test_gone_asset_reappears_when_seen_again(merge_harness: World) -> None:
     gone = await merge_harness.merge(
         NAMES, *(merge_harness.job(NAMES, minute=minute, coverage=ZONE) for minute in (1, 2))
     )
@@ -190,11 +190,11 @@ async def test_gone_name_seen_again_is_back(merge_harness: World) -> None:
 
     row = await merge_harness.row(ASSET, "old.lab.test")
     assert (row["missed"], row["gone_at"]) == (0, None)
-    assert types(gone) == ["asset.disappeared", "asset.discovered"]  # and the target's own name
+    assert types(gone) == ["asset.disappeared", "asset.discovered"]  # includes the primary asset
     assert types(merged) == ["asset.updated"]
 
 
-async def test_late_sighting_from_before_the_misses_brings_nothing_back(merge_harness: World) -> None:
+async def test_older_observation_does_not_restore_an_asset(merge_harness: World) -> None:
     await merge_harness.merge(
         NAMES, *(merge_harness.job(NAMES, minute=minute, coverage=ZONE) for minute in (5, 6))
     )
@@ -215,7 +215,7 @@ async def test_late_sighting_from_before_the_misses_brings_nothing_back(merge_ha
         {"coverage": {}},
     ],
 )
-async def test_result_that_did_not_look_everywhere_closes_nothing(
+async def test_scan_that_does_not_cover_a_name_counts_no_miss(
     merge_harness: World, changes: dict[str, object]
 ) -> None:
     for minute in (1, 2, 3):
@@ -239,7 +239,7 @@ async def test_primary_asset_is_never_gone(merge_harness: World) -> None:
     assert (row["last_seen"], row["missed"], row["gone_at"]) == (at(0), 0, None)
 
 
-async def primaries(merge_harness: World, target_id: UUID) -> list[Record]:
+async def fetch_assets(merge_harness: World, target_id: UUID) -> list[Record]:
     return await merge_harness.rows(
         "SELECT * FROM assets WHERE workspace_id = $1 AND target_id = $2 ORDER BY addresses", target_id
     )
@@ -258,11 +258,11 @@ async def test_address_target_is_its_own_primary_asset(merge_harness: World) -> 
             conn, merge_harness.workspace_id, [target_id], run_id=merge_harness.run_id
         )
 
-    (row,) = await primaries(merge_harness, target_id)
+    (row,) = await fetch_assets(merge_harness, target_id)
     assert (row["value"], row["is_primary"], row["run_id"]) == ("2001:db8::7", True, merge_harness.run_id)
-    assert [str(each) for each in row["addresses"]] == ["2001:db8::7"]
+    assert [str(address) for address in row["addresses"]] == ["2001:db8::7"]
     assert isinstance(row["first_seen"], datetime)
-    assert [each.type for each in events] == ["asset.discovered"] * 2
+    assert [event.type for event in events] == ["asset.discovered"] * 2
     assert again == []
 
 
@@ -274,17 +274,21 @@ async def test_network_target_has_one_asset_for_each_address(merge_harness: Worl
     async with merge_harness.pool.acquire() as conn, conn.transaction():
         assert await ensure_primary_assets(conn, merge_harness.workspace_id, [v4, v6]) == []
 
-    assert [row["value"] for row in await primaries(merge_harness, v4)] == [f"127.9.0.{n}" for n in range(8)]
-    assert [row["value"] for row in await primaries(merge_harness, v6)] == [
+    assert [row["value"] for row in await fetch_assets(merge_harness, v4)] == [
+        f"127.9.0.{n}" for n in range(8)
+    ]
+    assert [row["value"] for row in await fetch_assets(merge_harness, v6)] == [
         "fd00::",
         "fd00::1",
         "fd00::2",
         "fd00::3",
     ]
-    assert not any(row["is_primary"] for row in await primaries(merge_harness, v4))
+    assert not any(row["is_primary"] for row in await fetch_assets(merge_harness, v4))
 
 
-async def test_primary_asset_is_made_under_row_security(merge_harness: World, database: Database) -> None:
+async def test_primary_asset_is_created_under_row_level_security(
+    merge_harness: World, database: Database
+) -> None:
     api = await open_pool(database.api, size=1)
     async with api.acquire() as conn, conn.transaction():
         await conn.execute(

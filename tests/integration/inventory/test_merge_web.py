@@ -1,4 +1,4 @@
-"""Web answers become the web half of services, technologies and responses; crawls become URLs."""
+"""Merging of HTTP probe and crawl results."""
 
 import pytest
 
@@ -21,7 +21,7 @@ TLS = {
 }
 
 
-def answer(url: str = ORIGIN, **fields: object) -> object:
+def response(url: str = ORIGIN, **fields: object) -> object:
     return {"url": url, "status": 200, "title": "Home"} | fields
 
 
@@ -29,11 +29,11 @@ def link(path: str, status: int | None = 200, base: str = ORIGIN, **fields: obje
     return {"url": base + path, "status": status, "depth": 1, "source": "link"} | fields
 
 
-async def test_answer_fills_the_service_that_the_port_scan_found(merge_harness: World) -> None:
+async def test_response_updates_the_existing_service(merge_harness: World) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=0))
     job = merge_harness.job(
-        WEB, answer(server="nginx", technologies=[{"name": "nginx", "version": "1.2"}]), minute=1
+        WEB, response(server="nginx", technologies=[{"name": "nginx", "version": "1.2"}]), minute=1
     )
 
     merged = await merge_harness.merge(WEB, job)
@@ -46,15 +46,15 @@ async def test_answer_fills_the_service_that_the_port_scan_found(merge_harness: 
     assert (row["first_seen"], row["last_seen"]) == (at(0), at(1))
 
 
-async def test_answer_of_an_unknown_port_is_a_new_service(merge_harness: World) -> None:
-    merged = await merge_harness.merge(WEB, merge_harness.job(WEB, answer()))
+async def test_response_on_an_unknown_port_creates_a_service(merge_harness: World) -> None:
+    merged = await merge_harness.merge(WEB, merge_harness.job(WEB, response()))
 
     assert types(merged) == ["asset.service.discovered"]
 
 
-async def test_second_answer_is_not_new(merge_harness: World) -> None:
-    await merge_harness.merge(WEB, merge_harness.job(WEB, answer(), minute=1))
-    job = merge_harness.job(WEB, answer(title="Other"), minute=2)
+async def test_second_response_does_not_count_as_new(merge_harness: World) -> None:
+    await merge_harness.merge(WEB, merge_harness.job(WEB, response(), minute=1))
+    job = merge_harness.job(WEB, response(title="Other"), minute=2)
 
     merged = await merge_harness.merge(WEB, job)
 
@@ -62,11 +62,13 @@ async def test_second_answer_is_not_new(merge_harness: World) -> None:
     assert (await merge_harness.row(SERVICE))["title"] == "Other"
 
 
-async def test_late_answer_of_an_earlier_probe_changes_no_attribute(merge_harness: World) -> None:
+async def test_older_response_does_not_overwrite_a_service(merge_harness: World) -> None:
     nginx = [{"name": "nginx", "version": "2"}]
-    await merge_harness.merge(WEB, merge_harness.job(WEB, answer(title="new", technologies=nginx), minute=9))
+    await merge_harness.merge(
+        WEB, merge_harness.job(WEB, response(title="new", technologies=nginx), minute=9)
+    )
 
-    older = answer(title="old", technologies=[{"name": "nginx", "version": "1"}])
+    older = response(title="old", technologies=[{"name": "nginx", "version": "1"}])
     await merge_harness.merge(WEB, merge_harness.job(WEB, older, minute=1))
 
     row = await merge_harness.row(SERVICE)
@@ -75,19 +77,19 @@ async def test_late_answer_of_an_earlier_probe_changes_no_attribute(merge_harnes
     assert (technology["version"], technology["first_seen"], technology["last_seen"]) == ("2", at(1), at(9))
 
 
-async def test_first_answer_counts_though_a_newer_port_scan_was_merged(merge_harness: World) -> None:
+async def test_first_response_is_stored_despite_a_newer_port_scan(merge_harness: World) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=9))
 
-    await merge_harness.merge(WEB, merge_harness.job(WEB, answer(), minute=1))
+    await merge_harness.merge(WEB, merge_harness.job(WEB, response(), minute=1))
 
     row = await merge_harness.row(SERVICE)
     assert (row["title"], row["web_seen_at"], row["last_seen"]) == ("Home", at(1), at(9))
 
 
-async def test_whole_answer_is_kept_with_the_run(merge_harness: World) -> None:
+async def test_full_response_is_stored_with_the_run(merge_harness: World) -> None:
     redirects = [{"url": "http://app.lab.test:8080/a", "status": 302}]
-    raw = answer("https://app.lab.test:8080/", tls=TLS, headers={"X-A": "b"}, redirects=redirects)
+    raw = response("https://app.lab.test:8080/", tls=TLS, headers={"X-A": "b"}, redirects=redirects)
     job = merge_harness.job(WEB, raw)
 
     await merge_harness.merge(WEB, job)
@@ -102,8 +104,8 @@ async def test_whole_answer_is_kept_with_the_run(merge_harness: World) -> None:
 
 async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harness: World) -> None:
     plain, both = (
-        merge_harness.job(WEB, answer(status=400)),
-        merge_harness.job(WEB, answer(status=400), answer("https://app.lab.test:8080/"), minute=1),
+        merge_harness.job(WEB, response(status=400)),
+        merge_harness.job(WEB, response(status=400), response("https://app.lab.test:8080/"), minute=1),
     )
 
     merged = await merge_harness.merge(WEB, both, plain)
@@ -114,8 +116,8 @@ async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harnes
     assert len(await merge_harness.rows("SELECT FROM http_responses WHERE workspace_id = $1")) == 2
 
 
-async def test_answer_of_a_foreign_host_is_left_out(merge_harness: World) -> None:
-    job = merge_harness.job(WEB, answer("http://evil.example/"), answer("http://127.7.0.3:8080/"))
+async def test_response_from_another_host_is_skipped(merge_harness: World) -> None:
+    job = merge_harness.job(WEB, response("http://evil.example/"), response("http://127.7.0.3:8080/"))
 
     merged = await merge_harness.merge(WEB, job)
 
@@ -123,15 +125,15 @@ async def test_answer_of_a_foreign_host_is_left_out(merge_harness: World) -> Non
     assert len(await merge_harness.rows("SELECT FROM asset_services WHERE workspace_id = $1")) == 1
 
 
-async def test_service_that_answers_again_is_open_again(merge_harness: World) -> None:
+async def test_response_reopens_a_closed_service(merge_harness: World) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
-    looked = {"address": "127.7.0.3", "ports": "8080"}
+    coverage = {"address": "127.7.0.3", "ports": "8080"}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=0))
     await merge_harness.merge(
-        PORTS, *(merge_harness.job(PORTS, minute=minute, coverage=looked) for minute in (1, 2))
+        PORTS, *(merge_harness.job(PORTS, minute=minute, coverage=coverage) for minute in (1, 2))
     )
 
-    merged = await merge_harness.merge(WEB, merge_harness.job(WEB, answer(), minute=3))
+    merged = await merge_harness.merge(WEB, merge_harness.job(WEB, response(), minute=3))
 
     assert "asset.service.discovered" in types(merged)
     row = await merge_harness.row(SERVICE)
@@ -139,7 +141,7 @@ async def test_service_that_answers_again_is_open_again(merge_harness: World) ->
 
 
 async def test_new_urls_belong_to_the_service_of_their_port(merge_harness: World) -> None:
-    await merge_harness.merge(WEB, merge_harness.job(WEB, answer()))
+    await merge_harness.merge(WEB, merge_harness.job(WEB, response()))
     other = "http://app.lab.test:9090/"
     job = merge_harness.job(URLS, link(""), link("a"), link("b", base=other), minute=1)
 
@@ -154,7 +156,7 @@ async def test_new_urls_belong_to_the_service_of_their_port(merge_harness: World
     assert len(seen) == 3
 
 
-async def test_foreign_link_is_left_out(merge_harness: World) -> None:
+async def test_url_on_another_host_is_skipped(merge_harness: World) -> None:
     job = merge_harness.job(URLS, link("", base="http://elsewhere.example/"), link(""))
 
     merged = await merge_harness.merge(URLS, job)
@@ -162,7 +164,7 @@ async def test_foreign_link_is_left_out(merge_harness: World) -> None:
     assert (merged.summaries[job.job_id].outside, merged.summaries[job.job_id].new) == (1, 1)
 
 
-async def test_mere_link_does_not_hide_the_answer_of_the_same_crawl(merge_harness: World) -> None:
+async def test_unrequested_link_does_not_overwrite_a_status(merge_harness: World) -> None:
     job = merge_harness.job(URLS, link("a", None), link("a", 200), link("a", None), minute=1)
 
     merged = await merge_harness.merge(URLS, job)
@@ -174,7 +176,7 @@ async def test_mere_link_does_not_hide_the_answer_of_the_same_crawl(merge_harnes
     ] == 200
 
 
-async def test_late_crawl_changes_no_attribute_of_a_url(merge_harness: World) -> None:
+async def test_older_crawl_does_not_overwrite_a_url(merge_harness: World) -> None:
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a", 404), minute=9))
 
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a", 200), minute=1))
@@ -208,7 +210,7 @@ async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: Wo
         {"coverage": {"scope": "%"}},
     ],
 )
-async def test_crawl_that_did_not_look_there_removes_nothing(
+async def test_crawl_that_does_not_cover_a_url_counts_no_miss(
     merge_harness: World, changes: dict[str, object]
 ) -> None:
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a"), minute=0))

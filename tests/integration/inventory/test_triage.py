@@ -1,4 +1,4 @@
-"""What a person says of findings: it stays, it is told, and it is nobody else's business."""
+"""Manual triage of findings: persistence across scans, events and access control."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -21,38 +21,38 @@ pytestmark = pytest.mark.integration
 
 FINDINGS = Category.VULNERABILITIES
 CHECKS = ("exposed-git", "exposed-env")
-TOLD = """
+EVENTS = """
 SELECT type, subject, data, attributes ->> 'cause' AS cause, attributes ->> 'actortype' AS actor
 FROM outbox WHERE type LIKE 'vulnerability.%' ORDER BY id
 """
 
 
 @pytest_asyncio.fixture
-async def scene(caller: Caller, pool: Pool) -> World:
-    """Two findings of the caller's workspace."""
-    scene = World(pool, caller.workspace_id, uuid4(), uuid4(), uuid4())
-    scene.run_id = await scene.add_run()
-    scene.target_id = await scene.add_target("domain", "lab.test")
-    scene.asset_id = await scene.add_asset("app.lab.test", "127.7.0.3")
-    await see(scene, minute=0)
-    return scene
+async def harness(caller: Caller, pool: Pool) -> World:
+    """A harness with two findings in the caller's workspace."""
+    harness = World(pool, caller.workspace_id, uuid4(), uuid4(), uuid4())
+    harness.run_id = await harness.add_run()
+    harness.target_id = await harness.add_target("domain", "lab.test")
+    harness.asset_id = await harness.add_asset("app.lab.test", "127.7.0.3")
+    await scan(harness, minute=0)
+    return harness
 
 
-async def see(scene: World, minute: float) -> list[str]:
-    """Sees both findings; returns what it tells."""
+async def scan(harness: World, minute: float) -> list[str]:
+    """Merge a scan that reports both findings, and return the emitted event types."""
     found = [finding(check, url=f"http://app.lab.test:8080/{check}") for check in CHECKS]
-    job = scene.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
-    return [each.type for each in (await scene.merge(FINDINGS, job)).envelopes]
+    job = harness.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
+    return [event.type for event in (await harness.merge(FINDINGS, job)).envelopes]
 
 
-async def ids_of(caller: Caller) -> list[str]:
+async def list_finding_ids(caller: Caller) -> list[str]:
     found = (await caller.http.get("/v1/findings", params={"sort": "created_at"})).json()["items"]
-    return [each["id"] for each in found]
+    return [item["id"] for item in found]
 
 
-async def shown(caller: Caller, finding_id: str) -> dict[str, object]:
+async def get_finding(caller: Caller, finding_id: str) -> dict[str, object]:
     found = (await caller.http.get("/v1/findings")).json()["items"]
-    return next(each for each in found if each["id"] == finding_id)
+    return next(item for item in found if item["id"] == finding_id)
 
 
 def minutes_from_now(minutes: int) -> float:
@@ -60,141 +60,140 @@ def minutes_from_now(minutes: int) -> float:
 
 
 @pytest.mark.parametrize("status", ["confirmed", "accepted", "false_positive"])
-async def test_word_of_a_person_is_told_once_and_stays_when_a_scan_sees_the_finding_again(
-    scene: World, caller: Caller, pool: Pool, status: str
+async def test_triage_emits_one_event_and_survives_a_rescan(
+    harness: World, caller: Caller, pool: Pool, status: str
 ) -> None:
-    one, _ = await ids_of(caller)
-    path, said = f"/v1/findings/{one}/status", {"status": status, "reason": "looked at it by hand"}
+    one, _ = await list_finding_ids(caller)
+    path, body = f"/v1/findings/{one}/status", {"status": status, "reason": "looked at it by hand"}
 
-    answers = [await caller.http.post(path, json=said) for _ in range(2)]
-    told_by_scan = await see(scene, minute=minutes_from_now(5))
+    responses = [await caller.http.post(path, json=body) for _ in range(2)]
+    scan_events = await scan(harness, minute=minutes_from_now(5))
 
-    assert [answer.json() for answer in answers] == [{"changed": 1}, {"changed": 0}]
-    now = await shown(caller, one)
+    assert [response.json() for response in responses] == [{"changed": 1}, {"changed": 0}]
+    now = await get_finding(caller, one)
     triage = now["triage"]
     assert isinstance(triage, dict)
     assert (now["status"], triage["by"], triage["reason"]) == (status, "test", "looked at it by hand")
-    assert told_by_scan == []
-    (told,) = await pool.fetch(TOLD)
-    assert (told["type"], told["subject"]) == ("vulnerability.status.updated", f"vulnerability/{one}")
-    assert (told["data"]["before"], told["data"]["after"], told["actor"]) == ("open", status, "api_key")
-    assert (told["data"]["reason"], told["cause"]) == ("looked at it by hand", None)
+    assert scan_events == []
+    (event,) = await pool.fetch(EVENTS)
+    assert (event["type"], event["subject"]) == ("vulnerability.status.updated", f"vulnerability/{one}")
+    assert (event["data"]["before"], event["data"]["after"], event["actor"]) == ("open", status, "api_key")
+    assert (event["data"]["reason"], event["cause"]) == ("looked at it by hand", None)
 
 
-async def test_finding_that_was_said_to_be_resolved_is_open_again_when_a_later_scan_sees_it(
-    scene: World, caller: Caller
-) -> None:
-    one, _ = await ids_of(caller)
+async def test_manually_resolved_finding_reopens_after_a_later_scan(harness: World, caller: Caller) -> None:
+    one, _ = await list_finding_ids(caller)
     await caller.http.post(f"/v1/findings/{one}/status", json={"status": "resolved", "reason": "patched"})
 
-    assert await see(scene, minute=1) == []  # from before
-    still = await shown(caller, one)
-    assert await see(scene, minute=minutes_from_now(5)) == ["vulnerability.reopened"]
-    again = await shown(caller, one)
+    assert await scan(harness, minute=1) == []  # This scan predates the triage.
+    still = await get_finding(caller, one)
+    assert await scan(harness, minute=minutes_from_now(5)) == ["vulnerability.reopened"]
+    again = await get_finding(caller, one)
 
     assert (still["status"], still["resolved_at"] is not None) == ("resolved", True)
     assert (again["status"], again["resolved_at"], again["triage"]) == ("open", None, None)
 
 
 async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
-    scene: World, caller: Caller, pool: Pool
+    harness: World, caller: Caller, pool: Pool
 ) -> None:
-    one, other = await ids_of(caller)
+    one, other = await list_finding_ids(caller)
     for finding_id, status in ((one, "confirmed"), (other, "false_positive")):
-        said = {"status": status, "reason": "seen"}
-        await caller.http.post(f"/v1/findings/{finding_id}/status", json=said)
+        body = {"status": status, "reason": "seen"}
+        await caller.http.post(f"/v1/findings/{finding_id}/status", json=body)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
         caller.workspace_id,
-        scene.target_id,
+        harness.target_id,
     )
     await summaries.turn(pool)
     assert await pool.fetchval("SELECT findings_high FROM target_summaries") == 1
 
     for minute in (4, 5):
-        job = scene.job(FINDINGS, minute=minutes_from_now(minute), coverage=COVERAGE)
-        await scene.merge(FINDINGS, job)
+        job = harness.job(FINDINGS, minute=minutes_from_now(minute), coverage=COVERAGE)
+        await harness.merge(FINDINGS, job)
 
-    assert [(await shown(caller, each))["status"] for each in (one, other)] == ["resolved", "false_positive"]
-    assert (await shown(caller, one))["triage"] is None
+    assert [(await get_finding(caller, key))["status"] for key in (one, other)] == [
+        "resolved",
+        "false_positive",
+    ]
+    assert (await get_finding(caller, one))["triage"] is None
 
 
-async def test_many_are_judged_together_or_not_at_all_and_told_each_with_its_cause(
-    scene: World, caller: Caller, pool: Pool
+async def test_bulk_triage_is_atomic_and_emits_bulk_events(
+    harness: World, caller: Caller, pool: Pool
 ) -> None:
-    findings = await ids_of(caller)
-    said = {"status": "accepted", "reason": "behind the firewall"}
+    findings = await list_finding_ids(caller)
+    body = {"status": "accepted", "reason": "behind the firewall"}
     path = "/v1/findings/status"
 
-    missing = await caller.http.post(path, json={**said, "findings": [*findings, str(uuid4())]})
+    missing = await caller.http.post(path, json={**body, "findings": [*findings, str(uuid4())]})
     assert_problem(missing, 404, "finding.not_found")
-    assert await pool.fetch(TOLD) == []
-    done = [await caller.http.post(path, json={**said, "findings": findings}) for _ in range(2)]
+    assert await pool.fetch(EVENTS) == []
+    done = [await caller.http.post(path, json={**body, "findings": findings}) for _ in range(2)]
 
-    assert [answer.json()["changed"] for answer in done] == [2, 0]
-    told = await pool.fetch(TOLD)
-    assert [(row["type"].partition(".")[2], row["cause"]) for row in told] == [
+    assert [response.json()["changed"] for response in done] == [2, 0]
+    events = await pool.fetch(EVENTS)
+    assert [(row["type"].partition(".")[2], row["cause"]) for row in events] == [
         ("status.updated", "bulk"),
         ("status.updated", "bulk"),
         ("bulk_updated", None),
     ]
-    assert told[2]["data"] == {"vulnerabilities": 2, "after": "accepted", "reason": "behind the firewall"}
+    assert events[2]["data"] == {"vulnerabilities": 2, "after": "accepted", "reason": "behind the firewall"}
 
 
-async def test_summary_counts_anew_what_a_person_has_judged(scene: World, caller: Caller, pool: Pool) -> None:
-    findings = await ids_of(caller)
-    said = {"status": "false_positive", "reason": "no"}
-    await caller.http.post("/v1/findings/status", json={**said, "findings": findings[:1]})
+async def test_triage_refreshes_the_target_summary(harness: World, caller: Caller, pool: Pool) -> None:
+    findings = await list_finding_ids(caller)
+    body = {"status": "false_positive", "reason": "no"}
+    await caller.http.post("/v1/findings/status", json={**body, "findings": findings[:1]})
     events = await pool.fetch("SELECT event_id, type, subject, data FROM outbox WHERE type LIKE 'vuln%'")
 
-    told = [
+    envelopes = [
         Envelope(row["event_id"], row["type"], caller.workspace_id, row["subject"], row["data"])
         for row in events
     ]
-    await hand(pool, told)
+    await hand(pool, envelopes)
     await settle(pool)
 
-    summary = (await caller.http.get(f"/v1/targets/{scene.target_id}/summary")).json()
+    summary = (await caller.http.get(f"/v1/targets/{harness.target_id}/summary")).json()
     assert (summary["findings"]["high"], summary["stale_since"]) == (1, None)
 
 
-async def test_findings_of_others_and_bad_words_are_refused(
-    api: ApiWorld, scene: World, caller: Caller, pool: Pool
+async def test_unauthorized_or_invalid_triage_is_rejected(
+    api: ApiWorld, harness: World, caller: Caller, pool: Pool
 ) -> None:
-    one, _ = await ids_of(caller)
-    path, said = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
+    one, _ = await list_finding_ids(caller)
+    path, body = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
 
-    async with api.caller("theirs") as theirs:
-        assert_problem(await theirs.http.post(path, json=said), 404, "finding.not_found")
+    async with api.caller("other_tenant") as other_tenant:
+        assert_problem(await other_tenant.http.post(path, json=body), 404, "finding.not_found")
     async with api.caller_of(caller.workspace_id, ["inventory:read"]) as reader:
-        assert_problem(await reader.http.post(path, json=said), 403, "key.scope")
+        assert_problem(await reader.http.post(path, json=body), 403, "key.scope")
     for bad in ({"status": "fixed"}, {"reason": ""}, {"reason": None}, {"reason": "x" * 1001}, {"x": 1}):
-        assert_problem(await caller.http.post(path, json={**said, **bad}), 422, "request.invalid")
-    empty = await caller.http.post("/v1/findings/status", json={**said, "findings": []})
+        assert_problem(await caller.http.post(path, json={**body, **bad}), 422, "request.invalid")
+    empty = await caller.http.post("/v1/findings/status", json={**body, "findings": []})
     assert_problem(empty, 422, "request.invalid")
 
-    assert scene.workspace_id == caller.workspace_id
-    assert (await shown(caller, one))["status"] == "open"
-    assert await pool.fetch(TOLD) == []
+    assert harness.workspace_id == caller.workspace_id
+    assert (await get_finding(caller, one))["status"] == "open"
+    assert await pool.fetch(EVENTS) == []
 
 
 async def test_credential_in_a_reason_is_masked_in_row_and_event(
-    scene: World, caller: Caller, pool: Pool
+    harness: World, caller: Caller, pool: Pool
 ) -> None:
-    one, _ = await ids_of(caller)
+    one, _ = await list_finding_ids(caller)
     reason = "the key is AKIAIOSFODNN7EXAMPLE"
     await caller.http.post(f"/v1/findings/{one}/status", json={"status": "accepted", "reason": reason})
 
-    kept = await pool.fetchval("SELECT triage ->> 'reason' FROM vulnerabilities WHERE id = $1", UUID(one))
-    (told,) = await pool.fetch(TOLD)
-    assert kept == told["data"]["reason"] == "the key is ***"
-    assert scene.workspace_id == caller.workspace_id
+    stored = await pool.fetchval("SELECT triage ->> 'reason' FROM vulnerabilities WHERE id = $1", UUID(one))
+    (event,) = await pool.fetch(EVENTS)
+    assert stored == event["data"]["reason"] == "the key is ***"
+    assert harness.workspace_id == caller.workspace_id
 
 
-async def test_person_judges_findings_on_the_command_line(
-    api: ApiWorld, scene: World, caller: Caller, tmp_path: Path
-) -> None:
-    one, other = await ids_of(caller)
+async def test_cli_triages_findings(api: ApiWorld, harness: World, caller: Caller, tmp_path: Path) -> None:
+    one, other = await list_finding_ids(caller)
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         single = await terminal.run("finding", "triage", "confirmed", one[-12:], "--reason", "seen")
@@ -206,4 +205,4 @@ async def test_person_judges_findings_on_the_command_line(
     assert both.json == {"changed": 2}
     assert {row["status"] for row in listed.json["items"]} == {"accepted"}  # type: ignore[attr-defined]  # JSON
     assert wrong.code != 0
-    assert scene.workspace_id == caller.workspace_id
+    assert harness.workspace_id == caller.workspace_id

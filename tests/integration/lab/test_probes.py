@@ -1,4 +1,4 @@
-"""The probe programs against the lab: what they find, stage after stage, is the manifest and nothing else."""
+"""The built-in probes, run as a pipeline against the lab and compared with its manifest."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ NETWORK = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}"
 
 @dataclass
 class Result:
-    """What a probe said about one job."""
+    """A probe's output for one job."""
 
     records: list[Json] = field(default_factory=list)
     done: dict[str, object] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class Result:
 
 @dataclass
 class Scan:
-    """What the whole chain of probes found in one lab."""
+    """The output of all probes for one lab."""
 
     manifest: LabManifest
     names: list[SubdomainRecord]
@@ -51,16 +51,16 @@ class Scan:
 
     def inventory(self) -> Inventory:
         return Inventory(
-            assets={asset_key(each.name) for each in self.names},
-            services={service_key(host, each.port, each.protocol) for host, each in self.ports},
-            web={web_key(each.url, each.status) for each in self.web},
-            urls={url_key(each.url) for each in self.urls},
-            findings={finding_key(each.check, each.url) for each in self.findings},
+            assets={asset_key(record.name) for record in self.names},
+            services={service_key(host, record.port, record.protocol) for host, record in self.ports},
+            web={web_key(service.url, service.status) for service in self.web},
+            urls={url_key(page.url) for page in self.urls},
+            findings={finding_key(finding.check, finding.url) for finding in self.findings},
         )
 
 
 async def run_probe(tool: str, targets: Sequence[Json], options: Json) -> list[Result]:
-    """Runs a probe program with one job for each target; results in the order of the targets."""
+    """Run a probe process with one job per target and return the results in order."""
     lines = [
         json.dumps({"job": str(number), "target": target, "options": options})
         for number, target in enumerate(targets)
@@ -88,11 +88,11 @@ async def run_probe(tool: str, targets: Sequence[Json], options: Json) -> list[R
 def parsed(tool: str, result: Result, kind: type[R]) -> list[R]:
     reading = parse_records(TOOLS[tool].category, result.records)
     assert reading.quarantined == 0, reading.sample
-    return [each for each in reading.records if isinstance(each, kind)]
+    return [record for record in reading.records if isinstance(record, kind)]
 
 
-class Chain:
-    """Runs the stages of the discovery pipeline, each fed with what the one before found."""
+class Pipeline:
+    """The discovery pipeline, in which each stage scans the previous stage's results."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -107,33 +107,34 @@ class Chain:
     async def scan(self) -> Scan:
         manifest = self._lab.manifest
         domain = {"host": manifest.target, "kind": "domain"}
-        names = [each for _, each in await self._stage("dnsprobe", [domain], SubdomainRecord)]
+        names = [record for _, record in await self._stage("dnsprobe", [domain], SubdomainRecord)]
         hosts = [
-            {"host": each.name, "kind": "host", "address": next(iter(each.addresses), None)} for each in names
+            {"host": record.name, "kind": "host", "address": next(iter(record.addresses), None)}
+            for record in names
         ]
         found = await self._stage("portprobe", hosts, PortRecord)
-        ports = [(str(target["host"]), each) for target, each in found]
-        places = [
-            {"host": host, "kind": "host", "address": each.address, "port": each.port, "tls": each.tls}
-            for host, each in ports
+        ports = [(str(target["host"]), record) for target, record in found]
+        services = [
+            {"host": host, "kind": "host", "address": record.address, "port": record.port, "tls": record.tls}
+            for host, record in ports
         ]
-        web = await self._stage("webprobe", places, HttpRecord)
-        sites = [{**target, "url": each.url} for target, each in web]
+        web = await self._stage("webprobe", services, HttpRecord)
+        sites = [{**target, "url": record.url} for target, record in web]
         urls = await self._stage("webcrawl", sites, UrlRecord)
         findings = await self._stage("webcheck", sites, FindingRecord)
         return Scan(
             manifest,
             names,
             ports,
-            [each for _, each in web],
-            [each for _, each in urls],
-            [each for _, each in findings],
+            [record for _, record in web],
+            [record for _, record in urls],
+            [record for _, record in findings],
             self._done,
         )
 
     async def _stage(self, tool: str, targets: Sequence[Json], kind: type[R]) -> list[tuple[Json, R]]:
         results = await run_probe(tool, targets, self._options)
-        self._done[tool] = [each.done for each in results]
+        self._done[tool] = [result.done for result in results]
         return [
             (target, record)
             for target, result in zip(targets, results, strict=True)
@@ -144,22 +145,22 @@ class Chain:
 @pytest.fixture(scope="module")
 async def full() -> AsyncIterator[Scan]:
     async with Lab.open(f"{NETWORK}.0/25") as lab:
-        yield await Chain(lab).scan()
+        yield await Pipeline(lab).scan()
 
 
 @pytest.fixture(scope="module")
 async def small() -> AsyncIterator[Scan]:
     async with Lab.open(f"{NETWORK}.128/26", "small") as lab:
-        yield await Chain(lab).scan()
+        yield await Pipeline(lab).scan()
 
 
-def test_chain_finds_the_full_lab_and_nothing_else(full: Scan) -> None:
+def test_scan_of_full_lab_matches_the_manifest(full: Scan) -> None:
     difference = compare(full.manifest, full.inventory())
 
     assert (difference.missing, difference.unexpected) == ([], [])
 
 
-def test_chain_finds_the_small_lab_and_nothing_else(small: Scan) -> None:
+def test_scan_of_small_lab_matches_the_manifest(small: Scan) -> None:
     difference = compare(small.manifest, small.inventory())
 
     assert (difference.missing, difference.unexpected) == ([], [])
@@ -167,40 +168,48 @@ def test_chain_finds_the_small_lab_and_nothing_else(small: Scan) -> None:
 
 @pytest.mark.parametrize("tool", ["dnsprobe", "portprobe", "webprobe", "webcrawl", "webcheck"])
 def test_every_job_completes(full: Scan, tool: str) -> None:
-    endings = {(each["outcome"], each["error"], each["complete"]) for each in full.done[tool]}
+    outcomes = {(result["outcome"], result["error"], result["complete"]) for result in full.done[tool]}
 
-    assert endings == {("completed", None, True)}
+    assert outcomes == {("completed", None, True)}
 
 
 def test_names_have_the_records_of_the_zone(full: Scan) -> None:
-    found = {each.name: dict(each.records) for each in full.names}
+    found = {record.name: dict(record.records) for record in full.names}
 
-    assert found == {each.name: dict(each.records) for each in full.manifest.assets}
+    assert found == {asset.name: dict(asset.records) for asset in full.manifest.assets}
 
 
-def test_open_ports_tell_address_banner_and_tls(full: Scan) -> None:
-    addresses = {each.name: each.address for each in full.manifest.assets}
-    found = {(host, each.port): (each.address, each.banner, bool(each.tls)) for host, each in full.ports}
+def test_port_records_have_address_banner_and_tls(full: Scan) -> None:
+    addresses = {asset.name: asset.address for asset in full.manifest.assets}
+    found = {
+        (host, record.port): (record.address, record.banner, bool(record.tls)) for host, record in full.ports
+    }
 
     assert found == {
-        (each.host, each.port): (addresses[each.host], each.banner, each.tls)
-        for each in full.manifest.services
+        (service.host, service.port): (addresses[service.host], service.banner, service.tls)
+        for service in full.manifest.services
     }
 
 
-def test_web_services_tell_title_server_and_icon(full: Scan) -> None:
+def test_http_records_have_title_server_and_favicon(full: Scan) -> None:
     found = {
-        each.url: (each.title, each.server, each.favicon_sha256.hex() if each.favicon_sha256 else None)
-        for each in full.web
+        service.url: (
+            service.title,
+            service.server,
+            service.favicon_sha256.hex() if service.favicon_sha256 else None,
+        )
+        for service in full.web
     }
 
-    assert found == {each.url: (each.title, each.server, each.favicon_sha256) for each in full.manifest.web}
+    assert found == {
+        service.url: (service.title, service.server, service.favicon_sha256) for service in full.manifest.web
+    }
 
 
-def test_urls_tell_status_depth_and_source(full: Scan) -> None:
-    found = {each.url: (each.status, each.depth, each.source) for each in full.urls}
+def test_url_records_have_status_depth_and_source(full: Scan) -> None:
+    found = {page.url: (page.status, page.depth, page.source) for page in full.urls}
 
-    assert found == {each.url: (each.status, each.depth, each.source) for each in full.manifest.urls}
+    assert found == {page.url: (page.status, page.depth, page.source) for page in full.manifest.urls}
 
 
 async def test_wildcard_zone_does_not_yield_the_word_list() -> None:
@@ -208,10 +217,10 @@ async def test_wildcard_zone_does_not_yield_the_word_list() -> None:
         options = {"resolver": lab.resolver, "allow": ["127.0.0.0/8"]}
         [result] = await run_probe("dnsprobe", [{"host": "dev.lab.test", "kind": "domain"}], options)
 
-    assert [each.name for each in parsed("dnsprobe", result, SubdomainRecord)] == ["dev.lab.test"]
+    assert [record.name for record in parsed("dnsprobe", result, SubdomainRecord)] == ["dev.lab.test"]
 
 
-async def test_probes_leave_a_lab_alone_that_they_may_not_reach() -> None:
+async def test_probes_send_no_requests_outside_the_allow_list() -> None:
     async with Lab.open(f"{NETWORK}.192/26", "small") as lab:
         target = {"host": "www.lab.test", "kind": "host", "port": 18080, "url": "http://www.lab.test:18080/"}
         options = {"resolver": lab.resolver, "allow": []}
@@ -219,4 +228,4 @@ async def test_probes_leave_a_lab_alone_that_they_may_not_reach() -> None:
         results = [await run_probe(tool, [target], options) for tool in ("webprobe", "webcrawl", "webcheck")]
 
         assert lab.hits.total() == 0
-        assert [each.records for [each] in results] == [[], [], []]
+        assert [result.records for [result] in results] == [[], [], []]

@@ -1,4 +1,4 @@
-"""The lab as a process of its own."""
+"""The lab's command-line process."""
 
 import json
 import os
@@ -36,7 +36,7 @@ def read_ready(process: subprocess.Popen[bytes]) -> dict[str, object]:
     return ready
 
 
-def test_ready_line_tells_resolver_and_manifest() -> None:
+def test_ready_line_contains_resolver_and_manifest() -> None:
     with running("--base", BASE) as process:
         ready = read_ready(process)
 
@@ -45,7 +45,7 @@ def test_ready_line_tells_resolver_and_manifest() -> None:
     assert ready["manifest"]["base"] == BASE
 
 
-def test_process_prints_nothing_but_the_ready_line() -> None:
+def test_process_prints_only_the_ready_line() -> None:
     with running("--base", BASE) as process:
         read_ready(process)
         output, _ = process.communicate(timeout=WAIT_S)
@@ -53,7 +53,7 @@ def test_process_prints_nothing_but_the_ready_line() -> None:
     assert output == b""
 
 
-def test_process_ends_on_sigterm() -> None:
+def test_process_exits_on_sigterm() -> None:
     with running("--base", BASE) as process:
         read_ready(process)
         process.send_signal(signal.SIGTERM)
@@ -61,7 +61,7 @@ def test_process_ends_on_sigterm() -> None:
         assert process.wait(timeout=WAIT_S) == 0
 
 
-def test_process_ends_when_its_standard_input_does() -> None:
+def test_process_exits_when_stdin_closes() -> None:
     with running("--base", BASE) as process:
         read_ready(process)
         assert process.stdin is not None
@@ -70,11 +70,11 @@ def test_process_ends_when_its_standard_input_does() -> None:
         assert process.wait(timeout=WAIT_S) == 0
 
 
-def test_refusal_is_one_readable_line() -> None:
+def test_invalid_base_prints_a_one_line_error() -> None:
     with running("--base", "10.0.0.0/24") as process:
         _, errors = process.communicate(timeout=WAIT_S)
 
     assert process.returncode == 1
     assert errors.decode().splitlines() == [
-        "lab base network 10.0.0.0/24 must lie inside 127.0.0.0/8 and be /26 or larger"
+        "The lab network 10.0.0.0/24 must be inside 127.0.0.0/8 and /26 or larger."
     ]

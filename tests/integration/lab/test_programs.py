@@ -1,4 +1,4 @@
-"""The foreign programs that are on this machine, run for real against a lab network."""
+"""The installed external scanners (nmap and Chromium), run against the lab."""
 
 import asyncio
 import os
@@ -13,6 +13,7 @@ from uuid import uuid4
 import orjson
 import pytest
 import pytest_asyncio
+from runlane.scanner.service import EachBatch
 
 from runlane.lab.server import Lab
 from runlane.protocol import AttemptResult, ClaimedJob
@@ -59,25 +60,25 @@ async def lab() -> AsyncIterator[Lab]:
 
 @pytest.fixture
 def nmap(toolbox: DetectedTools, launcher: Launcher, tmp_path: Path) -> ProgramHost:
-    return host_with("nmap", toolbox, launcher, tmp_path)
+    return make_host("nmap", toolbox, launcher, tmp_path)
 
 
 @pytest.fixture(params=INSTALLED_BROWSERS or [CHROMIUM.name])
 def browser(
     request: pytest.FixtureRequest, toolbox: DetectedTools, launcher: Launcher, tmp_path: Path
 ) -> ProgramHost:
-    """Run the test once with each installed browser."""
-    host = host_with("browser", toolbox, launcher, tmp_path / ("longer-than-a-socket-path" * 5))
+    """Run the test once with service installed browser."""
+    host = make_host("browser", toolbox, launcher, tmp_path / ("longer-than-a-socket-path" * 5))
     return replace(host, paths={CHROMIUM.name: str(shutil.which(request.param))})
 
 
-def host_with(toolset: str, toolbox: DetectedTools, launcher: Launcher, folder: Path) -> ProgramHost:
+def make_host(toolset: str, toolbox: DetectedTools, launcher: Launcher, folder: Path) -> ProgramHost:
     if toolset not in toolbox.slots:
-        pytest.skip(f"the programs of the tool set {toolset} are not on PATH")
+        pytest.skip(f"The programs of toolset {toolset} are not on PATH.")
     return ProgramHost(launcher, folder / "work", toolbox.paths, toolbox.versions)
 
 
-def batch_of(
+def make_batch(
     host: ProgramHost, tool: str, targets: Mapping[str, Mapping[str, object]], **options: object
 ) -> PerJobBatch:
     adapter = ADAPTERS[tool]
@@ -96,40 +97,42 @@ async def run(batch: PerJobBatch) -> dict[str, AttemptResult]:
     return {member.job_id: member for member in batch.take_finished()}
 
 
-def ports_of(member: AttemptResult) -> dict[int, PortRecord]:
+def parse_ports(member: AttemptResult) -> dict[int, PortRecord]:
     parsed = parse_records(Category.PORTS_SCANNER, [orjson.loads(text) for text in member.records])
     assert parsed.quarantined == 0
     return {record.port: record for record in parsed.records if isinstance(record, PortRecord)}
 
 
-def screenshots_of(member: AttemptResult) -> list[ScreenshotRecord]:
+def parse_screenshots(member: AttemptResult) -> list[ScreenshotRecord]:
     parsed = parse_records(Category.SCREENSHOT, [orjson.loads(text) for text in member.records])
     assert parsed.quarantined == 0
     return [record for record in parsed.records if isinstance(record, ScreenshotRecord)]
 
 
 async def test_nmap_finds_exactly_the_open_ports_and_their_banners(nmap: ProgramHost, lab: Lab) -> None:
-    names = ("app.lab.test", "files.lab.test", "mail.lab.test", *six_names(lab))
+    names = ("app.lab.test", "files.lab.test", "mail.lab.test", *ipv6_names(lab))
     targets = {name: {"host": name} for name in names}
 
-    members = await run(batch_of(nmap, "nmap", targets, resolver=lab.resolver, ports=lab.manifest.port_list))
+    members = await run(
+        make_batch(nmap, "nmap", targets, resolver=lab.resolver, ports=lab.manifest.port_list)
+    )
 
     for name in names:
-        truth = {service.port: service.banner for service in lab.manifest.services if service.host == name}
-        assert {port: record.banner for port, record in ports_of(members[name]).items()} == truth
+        expected = {service.port: service.banner for service in lab.manifest.services if service.host == name}
+        assert {port: record.banner for port, record in parse_ports(members[name]).items()} == expected
         assert (members[name].outcome, members[name].complete) == (Outcome.COMPLETED, True)
         assert members[name].reachable
     assert re.fullmatch(r"\d+\.\d+\S*", nmap.versions["nmap"])
 
 
-def six_names(lab: Lab) -> list[str]:
-    """Names at IPv6 addresses; none where the system has no IPv6."""
+def ipv6_names(lab: Lab) -> list[str]:
+    """Return the lab's IPv6 names. Empty if the system lacks IPv6."""
     return [asset.name for asset in lab.manifest.assets if asset.address == "::1"]
 
 
-async def test_nmap_refuses_an_address_that_may_not_be_contacted(nmap: ProgramHost) -> None:
+async def test_nmap_skips_forbidden_addresses(nmap: ProgramHost) -> None:
     members = await run(
-        batch_of(
+        make_batch(
             nmap, "nmap", {"meta": {"host": "169.254.169.254"}, "near": {"host": "x", "address": "10.0.0.1"}}
         )
     )
@@ -139,16 +142,16 @@ async def test_nmap_refuses_an_address_that_may_not_be_contacted(nmap: ProgramHo
     assert all(member.argv == () for member in members.values())
 
 
-async def test_nmap_over_its_limit_is_timed_out(nmap: ProgramHost) -> None:
+async def test_nmap_times_out(nmap: ProgramHost) -> None:
     targets = {"all": {"host": f"{NETWORK}.11"}}
 
-    members = await run(batch_of(nmap, "nmap", targets, ports="1-65535", timing=1, timeout_s=1))
+    members = await run(make_batch(nmap, "nmap", targets, ports="1-65535", timing=1, timeout_s=1))
 
     assert members["all"].outcome is Outcome.TIMED_OUT
 
 
-async def test_cancelled_nmap_dies(nmap: ProgramHost) -> None:
-    batch = batch_of(nmap, "nmap", {"all": {"host": f"{NETWORK}.11"}}, ports="1-65535", timing=1)
+async def test_cancel_kills_nmap(nmap: ProgramHost) -> None:
+    batch = make_batch(nmap, "nmap", {"all": {"host": f"{NETWORK}.11"}}, ports="1-65535", timing=1)
     running = asyncio.create_task(batch.run())
     mark = batch._spec.mark
     await until(lambda: any(found.startswith(mark) for _, found in marked_processes()))
@@ -161,13 +164,17 @@ async def test_cancelled_nmap_dies(nmap: ProgramHost) -> None:
 
 
 async def test_browser_takes_a_screenshot_of_each_service(browser: ProgramHost, lab: Lab) -> None:
-    web = {each.url: each for each in lab.manifest.web if "lab.test:18443" in each.url or "app." in each.url}
+    web = {
+        service.url: service
+        for service in lab.manifest.web
+        if "lab.test:18443" in service.url or "app." in service.url
+    }
     targets = {url: {"host": url.split("/")[2].split(":")[0], "url": url} for url in web}
 
-    members = await run(batch_of(browser, "screenshot", targets, resolver=lab.resolver))
+    members = await run(make_batch(browser, "screenshot", targets, resolver=lab.resolver))
 
     for url, member in members.items():
-        (screenshot,) = screenshots_of(member)
+        (screenshot,) = parse_screenshots(member)
         assert (screenshot.url, screenshot.width, screenshot.height) == (url, 1280, 800)
         assert (member.outcome, member.complete, member.error) == (Outcome.COMPLETED, True, None)
     assert len(targets) >= 3
@@ -175,16 +182,16 @@ async def test_browser_takes_a_screenshot_of_each_service(browser: ProgramHost, 
 
 
 async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: ProgramHost, lab: Lab) -> None:
-    if not six_names(lab):
+    if not ipv6_names(lab):
         pytest.skip("this system has no IPv6 loopback address")
-    named = next(each.url for each in lab.manifest.web if "six.lab.test" in each.url)
+    named = next(service.url for service in lab.manifest.web if "six.lab.test" in service.url)
     literal = named.replace("six.lab.test", "[::1]")
     targets = {"name": {"host": "six.lab.test", "url": named}, "address": {"host": "::1", "url": literal}}
 
-    members = await run(batch_of(browser, "screenshot", targets, resolver=lab.resolver))
+    members = await run(make_batch(browser, "screenshot", targets, resolver=lab.resolver))
 
     assert {
-        name: [screenshot.url for screenshot in screenshots_of(member)] for name, member in members.items()
+        name: [screenshot.url for screenshot in parse_screenshots(member)] for name, member in members.items()
     } == {
         "name": [named],
         "address": [literal],
@@ -192,16 +199,17 @@ async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: P
 
 
 async def test_browser_does_not_follow_a_page_to_another_host(browser: ProgramHost, lab: Lab) -> None:
-    """`lab.test` on 18080 answers with a redirect to another host name."""
-    away = next(
-        each for each in lab.manifest.web if each.location and each.url.startswith("http://lab.test:")
+    redirect = next(
+        service
+        for service in lab.manifest.web
+        if service.location and service.url.startswith("http://lab.test:")
     )
     before = lab.hits.copy()
 
     member = (
         await run(
-            batch_of(
-                browser, "screenshot", {"a": {"host": "lab.test", "url": away.url}}, resolver=lab.resolver
+            make_batch(
+                browser, "screenshot", {"a": {"host": "lab.test", "url": redirect.url}}, resolver=lab.resolver
             )
         )
     )["a"]
@@ -210,29 +218,29 @@ async def test_browser_does_not_follow_a_page_to_another_host(browser: ProgramHo
     assert member.outcome is Outcome.COMPLETED
 
 
-async def test_hostile_page_cannot_make_the_browser_contact_anybody_else(browser: ProgramHost) -> None:
+async def test_hostile_page_cannot_make_the_browser_contact_other_hosts(browser: ProgramHost) -> None:
     async with serve_http(lambda _: page("you were led here")) as other:
-        lures = "".join(
-            f'<img src="http://{place}:{other.port}/"><iframe src="http://{place}:{other.port}/"></iframe>'
-            for place in ("127.0.0.1", "localhost", "2130706433", "[::ffff:127.0.0.1]")
+        embeds = "".join(
+            f'<img src="http://{host}:{other.port}/"><iframe src="http://{host}:{other.port}/"></iframe>'
+            for host in ("127.0.0.1", "localhost", "2130706433", "[::ffff:127.0.0.1]")
         )
         script = f"<script>fetch('http://127.0.0.1:{other.port}/', {{mode: 'no-cors'}})</script>"
         replies = {
-            "/": page(f"<h1>come in</h1>{lures}{script}"),
-            "/away": Reply(b"", 302, {"Location": f"http://127.0.0.1:{other.port}/"}),
+            "/": page(f"<h1>come in</h1>{embeds}{script}"),
+            "/redirect": Reply(b"", 302, {"Location": f"http://127.0.0.1:{other.port}/"}),
         }
         async with serve_http(lambda request: replies.get(request.target, page("gone"))) as server:
             origin = f"http://front.test:{server.port}"
             target = {"host": "front.test", "address": server.host}
             targets = {
-                "lures": {**target, "url": f"{origin}/"},
-                "away": {**target, "url": f"{origin}/away"},
+                "embeds": {**target, "url": f"{origin}/"},
+                "redirect": {**target, "url": f"{origin}/redirect"},
             }
-            members = await run(batch_of(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
+            members = await run(make_batch(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
 
     assert other.connections == 0
-    assert [len(screenshots_of(members[name])) for name in ("lures", "away")] == [1, 0]
-    assert members["away"].error == "no screenshot: net::ERR_NAME_NOT_RESOLVED"
+    assert [len(parse_screenshots(members[name])) for name in ("embeds", "redirect")] == [1, 0]
+    assert members["redirect"].error == "No screenshot: net::ERR_NAME_NOT_RESOLVED"
 
 
 @pytest.mark.slow
@@ -251,14 +259,14 @@ async def test_page_that_cannot_be_displayed_completes_its_job(browser: ProgramH
             path: {"host": server.host, "url": f"http://{server.host}:{server.port}{path}"}
             for path in replies
         }
-        members = await run(batch_of(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
+        members = await run(make_batch(browser, "screenshot", targets, allow=["127.0.0.0/8"]))
 
     assert {path: member.outcome for path, member in members.items()} == dict.fromkeys(
         replies, Outcome.COMPLETED
     )
     for member in members.values():
-        assert screenshots_of(member) or "net::ERR_" in (member.error or "")
-    assert screenshots_of(members["/embedded-download"])
+        assert parse_screenshots(member) or "net::ERR_" in (member.error or "")
+    assert parse_screenshots(members["/embedded-download"])
 
 
 @pytest.mark.slow
@@ -284,8 +292,8 @@ async def test_browser_makes_no_background_connections(browser: ProgramHost, tmp
 
 
 async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None:
-    url = next(each.url for each in lab.manifest.web if "app." in each.url)
-    batch = batch_of(
+    url = next(service.url for service in lab.manifest.web if "app." in service.url)
+    batch = make_batch(
         browser, "screenshot", {"a": {"host": "app.lab.test", "url": url}}, resolver=lab.resolver
     )
 
@@ -294,16 +302,16 @@ async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None
     assert not any(found.startswith(batch._spec.mark) for _, found in marked_processes())
 
 
-async def test_service_that_is_gone_is_no_screenshot_but_a_failure(browser: ProgramHost) -> None:
+async def test_screenshot_of_an_unreachable_service_fails(browser: ProgramHost) -> None:
     targets = {"a": {"host": f"{NETWORK}.11", "url": f"http://{NETWORK}.11:18999/"}}
 
-    member = (await run(batch_of(browser, "screenshot", targets)))["a"]
+    member = (await run(make_batch(browser, "screenshot", targets)))["a"]
 
     assert member.outcome is Outcome.TOOL_FAILED
     assert (member.error or "").startswith("net::ERR_CONNECTION_REFUSED")
 
 
-async def test_tool_set_without_its_programs_is_left_out(
+async def test_toolset_with_missing_programs_is_disabled(
     launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = tmp_path / "nmap"

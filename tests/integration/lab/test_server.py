@@ -1,4 +1,4 @@
-"""The lab on real sockets: what its servers say is what its manifest tells."""
+"""The lab's servers on real sockets, compared with its manifest."""
 
 import asyncio
 import os
@@ -25,31 +25,31 @@ from runlane.lab.model import SECURITY_HEADERS
 from runlane.lab.server import Lab
 from tests.support.waiting import WAIT_S
 
-# Every test process has addresses of its own, so that labs of other processes are not in the way.
+# Each test process uses its own addresses, so that concurrent labs do not collide.
 BASE = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}"
 
 
-def any_certificate() -> ssl.SSLContext:
+def insecure_context() -> ssl.SSLContext:
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-class Visitor:
-    """An HTTP client that finds the lab's names through its manifest."""
+class LabClient:
+    """An HTTP client that resolves names from the lab's manifest."""
 
     def __init__(self, lab: Lab, client: httpx2.AsyncClient) -> None:
-        self._addresses = {each.name: each.address or "" for each in lab.manifest.assets}
+        self._addresses = {asset.name: asset.address or "" for asset in lab.manifest.assets}
         self._client = client
 
     async def get(self, url: str) -> httpx2.Response:
         parts = urlsplit(url)
         host = parts.hostname or ""
         address = self._addresses[host]
-        place = url.replace(host, f"[{address}]" if ":" in address else address, 1)
+        pinned_url = url.replace(host, f"[{address}]" if ":" in address else address, 1)
         extensions = {"sni_hostname": host}
-        return await self._client.get(place, headers={"Host": parts.netloc}, extensions=extensions)
+        return await self._client.get(pinned_url, headers={"Host": parts.netloc}, extensions=extensions)
 
 
 @pytest.fixture(scope="module")
@@ -59,58 +59,58 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 @pytest.fixture(scope="module")
-async def visitor(lab: Lab) -> AsyncIterator[Visitor]:
-    async with httpx2.AsyncClient(verify=any_certificate(), trust_env=False) as client:
-        yield Visitor(lab, client)
+async def lab_client(lab: Lab) -> AsyncIterator[LabClient]:
+    async with httpx2.AsyncClient(verify=insecure_context(), trust_env=False) as client:
+        yield LabClient(lab, client)
 
 
-def resolver_of(lab: Lab) -> dns.asyncresolver.Resolver:
+def make_resolver(lab: Lab) -> dns.asyncresolver.Resolver:
     address, _, port = lab.resolver.partition(":")
     resolver = dns.asyncresolver.Resolver(configure=False)
     resolver.nameservers, resolver.port = [address], int(port)
     return resolver
 
 
-def place_of(lab: Lab, host: str) -> str:
-    return next(each.address for each in lab.manifest.assets if each.name == host and each.address)
+def find_address(lab: Lab, host: str) -> str:
+    return next(asset.address for asset in lab.manifest.assets if asset.name == host and asset.address)
 
 
-async def conversation(address: str, port: int, words: bytes) -> bytes:
-    """Everything that a service says before it closes, `words` being sent at once."""
+async def exchange(address: str, port: int, data: bytes) -> bytes:
+    """Send `data` and return all bytes received until the connection closes."""
     reader, writer = await asyncio.open_connection(address, port)
     with closing(writer):
-        writer.write(words)
+        writer.write(data)
         async with asyncio.timeout(WAIT_S):
             return await reader.read()
 
 
 async def test_every_asset_resolves_to_its_address(lab: Lab) -> None:
-    resolver = resolver_of(lab)
+    resolver = make_resolver(lab)
 
     answers = {
-        each.name: await resolver.resolve(each.name, "AAAA" if each.address == "::1" else "A")
-        for each in lab.manifest.assets
+        asset.name: await resolver.resolve(asset.name, "AAAA" if asset.address == "::1" else "A")
+        for asset in lab.manifest.assets
     }
 
-    assert {name: [str(each) for each in answer] for name, answer in answers.items()} == {
-        each.name: [each.address] for each in lab.manifest.assets
+    assert {name: [str(rdata) for rdata in answer] for name, answer in answers.items()} == {
+        asset.name: [asset.address] for asset in lab.manifest.assets
     }
 
 
 async def test_every_record_of_the_manifest_is_served(lab: Lab) -> None:
-    resolver = resolver_of(lab)
-    wanted = [
-        (each.name, kind, values) for each in lab.manifest.assets for kind, values in each.records.items()
+    resolver = make_resolver(lab)
+    expected = [
+        (asset.name, kind, values) for asset in lab.manifest.assets for kind, values in asset.records.items()
     ]
 
-    answers = [await resolver.resolve(name, kind) for name, kind, _ in wanted]
+    answers = [await resolver.resolve(name, kind) for name, kind, _ in expected]
 
-    assert [tuple(sorted(each.to_text() for each in answer)) for answer in answers] == [
-        values for _, _, values in wanted
+    assert [tuple(sorted(rdata.to_text() for rdata in answer)) for answer in answers] == [
+        values for _, _, values in expected
     ]
 
 
-async def test_long_answer_is_cut_over_udp_and_whole_over_tcp(lab: Lab) -> None:
+async def test_large_dns_response_is_truncated_only_over_udp(lab: Lab) -> None:
     address, _, port = lab.resolver.partition(":")
     query = dns.message.make_query("lab.test", "TXT")
 
@@ -128,7 +128,7 @@ async def test_open_zone_is_transferred_over_tcp(lab: Lab) -> None:
     await dns.asyncquery.inbound_xfr(address, zone, port=int(port), lifetime=5)
 
     names = {name.to_text(omit_final_dot=True) for name in zone.nodes}
-    assert names == {each.name for each in lab.manifest.assets}
+    assert names == {asset.name for asset in lab.manifest.assets}
 
 
 async def test_transfer_over_udp_is_refused(lab: Lab) -> None:
@@ -141,74 +141,74 @@ async def test_transfer_over_udp_is_refused(lab: Lab) -> None:
     assert answer.rcode() == dns.rcode.REFUSED
 
 
-async def test_garbage_to_the_name_server_does_not_stop_it(lab: Lab) -> None:
+async def test_name_server_survives_malformed_queries(lab: Lab) -> None:
     address, _, port = lab.resolver.partition(":")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagram:
         response = dns.message.make_response(dns.message.make_query("app.lab.test", "A"))
         for wire in (b"\x00garbage", response.to_wire()):
             datagram.sendto(wire, (address, int(port)))
-    assert await conversation(address, int(port), b"\x00\x03abc") == b""
+    assert await exchange(address, int(port), b"\x00\x03abc") == b""
 
-    assert await resolver_of(lab).resolve("app.lab.test", "A")
+    assert await make_resolver(lab).resolve("app.lab.test", "A")
 
 
-async def test_every_url_of_the_manifest_has_its_status(lab: Lab, visitor: Visitor) -> None:
-    answers = await asyncio.gather(*(visitor.get(each.url) for each in lab.manifest.urls))
+async def test_every_url_of_the_manifest_has_its_status(lab: Lab, lab_client: LabClient) -> None:
+    answers = await asyncio.gather(*(lab_client.get(page.url) for page in lab.manifest.urls))
 
     served = {url.url: reply.status_code for url, reply in zip(lab.manifest.urls, answers, strict=True)}
-    assert served == {each.url: each.status for each in lab.manifest.urls}
+    assert served == {page.url: page.status for page in lab.manifest.urls}
 
 
-async def test_every_web_service_shows_title_server_and_location(lab: Lab, visitor: Visitor) -> None:
+async def test_every_web_service_shows_title_server_and_location(lab: Lab, lab_client: LabClient) -> None:
     for web in lab.manifest.web:
-        reply = await visitor.get(web.url)
+        reply = await lab_client.get(web.url)
 
         assert reply.headers["Server"] == web.server
         assert reply.headers.get("Location") == web.location
         assert web.title is None or f"<title>{web.title}</title>" in reply.text
 
 
-async def test_planted_files_are_there(lab: Lab, visitor: Visitor) -> None:
-    planted = {each.check: await visitor.get(each.url) for each in lab.manifest.findings}
+async def test_planted_findings_are_served(lab: Lab, lab_client: LabClient) -> None:
+    planted = {finding.check: await lab_client.get(finding.url) for finding in lab.manifest.findings}
 
     assert planted["exposed-git"].text.startswith("ref: refs/")
     assert "=" in planted["exposed-env"].text
     assert "Index of /" in planted["directory-listing"].text
     sent = planted["missing-security-headers"].headers.keys()
-    assert {each.lower() for each in SECURITY_HEADERS} - sent
+    assert {name.lower() for name in SECURITY_HEADERS} - sent
 
 
-async def test_locked_site_opens_to_its_login_alone(lab: Lab) -> None:
+async def test_protected_site_requires_the_correct_password(lab: Lab) -> None:
     url = "http://admin.lab.test:18080/users"
-    place = url.replace("admin.lab.test", f"{BASE}.11")
+    pinned_url = url.replace("admin.lab.test", f"{BASE}.11")
     async with httpx2.AsyncClient(trust_env=False) as client:
         statuses = [
-            (await client.get(place, headers={"Host": "admin.lab.test:18080"}, auth=login)).status_code
+            (await client.get(pinned_url, headers={"Host": "admin.lab.test:18080"}, auth=login)).status_code
             for login in (None, ("admin", "wrong"), ("admin", "admin"))
         ]
 
     assert statuses == [401, 401, 200]
 
 
-async def test_soft_404_site_has_every_page(visitor: Visitor) -> None:
-    reply = await visitor.get("http://static.lab.test:18085/no/such/page")
+async def test_soft_404_site_returns_200_for_any_path(lab_client: LabClient) -> None:
+    reply = await lab_client.get("http://static.lab.test:18085/no/such/page")
 
     assert reply.status_code == 200
 
 
-async def test_requests_are_counted_by_host(lab: Lab, visitor: Visitor) -> None:
+async def test_requests_are_counted_by_host(lab: Lab, lab_client: LabClient) -> None:
     before = lab.hits.copy()
 
-    await visitor.get("http://app.lab.test:18080/login")
+    await lab_client.get("http://app.lab.test:18080/login")
 
     assert lab.hits - before == {"app.lab.test": 1}
 
 
-async def test_head_has_no_body_and_post_is_answered(lab: Lab) -> None:
-    address = place_of(lab, "app.lab.test")
+async def test_head_and_post_are_supported(lab: Lab) -> None:
+    address = find_address(lab, "app.lab.test")
 
-    head = await conversation(address, 18080, b"HEAD / HTTP/1.1\r\nHost: app.lab.test\r\n\r\n")
-    post = await conversation(
+    head = await exchange(address, 18080, b"HEAD / HTTP/1.1\r\nHost: app.lab.test\r\n\r\n")
+    post = await exchange(
         address, 18080, b"POST /login HTTP/1.1\r\nHost: app.lab.test\r\nContent-Length: 3\r\n\r\na=b"
     )
 
@@ -218,7 +218,7 @@ async def test_head_has_no_body_and_post_is_answered(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "data",
     [
         b"\x16\x03\x01\x02\x00\x01",
         b"NONSENSE\r\n\r\n",
@@ -228,36 +228,40 @@ async def test_head_has_no_body_and_post_is_answered(lab: Lab) -> None:
     ],
     ids=["tls-hello", "nonsense", "no-host", "proxy-request", "huge-body"],
 )
-async def test_what_is_no_request_is_refused_at_once(lab: Lab, words: bytes) -> None:
-    answer = await conversation(place_of(lab, "app.lab.test"), 18080, words)
+async def test_malformed_request_returns_400(lab: Lab, data: bytes) -> None:
+    answer = await exchange(find_address(lab, "app.lab.test"), 18080, data)
 
     assert answer.startswith(b"HTTP/1.1 400 ")
 
 
-async def test_client_that_leaves_early_does_no_harm(lab: Lab, visitor: Visitor) -> None:
-    _, writer = await asyncio.open_connection(place_of(lab, "app.lab.test"), 18080)
+async def test_server_survives_an_early_disconnect(lab: Lab, lab_client: LabClient) -> None:
+    _, writer = await asyncio.open_connection(find_address(lab, "app.lab.test"), 18080)
     writer.close()
     await writer.wait_closed()
 
-    assert (await visitor.get("http://app.lab.test:18080/")).status_code == 200
+    assert (await lab_client.get("http://app.lab.test:18080/")).status_code == 200
 
 
-async def test_services_that_greet_say_their_banner(lab: Lab) -> None:
-    greeting = [each for each in lab.manifest.services if each.banner is not None]
+async def test_banner_services_send_their_banner(lab: Lab) -> None:
+    greeting = [service for service in lab.manifest.services if service.banner is not None]
 
-    heard = [await conversation(place_of(lab, each.host), each.port, b"hello\r\n") for each in greeting]
+    received = [
+        await exchange(find_address(lab, service.host), service.port, b"hello\r\n") for service in greeting
+    ]
 
-    assert [each.split(b"\r\n")[0].decode() for each in heard] == [each.banner for each in greeting]
+    assert [reply.split(b"\r\n")[0].decode() for reply in received] == [
+        service.banner for service in greeting
+    ]
 
 
-async def test_silent_service_closes_without_a_word(lab: Lab) -> None:
-    assert await conversation(place_of(lab, "vault-7c2.lab.test"), 19200, b"GET / HTTP/1.1\r\n\r\n") == b""
+async def test_silent_service_sends_nothing(lab: Lab) -> None:
+    assert await exchange(find_address(lab, "vault-7c2.lab.test"), 19200, b"GET / HTTP/1.1\r\n\r\n") == b""
 
 
 def peer_certificate(address: str, port: int) -> x509.Certificate:
     with (
         socket.create_connection((address, port), timeout=WAIT_S) as plain,
-        any_certificate().wrap_socket(plain) as tls,
+        insecure_context().wrap_socket(plain) as tls,
     ):
         return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
 
@@ -266,27 +270,27 @@ def common_name(name: x509.Name) -> str:
     return str(name.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
-async def certificate_of(lab: Lab, host: str, port: int) -> x509.Certificate:
-    return await asyncio.to_thread(peer_certificate, place_of(lab, host), port)
+async def fetch_certificate(lab: Lab, host: str, port: int) -> x509.Certificate:
+    return await asyncio.to_thread(peer_certificate, find_address(lab, host), port)
 
 
-async def test_self_signed_certificate_issues_itself(lab: Lab) -> None:
-    certificate = await certificate_of(lab, "mail.lab.test", 18443)
+async def test_self_signed_certificate_is_its_own_issuer(lab: Lab) -> None:
+    certificate = await fetch_certificate(lab, "mail.lab.test", 18443)
 
     assert certificate.issuer == certificate.subject
     assert common_name(certificate.subject) == "mail.lab.test"
     assert certificate.not_valid_after_utc.timestamp() > time.time()
 
 
-async def test_expired_certificate_is_over_and_not_self_signed(lab: Lab) -> None:
-    certificate = await certificate_of(lab, "old.lab.test", 18444)
+async def test_expired_certificate_is_not_self_signed(lab: Lab) -> None:
+    certificate = await fetch_certificate(lab, "old.lab.test", 18444)
 
     assert certificate.not_valid_after_utc.timestamp() < time.time()
     assert certificate.issuer != certificate.subject
 
 
 async def test_decoy_certificate_is_valid_for_every_name_of_its_machine(lab: Lab) -> None:
-    certificate = await certificate_of(lab, "www.lab.test", 18443)
+    certificate = await fetch_certificate(lab, "www.lab.test", 18443)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
     assert names.get_values_for_type(x509.DNSName) == ["lab.test", "www.lab.test"]
@@ -294,37 +298,37 @@ async def test_decoy_certificate_is_valid_for_every_name_of_its_machine(lab: Lab
     assert certificate.not_valid_after_utc.timestamp() > time.time()
 
 
-async def test_ports_of_the_manifest_are_closed_where_it_names_no_service(lab: Lab) -> None:
-    open_places = {(place_of(lab, each.host), each.port) for each in lab.manifest.services}
-    everywhere = {(asset.address, port) for asset in lab.manifest.assets for port in lab.manifest.ports}
+async def test_ports_without_a_service_are_closed(lab: Lab) -> None:
+    open_endpoints = {(find_address(lab, service.host), service.port) for service in lab.manifest.services}
+    all_endpoints = {(asset.address, port) for asset in lab.manifest.assets for port in lab.manifest.ports}
 
-    for address, port in everywhere - open_places:
+    for address, port in all_endpoints - open_endpoints:
         with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection(address, port)
 
 
-async def test_second_lab_stands_beside_the_first(lab: Lab) -> None:
+async def test_labs_on_different_bases_run_concurrently(lab: Lab) -> None:
     octets = BASE.split(".")
     beside = f"127.{octets[1]}.{(int(octets[2]) + 1) % 256}.0/24"
 
     async with Lab.open(beside, "small") as other:
-        answer = await resolver_of(other).resolve("www.lab.test", "A")
+        answer = await make_resolver(other).resolve("www.lab.test", "A")
 
         assert str(answer[0]) == beside.replace(".0/24", ".10")
-        assert await resolver_of(lab).resolve("app.lab.test", "A")
+        assert await make_resolver(lab).resolve("app.lab.test", "A")
 
 
-async def test_second_lab_in_the_same_place_is_refused(lab: Lab) -> None:
-    with pytest.raises(Unavailable, match="another program listens there"):
+async def test_second_lab_on_the_same_base_fails(lab: Lab) -> None:
+    with pytest.raises(Unavailable, match="Another program is using the port"):
         async with Lab.open(f"{BASE}.0/24"):
             pass
 
 
-async def test_foreign_program_is_noticed_where_the_lab_has_nothing() -> None:
-    with socket.socket() as stranger:
-        stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        stranger.bind((f"{BASE}.129", 12525))
-        stranger.listen()
+async def test_external_listener_on_an_unused_lab_port_is_detected() -> None:
+    with socket.socket() as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((f"{BASE}.129", 12525))
+        listener.listen()
 
         with pytest.raises(Unavailable, match=":12525"):
             async with Lab.open(f"{BASE}.128/26", "small"):
@@ -334,12 +338,12 @@ async def test_foreign_program_is_noticed_where_the_lab_has_nothing() -> None:
 async def test_closed_lab_frees_its_ports() -> None:
     for _ in range(2):
         async with Lab.open(f"{BASE}.128/26", "small") as lab:
-            assert await resolver_of(lab).resolve("www.lab.test", "A")
+            assert await make_resolver(lab).resolve("www.lab.test", "A")
 
 
-async def test_open_connections_end_with_the_lab() -> None:
+async def test_closing_the_lab_closes_its_connections() -> None:
     async with Lab.open(f"{BASE}.128/26", "small") as lab:
-        reader, writer = await asyncio.open_connection(place_of(lab, "mail.lab.test"), 12525)
+        reader, writer = await asyncio.open_connection(find_address(lab, "mail.lab.test"), 12525)
         await reader.readline()
 
     with closing(writer):
@@ -350,18 +354,18 @@ async def test_open_connections_end_with_the_lab() -> None:
 async def test_slow_lab_delays_every_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
 
-    async def note(seconds: float) -> None:
+    async def record_sleep(seconds: float) -> None:
         pauses.append(seconds)
 
-    monkeypatch.setattr(asyncio, "sleep", note)
+    monkeypatch.setattr(asyncio, "sleep", record_sleep)
     async with Lab.open(f"{BASE}.128/26", "small", slow_ms=300) as lab:
         for _ in range(2):
-            await conversation(place_of(lab, "mail.lab.test"), 12525, b"hello\r\n")
+            await exchange(find_address(lab, "mail.lab.test"), 12525, b"hello\r\n")
 
     assert pauses == [0.3, 0.3]
 
 
-async def test_network_of_other_machines_is_refused() -> None:
-    with pytest.raises(Invalid, match="must lie inside"):
+async def test_non_loopback_base_is_rejected() -> None:
+    with pytest.raises(Invalid, match="must be inside"):
         async with Lab.open("10.0.0.0/24"):
             pass

@@ -1,7 +1,8 @@
-"""The pure rules of the merge: folding sightings, reading coverage."""
+"""Properties of record deduplication, chunking and coverage parsing."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from random import Random
 from uuid import UUID
 
 import pytest
@@ -67,39 +68,46 @@ def rank(record: int) -> tuple[object, ...]:
 
 
 @given(seen, st.randoms(use_true_random=False))
-def test_fold_does_not_depend_on_order(rows: list[tuple[str, MergeJob, int]], dice: object) -> None:
+def test_deduplication_is_order_independent(rows: list[tuple[str, MergeJob, int]], rng: Random) -> None:
     shuffled = list(rows)
-    dice.shuffle(shuffled)  # type: ignore[attr-defined]  # a random.Random, which hypothesis does not say
+    rng.shuffle(shuffled)
 
-    def moments(folded: dict[str, Observation[int]]) -> dict[str, tuple[object, ...]]:
+    def summarize(unique: dict[str, Observation[int]]) -> dict[str, tuple[object, ...]]:
         return {
-            key: (each.record, each.newest.observed_at, each.oldest.observed_at, each.oldest.job_id)
-            for key, each in folded.items()
+            key: (
+                observed.record,
+                observed.newest.observed_at,
+                observed.oldest.observed_at,
+                observed.oldest.job_id,
+            )
+            for key, observed in unique.items()
         }
 
-    assert moments(deduplicate(rows, rank)) == moments(deduplicate(shuffled, rank))
+    assert summarize(deduplicate(rows, rank)) == summarize(deduplicate(shuffled, rank))
 
 
 @given(seen)
-def test_fold_keeps_the_newest_record_and_the_oldest_finder(rows: list[tuple[str, MergeJob, int]]) -> None:
-    folded = deduplicate(rows, rank)
+def test_deduplication_keeps_the_newest_record_and_oldest_job(rows: list[tuple[str, MergeJob, int]]) -> None:
+    unique = deduplicate(rows, rank)
 
-    assert folded.keys() == {key for key, _, _ in rows}
-    for key, each in folded.items():
-        of_key = [(one, record) for name, one, record in rows if name == key]
-        newest = max(one.observed_at for one, _ in of_key)
-        assert each.newest.observed_at == newest
-        assert each.record == max(record for one, record in of_key if one.observed_at == newest)
-        assert each.oldest.observed_at == min(one.observed_at for one, _ in of_key)
+    assert unique.keys() == {key for key, _, _ in rows}
+    for key, observed in unique.items():
+        reports = [(one, record) for name, one, record in rows if name == key]
+        newest = max(one.observed_at for one, _ in reports)
+        assert observed.newest.observed_at == newest
+        assert observed.record == max(record for one, record in reports if one.observed_at == newest)
+        assert observed.oldest.observed_at == min(one.observed_at for one, _ in reports)
 
 
-def some_port(number: int) -> PortRecord:
+def port_record(number: int) -> PortRecord:
     return PortRecord(number, "tcp", "127.0.0.1", None, None)
 
 
 @given(st.lists(st.integers(0, 7), max_size=5), st.integers(1, 5))
 def test_chunks_hold_every_record_once_in_order(counts: list[int], size: int) -> None:
-    given_jobs = [replace(job(n), records=[some_port(p + 1) for p in range(c)]) for n, c in enumerate(counts)]
+    given_jobs = [
+        replace(job(n), records=[port_record(p + 1) for p in range(c)]) for n, c in enumerate(counts)
+    ]
 
     found = list(chunks(given_jobs, PortRecord, size))
 
@@ -109,7 +117,7 @@ def test_chunks_hold_every_record_once_in_order(counts: list[int], size: int) ->
 
 def test_record_of_another_category_is_a_defect() -> None:
     with pytest.raises(Defect):
-        list(chunks([replace(BASE, records=[some_port(1)])], UrlRecord))
+        list(chunks([replace(BASE, records=[port_record(1)])], UrlRecord))
 
 
 @given(st.lists(st.tuples(st.integers(), st.text()), min_size=1))
@@ -121,20 +129,20 @@ def test_columns_are_the_transposed_rows(rows: list[tuple[object, ...]]) -> None
 
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
 def test_summary_adds_up(new: int, outside: int, rest: int) -> None:
-    one = replace(BASE, records=[some_port(1)] * (new + outside + rest))
-    ledger = MergeTracker([one], untold)
+    one = replace(BASE, records=[port_record(1)] * (new + outside + rest))
+    tracker = MergeTracker([one], untold)
     for _ in range(new):
-        ledger.count_new(one)
-    ledger.count_outside(one, outside)
+        tracker.count_new(one)
+    tracker.count_outside(one, outside)
 
-    summary = ledger.summaries()[one.job_id]
+    summary = tracker.summaries()[one.job_id]
 
     assert (summary.new, summary.outside, summary.updated) == (new, outside, rest)
     assert summary.records == new + outside + rest
 
 
 @given(coverages)
-def test_reading_coverage_never_fails(coverage: dict[str, object]) -> None:
+def test_coverage_parsers_never_raise(coverage: dict[str, object]) -> None:
     readable: dict[str, object] = {
         "address": "127.0.0.1",
         "ports": "1",
@@ -150,21 +158,23 @@ def test_reading_coverage_never_fails(coverage: dict[str, object]) -> None:
 
 
 @given(st.lists(st.tuples(ports, ports).map(sorted).map(tuple), min_size=1, max_size=8), ports)
-def test_port_ranges_hold_exactly_the_ports_named(ranges: list[tuple[int, int]], number: int) -> None:
+def test_port_ranges_contain_exactly_the_listed_ports(ranges: list[tuple[int, int]], number: int) -> None:
     text = ",".join(f"{low}-{high}" if low != high else str(low) for low, high in ranges)
 
-    looked = port_coverage({"address": "127.0.0.1", "ports": text})
+    coverage = port_coverage({"address": "127.0.0.1", "ports": text})
 
-    assert looked is not None
+    assert coverage is not None
     inside = any(low <= number <= high for low, high in ranges)
-    assert any(low <= number <= high for low, high in looked.ports) == inside
-    borders = [border for each in looked.ports for border in each]
+    assert any(low <= number <= high for low, high in coverage.ports) == inside
+    borders = [border for span in coverage.ports for border in span]
     assert borders == sorted(borders)
-    assert all(low > high + 1 for (_, high), (low, _) in zip(looked.ports, looked.ports[1:], strict=False))
+    assert all(
+        low > high + 1 for (_, high), (low, _) in zip(coverage.ports, coverage.ports[1:], strict=False)
+    )
 
 
 @given(st.sets(ports, min_size=1, max_size=50))
-def test_ports_as_list_and_as_text_mean_the_same(numbers: set[int]) -> None:
+def test_port_list_and_string_are_equivalent(numbers: set[int]) -> None:
     text = ", ".join(map(str, numbers))
 
     as_text = port_coverage({"address": "127.0.0.1", "ports": text})
@@ -178,48 +188,48 @@ def test_ports_as_list_and_as_text_mean_the_same(numbers: set[int]) -> None:
 )
 @example("1 - 5")
 @example("1-5 ,7")
-def test_scan_and_its_coverage_read_the_same_ports(value: object) -> None:
-    looked = port_coverage({"address": "127.0.0.1", "ports": value})
+def test_scan_option_and_coverage_parse_ports_identically(value: object) -> None:
+    coverage = port_coverage({"address": "127.0.0.1", "ports": value})
 
-    if looked is None:
+    if coverage is None:
         with pytest.raises(MalformedPorts):
             parse_ports(value)
     else:
-        assert parse_ports(value) == [n for low, high in looked.ports for n in range(low, high + 1)]
+        assert parse_ports(value) == [n for low, high in coverage.ports for n in range(low, high + 1)]
 
 
 @pytest.mark.parametrize(
     "value", ["", "0", "1-", "-1", "2-1", "65536", "1,x", "1-2-3", "٣", [True], [1.0], {}]
 )
-def test_ports_that_cannot_be_read_cover_nothing(value: object) -> None:
+def test_malformed_ports_give_no_coverage(value: object) -> None:
     assert port_coverage({"address": "127.0.0.1", "ports": value}) is None
 
 
-def test_addresses_are_compared_in_one_spelling() -> None:
-    looked = port_coverage({"address": "::ffff:127.0.0.1", "ports": "1"})
+def test_coverage_address_is_normalized() -> None:
+    coverage = port_coverage({"address": "::ffff:127.0.0.1", "ports": "1"})
 
-    assert looked is not None
-    assert looked.address == "127.0.0.1"
-    assert looked.multirange == "{[1,1]}"
+    assert coverage is not None
+    assert coverage.address == "127.0.0.1"
+    assert coverage.multirange == "{[1,1]}"
 
 
 @pytest.mark.parametrize("scope", ["http://a.test/x", "http://a.test/?q", "ftp://a.test/", "a.test", 5, None])
-def test_scope_without_a_border_covers_nothing(scope: object) -> None:
+def test_scope_must_be_a_directory_url(scope: object) -> None:
     assert url_coverage({"scope": scope}) is None
 
 
-def test_scope_is_normalised() -> None:
+def test_scope_is_normalized() -> None:
     assert url_coverage({"scope": "HTTP://A.test:80"}) == "http://a.test/"
 
 
 @pytest.mark.parametrize(
-    ("complete", "reachable", "speaks"),
+    ("complete", "reachable", "expected"),
     [(True, True, True), (True, False, False), (False, True, False), (False, False, False)],
 )
-def test_only_a_complete_result_that_reached_its_target_speaks_of_absence(
-    complete: bool, reachable: bool, speaks: bool
+def test_absence_requires_a_complete_and_reachable_result(
+    complete: bool, reachable: bool, expected: bool
 ) -> None:
-    assert can_prove_absence(replace(BASE, complete=complete, reachable=reachable)) is speaks
+    assert can_prove_absence(replace(BASE, complete=complete, reachable=reachable)) is expected
 
 
 def test_every_category_has_a_merge() -> None:

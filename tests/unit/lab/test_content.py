@@ -1,47 +1,47 @@
-"""What the lab's web servers answer, without sockets."""
+"""Rendering of the lab's HTTP responses."""
 
 import pytest
 
 from runlane.lab.content import Origin, linked_paths, render_response
 from runlane.lab.model import SECURITY_HEADERS, LinkSource, Page, PlantedFinding, Site, WebConfig
 
-HERE = Origin("http", "a.test", 8080)
+ORIGIN = Origin("http", "a.test", 8080)
 
 
 def site(*pages: Page, **fields: object) -> WebConfig:
-    return WebConfig(Site("server/1", pages, **fields))  # type: ignore[arg-type]  # builder of a test
+    return WebConfig(Site("server/1", pages, **fields))  # type: ignore[arg-type]  # test factory
 
 
 def test_unknown_path_is_not_found() -> None:
-    assert render_response(site(Page("/")), HERE, "/x").status == 404
+    assert render_response(site(Page("/")), ORIGIN, "/x").status == 404
 
 
-def test_exact_query_goes_before_the_path_alone() -> None:
+def test_match_with_query_takes_precedence_over_path() -> None:
     web = site(Page("/p", title="all"), Page("/p?n=1", title="one"))
 
-    assert render_response(web, HERE, "/p?n=1").page.title == "one"
-    assert render_response(web, HERE, "/p?n=2").page.title == "all"
+    assert render_response(web, ORIGIN, "/p?n=1").page.title == "one"
+    assert render_response(web, ORIGIN, "/p?n=2").page.title == "all"
 
 
-def test_catch_all_answers_what_is_not_declared() -> None:
+def test_catch_all_serves_undeclared_paths() -> None:
     web = site(Page("/"), catch_all=Page("/", title="soft"))
 
-    reply = render_response(web, HERE, "/anything")
+    reply = render_response(web, ORIGIN, "/anything")
 
     assert (reply.status, reply.page.title) == (200, "soft")
 
 
-def test_redirect_keeps_the_name_that_was_asked() -> None:
+def test_redirect_uses_the_requested_host() -> None:
     web = site(Page("/", status=301, location="https://{host}:8443/"))
 
-    assert render_response(web, HERE, "/").headers["Location"] == "https://a.test:8443/"
+    assert render_response(web, ORIGIN, "/").headers["Location"] == "https://a.test:8443/"
 
 
-def test_name_decides_the_site() -> None:
+def test_host_selects_the_site() -> None:
     web = WebConfig(Site("default", ()), {"a.test": Site("named", (Page("/"),), SECURITY_HEADERS)})
 
     named, other = (
-        render_response(web, HERE, "/"),
+        render_response(web, ORIGIN, "/"),
         render_response(web, Origin("http", "127.7.0.9", 8080), "/"),
     )
 
@@ -49,10 +49,13 @@ def test_name_decides_the_site() -> None:
     assert (other.status, other.headers["Server"]) == (404, "default")
 
 
-def test_robots_names_hidden_paths_and_the_sitemap() -> None:
+def test_robots_lists_disallowed_paths_and_the_sitemap() -> None:
     web = site(Page("/"), disallow=("/hidden",), sitemap=("/listed",))
 
-    robots, sitemap = render_response(web, HERE, "/robots.txt"), render_response(web, HERE, "/sitemap.xml")
+    robots, sitemap = (
+        render_response(web, ORIGIN, "/robots.txt"),
+        render_response(web, ORIGIN, "/sitemap.xml"),
+    )
 
     assert robots.body.decode().splitlines() == [
         "User-agent: *",
@@ -63,26 +66,26 @@ def test_robots_names_hidden_paths_and_the_sitemap() -> None:
 
 
 def test_site_without_rules_has_no_robots_file() -> None:
-    assert render_response(site(Page("/")), HERE, "/robots.txt").status == 404
+    assert render_response(site(Page("/")), ORIGIN, "/robots.txt").status == 404
 
 
-def test_markup_in_the_description_is_escaped() -> None:
-    body = render_response(site(Page("/", title="<b>", links=('"x',))), HERE, "/").body
+def test_page_content_is_html_escaped() -> None:
+    body = render_response(site(Page("/", title="<b>", links=('"x',))), ORIGIN, "/").body
 
     assert b"<title>&lt;b&gt;</title>" in body
     assert b'href="&quot;x"' in body
 
 
-def test_directory_listing_looks_like_one() -> None:
+def test_directory_listing_uses_autoindex_markup() -> None:
     page = Page("/", title="Index of /", links=("a.txt",), finding=PlantedFinding.DIRECTORY_LISTING)
 
-    body = render_response(site(page), HERE, "/").body
+    body = render_response(site(page), ORIGIN, "/").body
 
     assert b'<h1>Index of /</h1><hr><pre><a href="../">../</a>\n<a href="a.txt">a.txt</a>' in body
 
 
 @pytest.mark.parametrize(
-    ("written", "path"),
+    ("href", "path"),
     [
         ("/x", "/x"),
         ("y", "/d/y"),
@@ -92,12 +95,12 @@ def test_directory_listing_looks_like_one() -> None:
         ("http://a.test:8080/same", "/same"),
     ],
 )
-def test_reference_is_resolved_against_its_page(written: str, path: str) -> None:
-    assert linked_paths(HERE, "/d/", Page("/d/", links=(written,))) == [(path, LinkSource.LINK)]
+def test_reference_is_resolved_against_its_page(href: str, path: str) -> None:
+    assert linked_paths(ORIGIN, "/d/", Page("/d/", links=(href,))) == [(path, LinkSource.LINK)]
 
 
 @pytest.mark.parametrize(
-    "written",
+    "href",
     [
         "http://b.test:8080/",
         "https://a.test:8080/",
@@ -106,14 +109,14 @@ def test_reference_is_resolved_against_its_page(written: str, path: str) -> None
         "javascript:void(0)",
     ],
 )
-def test_reference_to_another_origin_leads_nowhere(written: str) -> None:
-    assert linked_paths(HERE, "/", Page("/", links=(written,))) == []
+def test_cross_origin_reference_is_ignored(href: str) -> None:
+    assert linked_paths(ORIGIN, "/", Page("/", links=(href,))) == []
 
 
-def test_references_tell_how_they_were_seen() -> None:
+def test_linked_paths_include_their_source() -> None:
     page = Page("/", links=("/l",), forms=("/f",), scripts=("/s",))
 
-    assert linked_paths(HERE, "/", page) == [
+    assert linked_paths(ORIGIN, "/", page) == [
         ("/s", LinkSource.SCRIPT),
         ("/l", LinkSource.LINK),
         ("/f", LinkSource.FORM),

@@ -1,4 +1,4 @@
-"""Where a lab may stand, and what is said when it cannot."""
+"""Validation of the lab's base network, and its bind error messages."""
 
 import errno
 
@@ -33,18 +33,18 @@ def test_base_that_is_not_loopback_or_too_small_is_refused(text: str) -> None:
     assert refused.value.code == "lab.base"
 
 
-def test_missing_address_names_the_command_that_adds_it() -> None:
+def test_missing_address_error_suggests_ifconfig() -> None:
     refused = bind_failure(OSError(errno.EADDRNOTAVAIL, "no"), "127.7.0.2:80", ["127.7.0.1", "127.7.0.2"])
 
     assert "sudo ifconfig lo0 alias 127.7.0.1 up; sudo ifconfig lo0 alias 127.7.0.2 up" in refused.detail
 
 
-def test_taken_port_names_the_place_and_the_way_out() -> None:
+def test_port_in_use_error_suggests_another_base() -> None:
     refused = bind_failure(OSError(errno.EADDRINUSE, "in use"), "127.7.0.2:18080", [])
 
     assert "127.7.0.2:18080" in refused.detail
     assert "--base" in refused.detail
 
 
-def test_other_refusal_is_told_as_it_is() -> None:
+def test_other_bind_errors_include_the_system_message() -> None:
     assert "Permission denied" in bind_failure(OSError(errno.EACCES, "Permission denied"), "x:1", []).detail

@@ -31,14 +31,14 @@ def small() -> LabManifest:
 
 
 def test_full_scenario_is_as_large_as_documented(full: LabManifest) -> None:
-    assert len({each.address for each in full.assets}) >= 10
-    assert sum(len(each.listeners) for each in FULL.machines) >= 16
-    assert len({each.url for each in full.urls}) >= 36
+    assert len({asset.address for asset in full.assets}) >= 10
+    assert sum(len(machine.listeners) for machine in FULL.machines) >= 16
+    assert len({page.url for page in full.urls}) >= 36
     assert len(full.findings) >= 9
 
 
 def test_full_scenario_plants_every_check(full: LabManifest) -> None:
-    assert {each.check for each in full.findings} == {
+    assert {finding.check for finding in full.findings} == {
         "exposed-git",
         "exposed-env",
         "directory-listing",
@@ -49,7 +49,7 @@ def test_full_scenario_plants_every_check(full: LabManifest) -> None:
     }
 
 
-def test_small_scenario_has_two_services_and_little_else(small: LabManifest) -> None:
+def test_small_scenario_has_the_expected_inventory(small: LabManifest) -> None:
     assert sorted(small.inventory().keys()) == [
         "asset lab.test",
         "asset mail.lab.test",
@@ -66,34 +66,34 @@ def test_small_scenario_has_two_services_and_little_else(small: LabManifest) -> 
     ]
 
 
-@pytest.mark.parametrize("scenario", [FULL, SMALL], ids=lambda each: each.name)
-def test_manifest_names_nothing_twice(scenario: Scenario) -> None:
+@pytest.mark.parametrize("scenario", [FULL, SMALL], ids=lambda scenario: scenario.name)
+def test_manifest_has_no_duplicates(scenario: Scenario) -> None:
     manifest = derive(scenario)
     counted = Counter(
-        [each.name for each in manifest.assets]
-        + [f"{each.host}:{each.port}" for each in manifest.services]
-        + [f"web {each.url}" for each in manifest.web]
-        + [each.url for each in manifest.urls]
-        + [f"{each.check} {each.url}" for each in manifest.findings]
+        [asset.name for asset in manifest.assets]
+        + [f"{service.host}:{service.port}" for service in manifest.services]
+        + [f"web {service.url}" for service in manifest.web]
+        + [page.url for page in manifest.urls]
+        + [f"{finding.check} {finding.url}" for finding in manifest.findings]
     )
 
     assert [key for key, count in counted.items() if count > 1] == []
 
 
-def test_urls_are_in_their_one_spelling(full: LabManifest) -> None:
-    places = [*(each.url for each in full.urls), *(each.url for each in full.findings)]
+def test_urls_are_normalized(full: LabManifest) -> None:
+    urls = [*(page.url for page in full.urls), *(finding.url for finding in full.findings)]
 
-    assert [each for each in places if str(parse_url(each)) != each] == []
+    assert [url for url in urls if str(parse_url(url)) != url] == []
 
 
-def test_ports_are_fixed_and_outside_the_range_for_outgoing_connections(full: LabManifest) -> None:
+def test_ports_are_below_the_ephemeral_range(full: LabManifest) -> None:
     assert all(1024 <= port < FIRST_EPHEMERAL_PORT for port in full.ports)
     assert full.port_list == ",".join(str(port) for port in sorted(full.ports))
 
 
-def test_names_of_one_address_are_assets_with_services_of_their_own(full: LabManifest) -> None:
+def test_names_sharing_an_address_each_list_its_services(full: LabManifest) -> None:
     ports = {
-        host: sorted(each.port for each in full.services if each.host == host)
+        host: sorted(service.port for service in full.services if service.host == host)
         for host in ("app.lab.test", "shop.lab.test")
     }
 
@@ -101,57 +101,57 @@ def test_names_of_one_address_are_assets_with_services_of_their_own(full: LabMan
 
 
 def test_virtual_hosts_on_one_port_have_their_own_content(full: LabManifest) -> None:
-    titles = {each.url: each.title for each in full.web}
+    titles = {service.url: service.title for service in full.web}
 
     assert titles["http://app.lab.test:18080/"] != titles["http://shop.lab.test:18080/"]
 
 
-def test_alias_keeps_its_own_record_and_leads_to_the_address(full: LabManifest) -> None:
-    www = next(each for each in full.assets if each.name == "www.lab.test")
+def test_alias_has_a_cname_record_and_the_resolved_address(full: LabManifest) -> None:
+    www = next(asset for asset in full.assets if asset.name == "www.lab.test")
 
     assert www.records == {"CNAME": ("lab.test.",)}
     assert www.address == "127.7.0.10"
 
 
 def test_zone_without_an_address_is_an_asset_without_services(small: LabManifest) -> None:
-    apex = next(each for each in small.assets if each.name == "lab.test")
+    apex = next(asset for asset in small.assets if asset.name == "lab.test")
 
     assert apex.address is None
     assert apex.records.keys() == {"SOA", "NS"}
-    assert [each for each in small.services if each.host == apex.name] == []
+    assert [service for service in small.services if service.host == apex.name] == []
 
 
-def test_wildcard_is_no_asset(full: LabManifest) -> None:
-    assert not any("*" in each.name for each in full.assets)
-    assert [each.name for each in full.assets if each.name.endswith(".dev.lab.test")] == []
+def test_wildcard_is_not_an_asset(full: LabManifest) -> None:
+    assert not any("*" in asset.name for asset in full.assets)
+    assert [asset.name for asset in full.assets if asset.name.endswith(".dev.lab.test")] == []
 
 
 def test_crawl_stops_three_links_away(full: LabManifest) -> None:
-    months = {each.url.partition("month=")[2]: each.depth for each in full.urls if "month=" in each.url}
+    months = {page.url.partition("month=")[2]: page.depth for page in full.urls if "month=" in page.url}
 
     assert months == {"1": 1, "2": 2, "3": 3}
 
 
 def test_crawl_stays_on_its_origin(full: LabManifest) -> None:
-    assert [each.url for each in full.urls if each.url.startswith("http://lab.test:18080/")] == [
+    assert [page.url for page in full.urls if page.url.startswith("http://lab.test:18080/")] == [
         "http://lab.test:18080/"
     ]
-    assert not any("elsewhere" in each.url for each in full.urls)
+    assert not any("elsewhere" in page.url for page in full.urls)
 
 
-def test_redirect_counts_with_its_own_status(full: LabManifest) -> None:
-    web = next(each for each in full.web if each.url == "http://www.lab.test:18080/")
+def test_redirecting_service_keeps_its_3xx_status(full: LabManifest) -> None:
+    web = next(service for service in full.web if service.url == "http://www.lab.test:18080/")
 
     assert (web.status, web.location) == (301, "https://www.lab.test:18443/")
 
 
 @pytest.mark.parametrize("host", ["blog", "static", "status", "www"])
 def test_decoys_have_no_finding(full: LabManifest, host: str) -> None:
-    assert [each for each in full.findings if f"//{host}.lab.test" in each.url] == []
+    assert [finding for finding in full.findings if f"//{host}.lab.test" in finding.url] == []
 
 
-def test_answer_that_is_no_html_needs_no_headers(full: LabManifest) -> None:
-    checks = {each.check for each in full.findings if "//api.lab.test" in each.url}
+def test_non_html_service_needs_no_security_headers(full: LabManifest) -> None:
+    checks = {finding.check for finding in full.findings if "//api.lab.test" in finding.url}
 
     assert checks == {"exposed-env"}
 
@@ -161,24 +161,24 @@ def test_base_network_changes_addresses_and_the_port_of_the_ipv6_machine() -> No
     moved = [key for key in here.inventory().keys() ^ there.inventory().keys() if "six.lab.test" not in key]
 
     assert moved == []
-    assert {each.address for each in there.assets} & {each.address for each in here.assets} == {"::1"}
+    assert {asset.address for asset in there.assets} & {asset.address for asset in here.assets} == {"::1"}
     assert set(here.ports) ^ set(there.ports) == {
         parse_base("127.7.0.0/24").ipv6_port,
         parse_base("127.9.3.0/24").ipv6_port,
     }
 
 
-def test_ipv6_machine_is_an_asset_like_the_others_where_there_is_ipv6(full: LabManifest) -> None:
-    six = next(each for each in full.assets if each.name == "six.lab.test")
+def test_ipv6_machine_is_included_only_if_ipv6_is_available(full: LabManifest) -> None:
+    six = next(asset for asset in full.assets if asset.name == "six.lab.test")
     without = derive_manifest(FULL.with_ipv6_port(None), parse_base("127.7.0.0/24"))
 
     assert (six.address, six.records) == ("::1", {"AAAA": ("::1",)})
     assert full.networks == ("127.7.0.0/24", "::1/128")
     assert without.networks == ("127.7.0.0/24",)
-    assert not [each for each in without.assets if each.name == "six.lab.test"]
+    assert not [asset for asset in without.assets if asset.name == "six.lab.test"]
 
 
-def test_service_behind_a_default_login_shows_nothing_but_the_finding(full: LabManifest) -> None:
+def test_pages_behind_a_login_are_not_expected(full: LabManifest) -> None:
     everything = full.inventory().keys()
 
     assert sorted(key for key in everything if "admin.lab.test:18080" in key) == [
@@ -189,8 +189,10 @@ def test_service_behind_a_default_login_shows_nothing_but_the_finding(full: LabM
     ]
 
 
-def test_icons_are_told_apart_by_their_hashes(full: LabManifest) -> None:
-    hashes = {each.url: each.favicon_sha256 for each in full.web if each.favicon_sha256 is not None}
+def test_public_sites_have_distinct_favicon_hashes(full: LabManifest) -> None:
+    hashes = {
+        service.url: service.favicon_sha256 for service in full.web if service.favicon_sha256 is not None
+    }
 
     assert len(set(hashes.values())) >= 2
     assert "http://admin.lab.test:18080/" not in hashes
@@ -200,7 +202,7 @@ def test_complete_inventory_shows_no_difference(full: LabManifest) -> None:
     assert not compare(full, full.inventory())
 
 
-def test_compare_names_what_is_missing_and_what_is_too_much(small: LabManifest) -> None:
+def test_compare_reports_missing_and_unexpected_keys(small: LabManifest) -> None:
     found = small.inventory()
     found.assets.remove("asset mail.lab.test")
     found.services.add("service www.lab.test:22/tcp")
@@ -216,8 +218,8 @@ def test_empty_inventory_misses_everything(small: LabManifest) -> None:
     assert compare(small, Inventory()).missing == sorted(small.inventory().keys())
 
 
-def test_unknown_scenario_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(Invalid, match="full, small"):
+def test_unknown_scenario_error_lists_the_valid_names() -> None:
+    with pytest.raises(Invalid, match="full or small"):
         find_scenario("huge")
 
 

@@ -1,4 +1,4 @@
-"""Checks of answers and certificates: what is found, and that no input makes them fail."""
+"""Vulnerability checks, certificate inspection and technology detection."""
 
 import base64
 import ssl
@@ -51,7 +51,7 @@ APACHE = '<title>Index of /f</title><a href="?C=N;O=D">Name</a><a href="/">Paren
 PYTHON = "<title>Directory listing for /f/</title><ul><li><a href=a%20b.txt>a b.txt</a></ul>"
 
 
-def answer(
+def response(
     body: str,
     url: str = "http://app.test/f/",
     *,
@@ -76,7 +76,7 @@ async def check(
 
 
 class TestProbe:
-    async def test_planted_faults_are_found_where_they_are(self) -> None:
+    async def test_planted_findings_are_reported_at_their_urls(self) -> None:
         replies = {
             "/": page("hello"),
             "/.git/HEAD": Reply(GIT_HEAD.encode()),
@@ -89,12 +89,12 @@ class TestProbe:
             findings, done = await check(server)
 
         origin = f"http://app.test:{server.port}"
-        assert {(each.check, each.url) for each in findings} == {
+        assert {(finding.check, finding.url) for finding in findings} == {
             ("exposed-git", f"{origin}/.git/HEAD"),
             ("exposed-env", f"{origin}/.env"),
             ("missing-security-headers", f"{origin}/"),
         }
-        assert not any("s3cret" in str(each) or "hunter2" in str(each) for each in findings)
+        assert not any("s3cret" in str(finding) or "hunter2" in str(finding) for finding in findings)
         assert (done.complete, done.reachable) == (True, True)
         assert done.coverage == {
             "url": f"{origin}/",
@@ -102,7 +102,7 @@ class TestProbe:
         }
 
     @pytest.mark.parametrize("body", [GIT_HEAD, "KEY=VALUE\n"])
-    async def test_a_server_that_has_every_path_has_no_exposed_files(self, body: str) -> None:
+    async def test_catch_all_server_causes_no_false_positives(self, body: str) -> None:
         async with serve_http(
             lambda _: Reply(body.encode(), headers={"Content-Type": "text/plain"})
         ) as server:
@@ -112,7 +112,7 @@ class TestProbe:
         assert done.complete
 
     @pytest.mark.parametrize(
-        ("password", "asked", "tries", "found"),
+        ("password", "enabled", "tries", "found"),
         [
             ("admin", True, 2, ["default-login"]),
             ("password", True, 3, ["default-login"]),
@@ -120,8 +120,8 @@ class TestProbe:
             ("admin", False, 1, []),
         ],
     )
-    async def test_default_login_is_tried_when_asked_for_and_seldom(
-        self, password: str, asked: bool, tries: int, found: list[str]
+    async def test_default_logins_are_opt_in_and_limited(
+        self, password: str, enabled: bool, tries: int, found: list[str]
     ) -> None:
         token = base64.b64encode(f"admin:{password}".encode()).decode()
         seen: list[str] = []
@@ -134,22 +134,22 @@ class TestProbe:
             return Reply(b"no", status=401, headers={"WWW-Authenticate": 'Basic realm="x"'})
 
         async with serve_http(reply) as server:
-            findings, done = await check(server, default_logins=asked)
+            findings, done = await check(server, default_logins=enabled)
 
-        assert [each.check for each in findings] == found
+        assert [finding.check for finding in findings] == found
         assert len(seen) == tries
-        assert ("default-login" in done.coverage["checks"]) is asked
-        assert not any(token in str(each) for each in findings)
+        assert ("default-login" in done.coverage["checks"]) is enabled
+        assert not any(token in str(finding) for finding in findings)
 
     async def test_bad_certificates_are_found(self, tmp_path: Path) -> None:
         context = server_context(tmp_path, days=-1)
         async with serve_http(lambda _: page("x", COMPLETE), tls=context) as server:
             findings, done = await check(server, scheme="https")
 
-        assert {each.check for each in findings} == {"tls-expired", "tls-self-signed"}
+        assert {finding.check for finding in findings} == {"tls-expired", "tls-self-signed"}
         assert {"tls-expired", "tls-self-signed"} <= set(done.coverage["checks"])
 
-    async def test_a_service_in_order_has_no_findings(self) -> None:
+    async def test_secure_service_has_no_findings(self) -> None:
         def respond(request: Request) -> Reply:
             return page("x", COMPLETE) if request.target == "/" else page("gone", status=404)
 
@@ -158,14 +158,14 @@ class TestProbe:
 
         assert findings == []
 
-    async def test_a_service_that_does_not_answer_was_not_checked(self) -> None:
+    async def test_unresponsive_service_has_empty_coverage(self) -> None:
         async with serve_http(lambda _: b"") as server:
             findings, done = await check(server)
 
         assert (findings, done.complete, done.reachable) == ([], False, False)
         assert done.coverage["checks"] == []
 
-    async def test_a_check_without_answer_is_not_covered(self) -> None:
+    async def test_check_without_a_response_is_not_covered(self) -> None:
         def respond(request: Request) -> Reply | bytes:
             return b"" if request.target == "/.env" else page("x", status=404)
 
@@ -176,7 +176,7 @@ class TestProbe:
         assert "exposed-git" in done.coverage["checks"]
         assert (done.complete, done.reachable) == (False, True)
 
-    async def test_a_service_that_may_not_be_contacted_is_refused(self) -> None:
+    async def test_forbidden_service_is_not_contacted(self) -> None:
         async with serve_http(lambda _: page("x")) as server:
             with pytest.raises(EgressDenied):
                 await check(server, allow=["10.0.0.0/8"])
@@ -186,40 +186,40 @@ class TestProbe:
 
 class TestExposedFiles:
     @pytest.mark.parametrize("body", [GIT_HEAD, "ref: refs/heads/feature/x-1", "\nref: refs/heads/main\r\n"])
-    def test_head_of_a_repository(self, body: str) -> None:
-        assert find_exposed_git(answer(body, html=False)) == body.strip()
+    def test_git_head_is_detected(self, body: str) -> None:
+        assert find_exposed_git(response(body, html=False)) == body.strip()
 
     @pytest.mark.parametrize(
         "body", ["", "ref:", "about ref: refs/heads/main", GIT_HEAD + "and more", "a" * 40]
     )
-    def test_other_text_is_no_head(self, body: str) -> None:
-        assert find_exposed_git(answer(body, html=False)) is None
+    def test_other_text_is_not_a_git_head(self, body: str) -> None:
+        assert find_exposed_git(response(body, html=False)) is None
 
-    def test_pages_and_errors_are_no_files(self) -> None:
-        assert find_exposed_git(answer(GIT_HEAD)) is None
-        assert find_exposed_git(answer(GIT_HEAD, html=False, status=403)) is None
-        assert find_exposed_env(answer("A=B")) is None
-        assert find_exposed_env(answer("A=B", html=False, status=404)) is None
+    def test_html_and_error_responses_are_ignored(self) -> None:
+        assert find_exposed_git(response(GIT_HEAD)) is None
+        assert find_exposed_git(response(GIT_HEAD, html=False, status=403)) is None
+        assert find_exposed_env(response("A=B")) is None
+        assert find_exposed_env(response("A=B", html=False, status=404)) is None
 
     def test_values_of_an_environment_file_are_masked(self) -> None:
-        assert find_exposed_env(answer(ENV_FILE, html=False)) == "API_KEY=***\nDB_PASSWORD=***"
+        assert find_exposed_env(response(ENV_FILE, html=False)) == "API_KEY=***\nDB_PASSWORD=***"
 
     @pytest.mark.parametrize(
         "body", ["", "# only a comment", "A=B\nprose", "1A=B", "{'a': 'b=c'}", "a b=c", "<A=B>"]
     )
-    def test_other_text_is_no_environment_file(self, body: str) -> None:
-        assert find_exposed_env(answer(body, html=False)) is None
+    def test_other_text_is_not_an_environment_file(self, body: str) -> None:
+        assert find_exposed_env(response(body, html=False)) is None
 
 
 class TestListing:
     @pytest.mark.parametrize("body", [NGINX, APACHE, PYTHON])
-    def test_listings_of_common_servers(self, body: str) -> None:
-        assert find_listing(answer(body)) is not None
+    def test_listings_of_common_servers_are_detected(self, body: str) -> None:
+        assert find_listing(response(body)) is not None
 
-    def test_listing_of_the_root(self) -> None:
+    def test_root_listing_is_detected(self) -> None:
         body = '<title>Index of /</title><a href="../">../</a><a href="archive/">archive/</a>'
 
-        assert find_listing(answer(body, "http://app.test/")) is not None
+        assert find_listing(response(body, "http://app.test/")) is not None
 
     @pytest.mark.parametrize(
         "body",
@@ -233,48 +233,48 @@ class TestListing:
             "<h1>Index of /f/</h1><a href=b.txt>",
         ],
     )
-    def test_pages_that_only_talk_of_listings(self, body: str) -> None:
-        assert find_listing(answer(body)) is None
+    def test_pages_that_resemble_listings_are_ignored(self, body: str) -> None:
+        assert find_listing(response(body)) is None
 
-    def test_a_file_or_an_error_is_no_listing(self) -> None:
-        assert find_listing(answer(NGINX, "http://app.test/f")) is None
-        assert find_listing(answer(NGINX, html=False)) is None
-        assert find_listing(answer(NGINX, status=403)) is None
+    def test_files_and_error_responses_are_ignored(self) -> None:
+        assert find_listing(response(NGINX, "http://app.test/f")) is None
+        assert find_listing(response(NGINX, html=False)) is None
+        assert find_listing(response(NGINX, status=403)) is None
 
 
 class TestHeaders:
     def test_missing_headers_are_named(self) -> None:
-        assert find_missing_headers(answer("x", headers={"Referrer-Policy": "no-referrer"})) == (
+        assert find_missing_headers(response("x", headers={"Referrer-Policy": "no-referrer"})) == (
             "missing: content-security-policy, x-content-type-options, x-frame-options"
         )
 
-    def test_transport_security_is_only_asked_of_tls(self) -> None:
+    def test_hsts_is_required_only_over_https(self) -> None:
         headers = {name: value for name, value in COMPLETE.items() if name != "Strict-Transport-Security"}
 
-        assert find_missing_headers(answer("x", headers=headers)) is None
-        assert find_missing_headers(answer("x", "https://app.test/", headers=headers)) == (
+        assert find_missing_headers(response("x", headers=headers)) is None
+        assert find_missing_headers(response("x", "https://app.test/", headers=headers)) == (
             "missing: strict-transport-security"
         )
 
     def test_frame_ancestors_replace_frame_options(self) -> None:
         headers = {**COMPLETE, "Content-Security-Policy": "frame-ancestors 'none'", "X-Frame-Options": ""}
 
-        assert find_missing_headers(answer("x", headers=headers)) is None
+        assert find_missing_headers(response("x", headers=headers)) is None
 
     @pytest.mark.parametrize(("html", "status"), [(False, 200), (True, 404), (True, 301)])
-    def test_only_pages_need_them(self, html: bool, status: int) -> None:
-        assert find_missing_headers(answer("x", html=html, status=status)) is None
+    def test_only_successful_html_responses_are_checked(self, html: bool, status: int) -> None:
+        assert find_missing_headers(response("x", html=html, status=status)) is None
 
 
 @given(st.text(max_size=200), st.sampled_from(["/", "/f/", "/f"]))
-def test_no_text_makes_a_check_fail(body: str, path: str) -> None:
+def test_arbitrary_text_does_not_crash_the_checks(body: str, path: str) -> None:
     for html in (True, False):
-        given_answer = answer(body, f"http://app.test{path}", html=html)
+        sample = response(body, f"http://app.test{path}", html=html)
         for find in (find_exposed_git, find_exposed_env, find_listing, find_missing_headers):
-            find(given_answer)
+            find(sample)
 
 
-def test_every_check_makes_a_record_that_reads_back() -> None:
+def test_every_check_produces_a_valid_record() -> None:
     records = [check.finding(parse_url("http://a.test/x"), "e" * 1_000) for check in CHECKS.values()]
 
     parsed = parse_records(Category.VULNERABILITIES, records)
@@ -283,7 +283,7 @@ def test_every_check_makes_a_record_that_reads_back() -> None:
 
 
 @pytest.mark.parametrize("der", [b"", b"\x30\x03\x02\x01\x01", b"\x30" * 1_000, None])
-def test_a_broken_certificate_is_described_as_far_as_it_goes(der: bytes | None) -> None:
+def test_malformed_certificate_gives_a_partial_description(der: bytes | None) -> None:
     fields = describe_session(TlsSession("TLSv1.3", "AES", der), datetime.now(UTC))
 
     assert fields["version"] == "TLSv1.3"
@@ -292,7 +292,7 @@ def test_a_broken_certificate_is_described_as_far_as_it_goes(der: bytes | None) 
 
 
 @given(position=st.integers(0, 1_000), value=st.integers(0, 255))
-def test_no_changed_byte_makes_a_certificate_fail(certificate_der: bytes, position: int, value: int) -> None:
+def test_corrupted_certificate_never_raises(certificate_der: bytes, position: int, value: int) -> None:
     changed = bytearray(certificate_der)
     changed[position % len(changed)] = value
 
@@ -325,11 +325,11 @@ def certificate_der(tmp_path_factory: pytest.TempPathFactory) -> bytes:
         ({}, (), [Tag("link", {"href": "/wp-content/a.css"})], [("WordPress", None)]),
     ],
 )
-def test_technologies_are_told_by_headers_cookies_and_markup(
+def test_technologies_are_detected_from_headers_cookies_and_markup(
     headers: dict[str, str], cookies: tuple[str, ...], tags: list[Tag], expected: list[tuple[str, str | None]]
 ) -> None:
-    given_answer = WebResponse(parse_url("http://a.test/"), 200, headers, cookies, b"", False, 1, None)
+    sample = WebResponse(parse_url("http://a.test/"), 200, headers, cookies, b"", False, 1, None)
 
-    found = find_technologies(given_answer, HtmlPage(tags=tags))
+    found = find_technologies(sample, HtmlPage(tags=tags))
 
-    assert [(each["name"], each["version"]) for each in found] == expected
+    assert [(item["name"], item["version"]) for item in found] == expected

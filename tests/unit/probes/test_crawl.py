@@ -1,4 +1,4 @@
-"""The crawler: which URLs it tells, which it asks, and where it stops."""
+"""The crawler's link discovery, requests and limits."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -37,13 +37,13 @@ async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord]
     return {record.url.removeprefix(origin): record for record in urls}, done
 
 
-def leads(body: str, url: str = "http://app.test/dir/page", **headers: str) -> list[tuple[str, str]]:
+def links(body: str, url: str = "http://app.test/dir/page", **headers: str) -> list[tuple[str, str]]:
     head = {"content-type": "text/html", **headers}
-    answer = WebResponse(parse_url(url), 200, head, (), body.encode(), False, 1, None)
-    return [(str(lead.url), lead.source) for lead in find_links(answer)]
+    response = WebResponse(parse_url(url), 200, head, (), body.encode(), False, 1, None)
+    return [(str(link.url), link.source) for link in find_links(response)]
 
 
-async def test_every_url_is_told_once_with_its_least_depth_and_source() -> None:
+async def test_each_url_is_reported_once_at_its_minimum_depth() -> None:
     pages: dict[str, Reply | str] = {
         "/": '<script src=s.js></script><a href="/a#x">a</a><a href="a#y"></a><form action=/f></form>',
         "/a": '<a href="/">up</a><a href="/b">b</a><a href="/gone">gone</a>',
@@ -55,7 +55,7 @@ async def test_every_url_is_told_once_with_its_least_depth_and_source() -> None:
     async with serve_http(site(pages)) as server:
         found, done = await crawl(server)
 
-    assert {path: (each.status, each.depth, each.source) for path, each in found.items()} == {
+    assert {path: (record.status, record.depth, record.source) for path, record in found.items()} == {
         "/": (200, 0, "start"),
         "/s.js": (200, 1, "script"),
         "/a": (200, 1, "link"),
@@ -67,7 +67,7 @@ async def test_every_url_is_told_once_with_its_least_depth_and_source() -> None:
     assert (done.complete, done.reachable) == (True, True)
 
 
-async def test_robots_and_sitemaps_name_urls_one_link_away() -> None:
+async def test_urls_from_robots_and_sitemaps_have_depth_one() -> None:
     def respond(request: Request) -> Reply:
         here = f"http://{request.headers['host']}"
         robots = f"User-agent: *\nDisallow: /secret/\nAllow: /ok$\nDisallow: /*?x\nSitemap: {here}/maps.xml\n"
@@ -89,7 +89,7 @@ async def test_robots_and_sitemaps_name_urls_one_link_away() -> None:
     async with serve_http(respond) as server:
         found, _ = await crawl(server)
 
-    assert {path: (each.depth, each.source) for path, each in found.items()} == {
+    assert {path: (record.depth, record.source) for path, record in found.items()} == {
         "/": (0, "start"),
         "/secret/": (1, "robots"),
         "/ok": (1, "robots"),
@@ -97,7 +97,7 @@ async def test_robots_and_sitemaps_name_urls_one_link_away() -> None:
     }
 
 
-async def test_other_origins_are_neither_told_nor_asked() -> None:
+async def test_other_origins_are_neither_reported_nor_requested() -> None:
     async with serve_http(lambda _: page("x"), host="127.0.0.2") as other:
         body = f'<a href="http://127.0.0.2:{other.port}/x"></a><a href="https://app.test/"></a>'
         async with serve_http(site({"/": body})) as server:
@@ -107,7 +107,7 @@ async def test_other_origins_are_neither_told_nor_asked() -> None:
     assert other.connections == 0
 
 
-async def test_redirects_are_links_and_those_elsewhere_are_not_followed() -> None:
+async def test_only_same_origin_redirects_are_followed() -> None:
     pages: dict[str, Reply | str] = {
         "/": '<a href="/in"></a><a href="/out"></a>',
         "/in": Reply(status=302, headers={"Location": "/landed"}),
@@ -116,7 +116,7 @@ async def test_redirects_are_links_and_those_elsewhere_are_not_followed() -> Non
     async with serve_http(site(pages)) as server:
         found, done = await crawl(server)
 
-    assert {path: (each.status, each.depth) for path, each in found.items()} == {
+    assert {path: (record.status, record.depth) for path, record in found.items()} == {
         "/": (200, 0),
         "/in": (302, 1),
         "/out": (302, 1),
@@ -125,7 +125,7 @@ async def test_redirects_are_links_and_those_elsewhere_are_not_followed() -> Non
     assert done.complete
 
 
-async def test_forms_that_would_change_something_are_only_told() -> None:
+async def test_post_forms_are_reported_but_not_requested() -> None:
     body = '<form method=POST action="/delete"></form><form action="/search"></form>'
     async with serve_http(site({"/": body})) as server:
         found, done = await crawl(server)
@@ -135,7 +135,7 @@ async def test_forms_that_would_change_something_are_only_told() -> None:
     assert done.complete
 
 
-async def test_an_endless_site_is_cut_at_the_page_limit() -> None:
+async def test_crawl_stops_at_the_page_limit() -> None:
     def respond(request: Request) -> Reply:
         here = request.target.rstrip("/")
         return page("".join(f'<a href="{here}/{number}"></a>' for number in range(30)))
@@ -143,20 +143,20 @@ async def test_an_endless_site_is_cut_at_the_page_limit() -> None:
     async with serve_http(respond) as server:
         found, done = await crawl(server, max_pages=50)
 
-    asked = [path for path, each in found.items() if each.status is not None]
-    assert len(asked) == 50
+    requested = [path for path, record in found.items() if record.status is not None]
+    assert len(requested) == 50
     assert len(found) > 50
     assert not done.complete
 
 
-async def test_a_site_that_does_not_answer_is_an_incomplete_result_that_says_nothing() -> None:
+async def test_unresponsive_site_gives_an_incomplete_empty_result() -> None:
     async with serve_http(lambda _: b"") as server:
         found, done = await crawl(server)
 
     assert (found, done.complete, done.reachable) == ({}, False, False)
 
 
-async def test_a_page_that_breaks_off_is_told_without_status() -> None:
+async def test_failed_page_is_reported_without_a_status() -> None:
     def respond(request: Request) -> Reply | bytes:
         return b"" if request.target == "/broken" else page('<a href="/broken"></a>')
 
@@ -167,7 +167,7 @@ async def test_a_page_that_breaks_off_is_told_without_status() -> None:
     assert (done.complete, done.reachable) == (False, True)
 
 
-async def test_a_site_that_may_not_be_contacted_is_refused() -> None:
+async def test_forbidden_site_is_not_contacted() -> None:
     async with serve_http(lambda _: page("x")) as server:
         with pytest.raises(EgressDenied):
             await crawl(server, allow=[])
@@ -189,5 +189,5 @@ async def test_a_site_that_may_not_be_contacted_is_refused() -> None:
         ("<a><script></script>", []),
     ],
 )
-def test_references_are_read_as_browsers_do(body: str, expected: list[tuple[str, str]]) -> None:
-    assert leads(body) == expected
+def test_references_are_resolved_as_in_browsers(body: str, expected: list[tuple[str, str]]) -> None:
+    assert links(body) == expected

@@ -1,4 +1,4 @@
-"""The search for names: word list, wildcards, aliases, and servers that fail."""
+"""Subdomain discovery: word lists, wildcards, zone transfers and server failures."""
 
 import socket
 from typing import Any
@@ -27,7 +27,7 @@ ZONE = {
 }
 
 
-async def survey(server: DnsServer, host: str = "lab.test", **options: Any) -> tuple[dict[str, Any], Any]:
+async def discover(server: DnsServer, host: str = "lab.test", **options: Any) -> tuple[dict[str, Any], Any]:
     target = {"host": host, "kind": "domain"}
     records, done = await run_job(dnsprobe.run_job, target, resolver=server.address, **options)
     names = [str(record["name"]) for record in records]
@@ -46,9 +46,9 @@ def message(query: dns.message.Message, *records: str) -> bytes:
     return response.to_wire()
 
 
-async def test_word_list_finds_names_and_what_their_records_point_to() -> None:
+async def test_word_list_finds_names_and_follows_their_records() -> None:
     async with serve_dns(ZONE) as server:
-        found, done = await survey(server)
+        found, done = await discover(server)
 
     assert found == {
         "lab.test": {
@@ -66,9 +66,9 @@ async def test_word_list_finds_names_and_what_their_records_point_to() -> None:
     assert done.coverage == {"zone": "lab.test", "method": ["wordlist"]}
 
 
-async def test_an_own_word_list_is_used_instead() -> None:
+async def test_custom_word_list_replaces_the_default() -> None:
     async with serve_dns(ZONE) as server:
-        found, _ = await survey(server, wordlist=["hidden-x7", "nothing"])
+        found, _ = await discover(server, wordlist=["hidden-x7", "nothing"])
 
     assert {"hidden-x7.lab.test", "lab.test"} < set(found)
     assert "www.lab.test" not in found
@@ -81,43 +81,43 @@ async def test_a_wildcard_does_not_yield_every_word() -> None:
         "www.lab.test": {"A": ["127.0.0.2"]},
     }
     async with serve_dns(zone) as server:
-        found, _ = await survey(server)
+        found, _ = await discover(server)
 
     assert set(found) == {"lab.test", "www.lab.test"}
 
 
 async def test_a_wildcard_alias_does_not_yield_every_word() -> None:
     async with serve_dns({"lab.test": {"SOA": [SOA]}, "*": {"CNAME": ["x.elsewhere.test."]}}) as server:
-        found, _ = await survey(server)
+        found, _ = await discover(server)
 
     assert set(found) == {"lab.test"}
 
 
-async def test_a_domain_that_does_not_exist_is_an_empty_result() -> None:
+async def test_nonexistent_domain_gives_an_empty_result() -> None:
     async with serve_dns({}) as server:
-        found, done = await survey(server, "gone.test")
+        found, done = await discover(server, "gone.test")
 
     assert (found, done.outcome, done.complete) == ({}, ProbeOutcome.COMPLETED, True)
 
 
-async def test_a_name_without_verdict_makes_the_result_incomplete() -> None:
+async def test_failed_name_lookup_makes_the_result_incomplete() -> None:
     async with serve_dns(ZONE) as server:
         server.failing.add("www.lab.test")
-        found, done = await survey(server)
+        found, done = await discover(server)
 
     assert "www.lab.test" not in found
     assert "mail.lab.test" in found
     assert not done.complete
 
 
-async def test_a_zone_without_verdict_is_an_error() -> None:
+async def test_failed_zone_lookup_raises() -> None:
     async with serve_dns(ZONE) as server:
         server.failing.add("lab.test")
         with pytest.raises(DnsLookupError):
-            await survey(server)
+            await discover(server)
 
 
-async def test_a_transfer_gives_the_whole_zone_and_spares_the_word_list() -> None:
+async def test_complete_transfer_skips_the_word_list() -> None:
     zone = {**ZONE, "dev.lab.test": {"SOA": [SOA], "NS": ["ns1.lab.test."], "A": ["127.0.0.7"]}}
     async with serve_dns(zone) as server:
         server.transfer = lambda query: [
@@ -133,7 +133,7 @@ async def test_a_transfer_gives_the_whole_zone_and_spares_the_word_list() -> Non
                 f"lab.test SOA {SOA}",
             ),
         ]
-        found, done = await survey(server)
+        found, done = await discover(server)
 
     assert found == {
         "lab.test": {"NS": ["ns1.lab.test."], "SOA": [SOA]},
@@ -146,27 +146,27 @@ async def test_a_transfer_gives_the_whole_zone_and_spares_the_word_list() -> Non
     assert "www.lab.test" not in server.questions
 
 
-async def test_a_transfer_that_breaks_off_is_completed_by_the_word_list() -> None:
+async def test_interrupted_transfer_falls_back_to_the_word_list() -> None:
     async with serve_dns(ZONE) as server:
         server.transfer = lambda query: [
             message(query, f"lab.test SOA {SOA}", "vault.lab.test A 127.0.0.8"),
             b"rubbish",
         ]
-        found, done = await survey(server)
+        found, done = await discover(server)
 
     assert {"vault.lab.test", "www.lab.test"} <= set(found)
     assert done.coverage["method"] == ["axfr", "wordlist"]
 
 
-async def test_an_endless_transfer_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_transfer_stops_at_the_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "MAX_RECORDS", 500)
 
-    def pour(query: dns.message.Message) -> list[bytes]:
+    def flood(query: dns.message.Message) -> list[bytes]:
         first = message(query, f"lab.test SOA {SOA}")
         return [first, *(message(query, f"n{n}.lab.test A 127.0.0.1") for n in range(5_000))]
 
     async with serve_dns(ZONE) as server:
-        server.transfer = pour
+        server.transfer = flood
         host, _, port = server.address.rpartition(":")
         sock = socket.create_connection((host, int(port)))
         sock.setblocking(False)
@@ -177,16 +177,16 @@ async def test_an_endless_transfer_is_cut(monkeypatch: pytest.MonkeyPatch) -> No
     assert 0 < len(copy.names) <= 500
 
 
-async def test_a_resolver_that_may_not_be_contacted_is_asked_nothing() -> None:
+async def test_forbidden_resolver_is_not_queried() -> None:
     async with serve_dns(ZONE) as server:
         with pytest.raises(EgressDenied):
-            await survey(server, allow=["127.0.0.77/32"])
+            await discover(server, allow=["127.0.0.77/32"])
 
     assert server.questions == {}
 
 
 @pytest.mark.parametrize(("host", "kind"), [("127.0.0.1", "ip"), ("::1", "ip"), ("192.0.2.0/28", "cidr")])
-async def test_under_an_address_or_a_network_there_is_nothing_to_find(host: str, kind: str) -> None:
+async def test_address_targets_give_an_empty_result(host: str, kind: str) -> None:
     records, done = await run_job(dnsprobe.run_job, {"host": host, "kind": kind})
 
     assert records == []
@@ -194,16 +194,16 @@ async def test_under_an_address_or_a_network_there_is_nothing_to_find(host: str,
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "10.0.0.0/8", "a b", "-x"])
-async def test_what_is_no_domain_is_bad_input(host: str) -> None:
+async def test_invalid_domain_is_bad_input(host: str) -> None:
     with pytest.raises(BadInput):
         await run_job(dnsprobe.run_job, {"host": host, "kind": "domain"})
 
 
 @pytest.mark.parametrize("words", ["www", [1], ["a b"], ["x"] * 10_001])
-async def test_a_word_list_that_cannot_be_read_is_bad_input(words: Any) -> None:
+async def test_invalid_word_list_is_bad_input(words: Any) -> None:
     async with serve_dns(ZONE) as server:
         with pytest.raises(BadInput):
-            await survey(server, wordlist=words)
+            await discover(server, wordlist=words)
 
 
 def test_default_words_are_distinct_labels() -> None:
@@ -215,5 +215,5 @@ def test_default_words_are_distinct_labels() -> None:
     ("name", "expected"),
     [("dev.lab.test", True), ("a.dev.lab.test", True), ("xdev.lab.test", False), ("lab.test", False)],
 )
-def test_delegated_names_are_the_cut_and_all_below(name: str, expected: bool) -> None:
+def test_delegation_covers_its_name_and_subdomains(name: str, expected: bool) -> None:
     assert transfer.is_below_any(name, frozenset({"dev.lab.test"})) is expected

@@ -1,4 +1,4 @@
-"""Where probes may connect to, whatever a name resolves to."""
+"""Enforcement of the egress policy when probes resolve names and connect."""
 
 import asyncio
 import socket
@@ -32,35 +32,35 @@ def target(host: str, address: str | None = None) -> ProbeTarget:
     return ProbeTarget(host, "host", address)
 
 
-async def test_only_addresses_that_may_be_contacted_are_resolved_to() -> None:
+async def test_resolve_returns_only_allowed_addresses() -> None:
     async with serve_dns(ZONE) as dns:
         assert await egress(dns).resolve("mixed.test") == ("127.0.0.5", "127.0.0.9", "::1")
         assert await egress(dns).resolve("Alias.Test.") == ("127.0.0.5", "127.0.0.9", "::1")
 
 
-async def test_a_name_that_only_leads_inside_is_refused() -> None:
+async def test_name_with_only_forbidden_addresses_is_denied() -> None:
     async with serve_dns(ZONE) as dns:
-        with pytest.raises(EgressDenied, match=r"inside\.test leads to 10\.0\.0\.1, 169\.254\.169\.254"):
+        with pytest.raises(EgressDenied, match=r"inside\.test resolves to 10\.0\.0\.1, 169\.254\.169\.254"):
             await egress(dns).resolve("inside.test")
         with pytest.raises(EgressDenied):
             await egress(dns, []).resolve("mapped.test")
 
 
-async def test_a_name_without_address_has_none_to_connect_to() -> None:
+async def test_name_without_addresses_resolves_to_nothing() -> None:
     async with serve_dns(ZONE) as dns:
         assert await egress(dns).resolve("empty.test") == ()
         assert await egress(dns).resolve("missing.test") == ()
         assert await egress(dns).resolve_target(target("missing.test")) is None
 
 
-async def test_a_server_that_fails_gives_no_verdict() -> None:
+async def test_server_failure_raises_a_lookup_error() -> None:
     async with serve_dns(ZONE) as dns:
         dns.failing.add("mixed.test")
         with pytest.raises(DnsLookupError):
             await egress(dns).resolve("mixed.test")
 
 
-async def test_a_known_address_is_used_without_a_question_and_judged_all_the_same() -> None:
+async def test_known_address_is_checked_without_a_dns_query() -> None:
     async with serve_dns(ZONE) as dns:
         assert await egress(dns).resolve_target(target("inside.test", "127.0.0.3")) == "127.0.0.3"
         with pytest.raises(EgressDenied):
@@ -76,17 +76,17 @@ async def test_an_address_as_host_needs_no_resolver() -> None:
         await egress().resolve("192.168.1.1")
 
 
-def test_no_allow_list_opens_metadata() -> None:
+def test_allow_list_cannot_permit_metadata() -> None:
     with pytest.raises(EgressDenied):
         egress(allow=["0.0.0.0/0"]).check_address("169.254.169.254")
 
 
-async def test_connections_are_judged_again() -> None:
+async def test_connect_checks_the_address() -> None:
     with pytest.raises(EgressDenied):
         await egress(allow=[]).connect("127.0.0.1", 80)
 
 
-async def test_a_connection_goes_to_the_address_in_every_notation() -> None:
+async def test_connect_accepts_an_ipv4_mapped_address() -> None:
     async def say_hello(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello")
 
@@ -95,7 +95,7 @@ async def test_a_connection_goes_to_the_address_in_every_notation() -> None:
             assert await asyncio.get_running_loop().sock_recv(sock, 100) == b"hello"
 
 
-async def test_a_closed_port_is_an_error_of_the_system() -> None:
+async def test_closed_port_raises_connection_refused() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError):
@@ -103,14 +103,14 @@ async def test_a_closed_port_is_an_error_of_the_system() -> None:
 
 
 @pytest.mark.parametrize("resolver", ["169.254.169.254:53", "10.0.0.53:53", "127.0.0.1:25", "[::1]:53"])
-def test_a_dns_server_that_a_definition_names_is_judged_like_any_other_host(resolver: str) -> None:
+def test_custom_resolver_is_subject_to_the_policy(resolver: str) -> None:
     line: dict[str, JsonValue] = {"target": {"host": "a.test"}, "options": {"resolver": resolver}}
 
-    with pytest.raises(EgressDenied, match=r"option resolver: .* may not be contacted"):
+    with pytest.raises(EgressDenied, match=r"option 'resolver': .* may not be contacted"):
         parse_job("1", line, 60.0)
 
 
-def test_a_dns_server_in_a_network_that_may_be_scanned_is_asked() -> None:
+def test_resolver_in_an_allowed_network_is_accepted() -> None:
     options: JsonValue = {"resolver": "127.0.0.1:5353", "allow": ["127.0.0.0/8"]}
 
     job = parse_job("1", {"target": {"host": "a.test"}, "options": options}, 60.0)
@@ -118,7 +118,7 @@ def test_a_dns_server_in_a_network_that_may_be_scanned_is_asked() -> None:
     assert job.options.resolver == ("127.0.0.1", 5353)
 
 
-async def test_excluded_names_addresses_and_ports_are_refused_at_every_door() -> None:
+async def test_every_method_enforces_exclusions() -> None:
     def denying(*deny: str) -> Egress:
         host, _, port = dns.address.rpartition(":")
         return Egress(ProbeOptions(60.0, tuple(LOOPBACK), (host, int(port)), deny=deny))
@@ -133,18 +133,18 @@ async def test_excluded_names_addresses_and_ports_are_refused_at_every_door() ->
             await denying("127.0.0.0/8").resolve("mapped.test")
     with pytest.raises(EgressDenied, match="may not be contacted"):
         denying("127.0.0.0/8").check_address("::ffff:127.0.0.1")
-    with pytest.raises(EgressDenied, match="port 22 is excluded"):
+    with pytest.raises(EgressDenied, match="Port 22 is excluded"):
         await denying(":22").connect("127.0.0.1", 22)
 
 
-def test_resolver_that_is_excluded_is_not_asked() -> None:
+def test_excluded_resolver_is_denied() -> None:
     options: JsonValue = {"resolver": "127.0.0.1:5353", "allow": ["127.0.0.0/8"], "deny": ["127.0.0.1/32"]}
 
     with pytest.raises(EgressDenied):
         parse_job("1", {"target": {"host": "a.test"}, "options": options}, 60.0)
 
 
-def test_exclusions_of_the_target_come_on_top_of_those_of_all() -> None:
+def test_target_exclusions_extend_those_of_the_batch() -> None:
     line: dict[str, JsonValue] = {
         "target": {"host": "a.test", "deny": [":22"]},
         "options": {"deny": ["10.0.0.0/8"]},

@@ -1,4 +1,4 @@
-"""The reader of HTML: what browsers see, in time linear in the page."""
+"""The HTML parser's browser compatibility and linear running time."""
 
 import time
 
@@ -28,7 +28,7 @@ def tags(text: str) -> list[Tag]:
         ("<a =x>", {"=x": ""}),
     ],
 )
-def test_attributes_are_read_as_browsers_do(text: str, expected: dict[str, str]) -> None:
+def test_attributes_are_parsed_as_in_browsers(text: str, expected: dict[str, str]) -> None:
     assert tags(text) == [Tag("a", expected)]
 
 
@@ -46,11 +46,11 @@ def test_attributes_are_read_as_browsers_do(text: str, expected: dict[str, str])
         "<?php <a href=/x ?>",
     ],
 )
-def test_what_only_looks_like_a_tag_is_none(text: str) -> None:
+def test_tags_in_comments_and_raw_text_are_ignored(text: str) -> None:
     assert [tag for tag in tags(text) if tag.attributes] == []
 
 
-def test_reading_goes_on_after_comments_and_scripts() -> None:
+def test_parsing_resumes_after_comments_and_scripts() -> None:
     text = "<!-- x --><script src=/s.js>if (a<b) '</b>'</script><p><a href=/x>"
 
     assert [tag.name for tag in tags(text)] == ["script", "p", "a"]
@@ -90,7 +90,7 @@ def test_title_is_text_of_the_first_title_element(text: str, title: str | None) 
         ),
     ],
 )
-def test_a_hostile_page_is_read_in_time_linear_in_its_length(pattern: str) -> None:
+def test_hostile_page_is_parsed_in_linear_time(pattern: str) -> None:
     def cost(length: int) -> float:
         started = time.process_time()
         page = read_page(pattern * (length // len(pattern)))
@@ -100,11 +100,11 @@ def test_a_hostile_page_is_read_in_time_linear_in_its_length(pattern: str) -> No
     def growth() -> float:
         return cost(MAX_PAGE_LENGTH) / max(cost(MAX_PAGE_LENGTH // 8), 0.001)
 
-    # 8 when linear, 64 when quadratic; a busy machine disturbs one measurement, not each of them
+    # Linear growth gives 8 and quadratic 64. Retry, because load can distort a measurement.
     assert any(growth() <= 24 for _ in range(5))
 
 
-def test_a_tag_with_too_many_attributes_ends_where_it_ends() -> None:
+def test_excess_attributes_are_skipped() -> None:
     many = " ".join(f"a{number}=x" for number in range(1_000))
 
     first, second = tags(f"<p {many}><a href=/x>")
@@ -114,7 +114,7 @@ def test_a_tag_with_too_many_attributes_ends_where_it_ends() -> None:
 
 
 @given(st.text(alphabet=st.sampled_from("<>/!-=\"' \nab&#;1"), max_size=60) | st.text())
-def test_reading_never_fails(text: str) -> None:
+def test_parsing_never_raises(text: str) -> None:
     page = read_page(text)
 
     assert all(tag.name == tag.name.lower() and tag.name for tag in page.tags)

@@ -1,4 +1,4 @@
-"""Lists of ports as text, and the probe of open ports."""
+"""Port list parsing and the port scanner."""
 
 import asyncio
 import errno
@@ -53,11 +53,11 @@ def free_port() -> int:
         (None, sorted(DEFAULT_PORTS)),
     ],
 )
-def test_port_lists_are_read(value: Any, ports: list[int]) -> None:
+def test_port_lists_are_parsed(value: Any, ports: list[int]) -> None:
     assert parse_ports(value) == ports
 
 
-async def test_excluded_port_is_not_tried_and_the_result_says_nothing_about_it() -> None:
+async def test_excluded_port_is_neither_scanned_nor_covered() -> None:
     async with greeting(b"one") as one, greeting(b"two") as two:
         records, done = await run_job(
             portprobe.run_job, {"host": "127.0.0.1", "deny": [f":{two}"]}, ports=[one, two]
@@ -70,28 +70,28 @@ async def test_excluded_port_is_not_tried_and_the_result_says_nothing_about_it()
 @pytest.mark.parametrize(
     "value", ["", "0", "65536", "5-1", "x", "1--2", "-5", "1,", [], [True], [1.5], 80, {}, "٣"]
 )
-async def test_anything_else_is_bad_input(value: Any) -> None:
+async def test_invalid_port_list_is_bad_input(value: Any) -> None:
     with pytest.raises(MalformedPorts):
         parse_ports(value)
-    with pytest.raises(BadInput, match="option ports"):
+    with pytest.raises(BadInput, match="option 'ports'"):
         await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=value)
 
 
-def test_many_wide_ranges_are_read_without_naming_each_port_of_each() -> None:
+def test_overlapping_ranges_are_merged_before_expansion() -> None:
     assert parse_ports(["1-65535"] * 65_535) == list(range(1, 65_536))
 
 
 @given(st.sets(st.integers(1, 65_535), min_size=1, max_size=50))
-def test_formatted_ports_read_back(ports: set[int]) -> None:
+def test_formatted_ports_round_trip(ports: set[int]) -> None:
     assert parse_ports(format_ports(sorted(ports))) == sorted(ports)
 
 
-def test_ranges_are_joined_in_the_shortest_text() -> None:
+def test_consecutive_ports_are_formatted_as_ranges() -> None:
     assert format_ports([1, 2, 3, 8080, 8082, 8083]) == "1-3,8080,8082-8083"
     assert format_ports([]) == ""
 
 
-async def test_open_ports_are_told_with_their_banner() -> None:
+async def test_open_ports_are_reported_with_their_banner() -> None:
     async with greeting(b"SSH-2.0-x\r\n") as ssh, greeting(b"\xff\x00220 ftp") as ftp:
         closed = free_port()
         ports = [ssh, ftp, closed]
@@ -112,7 +112,7 @@ async def test_silent_ports_are_tried_for_tls(tmp_path: Path) -> None:
     assert secure.server_names == ["app.test"]
 
 
-async def test_a_silent_port_without_tls_is_open_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_port_without_tls_is_reported_open(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(portprobe, "BANNER_TIMEOUT_S", 0.05)
     monkeypatch.setattr(portprobe, "HANDSHAKE_TIMEOUT_S", 0.05)
     async with greeting(b"") as port:
@@ -121,7 +121,7 @@ async def test_a_silent_port_without_tls_is_open_all_the_same(monkeypatch: pytes
     assert [(record["port"], record["banner"], record["tls"]) for record in records] == [(port, None, False)]
 
 
-async def test_a_host_with_closed_ports_is_an_empty_result_that_says_nothing() -> None:
+async def test_host_without_open_ports_is_not_marked_reachable() -> None:
     records, done = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=[free_port()])
 
     assert (records, done.complete, done.reachable) == ([], True, False)
@@ -149,30 +149,30 @@ async def test_names_are_resolved_and_a_missing_one_is_an_empty_result() -> None
     assert (missing[0], missing[1].reachable, missing[1].coverage.get("address")) == ([], False, None)
 
 
-async def test_no_more_connections_are_open_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_open = most_open = 0
+async def test_concurrency_limits_open_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_open = max_open = 0
 
-    class Counting(Egress):
+    class CountingEgress(Egress):
         async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
-            nonlocal now_open, most_open
+            nonlocal now_open, max_open
             now_open += 1
-            most_open = max(most_open, now_open)
+            max_open = max(max_open, now_open)
             await asyncio.sleep(0)
             now_open -= 1
             raise ConnectionRefusedError
 
-    monkeypatch.setattr(portprobe, "Egress", Counting)
+    monkeypatch.setattr(portprobe, "Egress", CountingEgress)
     await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports="1-500", concurrency=7)
 
-    assert most_open == 7
+    assert max_open == 7
 
 
-async def test_a_lack_of_descriptors_delays_a_port_and_does_not_close_it(
+async def test_descriptor_exhaustion_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     attempts = 0
 
-    class Full(Egress):
+    class ExhaustedEgress(Egress):
         async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
             nonlocal attempts
             attempts += 1
@@ -180,14 +180,14 @@ async def test_a_lack_of_descriptors_delays_a_port_and_does_not_close_it(
                 raise OSError(errno.EMFILE, "Too many open files")
             return await super().connect(address, port, timeout_s)
 
-    monkeypatch.setattr(portprobe, "Egress", Full)
+    monkeypatch.setattr(portprobe, "Egress", ExhaustedEgress)
     async with greeting(b"hello") as port:
         records, _ = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=[port])
 
     assert [record["banner"] for record in records] == ["hello"]
 
 
-async def test_an_address_that_may_not_be_contacted_is_refused() -> None:
+async def test_forbidden_address_is_denied() -> None:
     with pytest.raises(EgressDenied):
         await run_job(portprobe.run_job, {"host": "x.test", "address": "10.0.0.1"}, ports=[80])
     with pytest.raises(EgressDenied):

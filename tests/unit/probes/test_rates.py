@@ -1,4 +1,4 @@
-"""A probe keeps to its share: what arrives at the service is never ahead of what the rate has allowed."""
+"""Probes and external programs stay within their job's share of a rate limit."""
 
 import asyncio
 from typing import Any
@@ -13,11 +13,11 @@ from runlane.tools.adapters.options import ToolOptions
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, Request, page, serve_http
 
 JOB = ToolJob("job", "127.0.0.1", "127.0.0.1", 80, "http://127.0.0.1:80/")
-HERE = ToolContext("folder")
+CONTEXT = ToolContext("folder")
 PAGES = 40
 
 
-async def test_jobs_of_one_target_together_send_no_more_than_their_shares_add_up_to() -> None:
+async def test_concurrent_jobs_stay_within_the_sum_of_their_shares() -> None:
     loop, arrivals = asyncio.get_running_loop(), list[float]()
 
     def respond(_: Request) -> Reply:
@@ -34,37 +34,37 @@ async def test_jobs_of_one_target_together_send_no_more_than_their_shares_add_up
 
     shares = (40, 60)
     async with serve_http(respond) as server:
-        begun = loop.time()
+        started = loop.time()
         await asyncio.gather(*(crawl(server.port, share) for share in shares))
 
     assert len(arrivals) >= len(shares) * PAGES
-    # a bucket that is filled at the rate and holds one for each job: nothing may arrive before it is in there
+    # Token bucket bound: the combined rate, plus a burst of one request per job.
     for number, moment in enumerate(arrivals, start=1):
-        assert number <= sum(shares) * (moment - begun) + len(shares) + 1e-6
+        assert number <= sum(shares) * (moment - started) + len(shares) + 1e-6
 
 
 @pytest.mark.parametrize("rate", [0, -1, "5", True, 1.5])
-def test_share_that_is_no_number_is_refused(rate: object) -> None:
+def test_invalid_rate_is_bad_input(rate: object) -> None:
     fields: dict[str, Any] = {"target": {"host": "a.test", "rate_per_s": rate}, "options": {}}
     with pytest.raises(BadInput, match="rate_per_s"):
         parse_job("job", fields, 60.0)
 
 
-def test_foreign_programs_are_told_the_share_and_do_nothing_beside_it() -> None:
-    free, rated = (
+def test_external_programs_receive_the_rate_limit() -> None:
+    unlimited, limited = (
         ToolOptions(values={"rate": 40}),
         ToolOptions(values={"rate": 40, "services": True}, rate_per_s=7),
     )
 
-    ports = nmap.scan(JOB, rated, HERE)[0].argv
-    assert "--max-rate" in ports
-    assert ports[ports.index("--max-rate") + 1] == "7"
-    assert not {"-sV", "--script"} & set(ports)
-    assert "--max-rate" not in nmap.scan(JOB, free, HERE)[0].argv
-    many = naabu.build_command([JOB], rated, HERE).argv
-    assert many[many.index("-rate") + 1] == "7"
-    assert "-verify" not in many
-    assert "-verify" in naabu.build_command([JOB], free, HERE).argv
-    for options, rate in ((free, "40"), (rated, "7")):
-        argv = nuclei.build_command([JOB], options, HERE).argv
+    nmap_argv = nmap.scan(JOB, limited, CONTEXT)[0].argv
+    assert "--max-rate" in nmap_argv
+    assert nmap_argv[nmap_argv.index("--max-rate") + 1] == "7"
+    assert not {"-sV", "--script"} & set(nmap_argv)
+    assert "--max-rate" not in nmap.scan(JOB, unlimited, CONTEXT)[0].argv
+    naabu_argv = naabu.build_command([JOB], limited, CONTEXT).argv
+    assert naabu_argv[naabu_argv.index("-rate") + 1] == "7"
+    assert "-verify" not in naabu_argv
+    assert "-verify" in naabu.build_command([JOB], unlimited, CONTEXT).argv
+    for options, rate in ((unlimited, "40"), (limited, "7")):
+        argv = nuclei.build_command([JOB], options, CONTEXT).argv
         assert argv[argv.index("-rate-limit") + 1] == rate

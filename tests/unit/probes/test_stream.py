@@ -1,4 +1,4 @@
-"""The conversation between a batch and a probe: every job ends exactly once."""
+"""The JSON Lines protocol between a batch and a probe process."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from runlane.tools import TOOLS, Toolset
 
 FAULTY_PROBE = """
 import asyncio, sys
-from runlane.probes.job import Done, Refused
+from runlane.probes.job import ProbeResult, EgressDenied
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 
@@ -37,28 +37,28 @@ async def run_job(job, emit):
             except asyncio.CancelledError:
                 await emit({"n": "last words"})
                 raise
-    return Done(reachable=True)
+    return ProbeResult(reachable=True)
 
 async def refuse():
-    raise Refused("not there")
+    raise EgressDenied("not there")
 
 sys.exit(serve_stream(TOOLS["noop"], run_job))
 """
 
 
 class Stream:
-    """A probe process, one line at a time."""
+    """A line-based client for a probe process."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
 
-    def say(self, *messages: Mapping[str, object] | bytes) -> None:
+    def send(self, *messages: Mapping[str, object] | bytes) -> None:
         assert self.process.stdin is not None
         for message in messages:
             line = message if isinstance(message, bytes) else json.dumps(message).encode()
             self.process.stdin.write(line + b"\n")
 
-    async def hear(self) -> dict[str, Any]:
+    async def receive(self) -> dict[str, Any]:
         assert self.process.stdout is not None
         message = json.loads(await self.process.stdout.readline())
         assert isinstance(message, dict)
@@ -96,14 +96,14 @@ def job(job_id: str, host: str = "x", **options: Any) -> dict[str, object]:
     return {"job": job_id, "target": {"host": host}, "options": options}
 
 
-def test_there_is_a_program_for_every_probe_of_the_tools() -> None:
+def test_every_probe_tool_has_an_implementation() -> None:
     assert set(programs.PROBES) == {tool.name for tool in TOOLS.values() if tool.toolset is Toolset.PROBE}
 
 
 @pytest.mark.parametrize("tool", sorted(programs.PROBES))
-async def test_each_program_runs_by_itself_and_ends_with_its_input(tool: str) -> None:
+async def test_probe_runs_as_a_module_until_input_ends(tool: str) -> None:
     async with started("-W", "error", "-m", f"runlane.probes.{tool}") as stream:
-        stream.say({"job": "a", "target": {}, "options": {}})
+        stream.send({"job": "a", "target": {}, "options": {}})
         messages, errors = await stream.finish()
 
     assert [message["done"]["outcome"] for message in messages] == ["fatal"]
@@ -113,16 +113,16 @@ async def test_each_program_runs_by_itself_and_ends_with_its_input(tool: str) ->
 
 async def test_every_job_ends_exactly_once() -> None:
     async with noop() as stream:
-        stream.say(*(job(str(number)) for number in range(50)))
+        stream.send(*(job(str(number)) for number in range(50)))
         messages, _ = await stream.finish()
 
     assert sorted(int(message["job"]) for message in messages) == list(range(50))
     assert all(message["done"]["outcome"] == "completed" for message in messages)
 
 
-async def test_a_cancelled_job_ends_at_once_and_only_that_is_said_about_it() -> None:
+async def test_cancelled_job_reports_only_its_cancellation() -> None:
     async with noop() as stream:
-        stream.say(job("a", sleep_ms=600_000), job("b", sleep_ms=600_000), {"cancel": "a"}, {"cancel": "b"})
+        stream.send(job("a", sleep_ms=600_000), job("b", sleep_ms=600_000), {"cancel": "a"}, {"cancel": "b"})
         messages, _ = await stream.finish()
 
     dropped = {"outcome": "cancelled"}
@@ -130,35 +130,35 @@ async def test_a_cancelled_job_ends_at_once_and_only_that_is_said_about_it() -> 
     assert stream.process.returncode == 0
 
 
-async def test_a_job_can_be_cancelled_before_it_began_and_its_siblings_go_on() -> None:
+async def test_cancelling_a_queued_job_does_not_affect_others() -> None:
     parallelism = TOOLS["noop"].parallelism
     async with noop() as stream:
-        stream.say(*(job(str(number), sleep_ms=300) for number in range(parallelism + 2)))
-        stream.say({"cancel": str(parallelism)}, {"cancel": "unknown"})
+        stream.send(*(job(str(number), sleep_ms=300) for number in range(parallelism + 2)))
+        stream.send({"cancel": str(parallelism)}, {"cancel": "unknown"})
         messages, _ = await stream.finish()
 
-    ends = {message["job"]: message["done"]["outcome"] for message in messages}
-    assert ends.pop(str(parallelism)) == "cancelled"
-    assert ends == {str(number): "completed" for number in (*range(parallelism), parallelism + 1)}
+    outcomes = {message["job"]: message["done"]["outcome"] for message in messages}
+    assert outcomes.pop(str(parallelism)) == "cancelled"
+    assert outcomes == {str(number): "completed" for number in (*range(parallelism), parallelism + 1)}
 
 
-async def test_an_error_of_one_job_is_that_jobs_outcome_alone() -> None:
+async def test_error_in_one_job_does_not_affect_others() -> None:
     async with faulty() as stream:
-        stream.say(job("a", "crash"), job("b"), job("c", "refuse"))
+        stream.send(job("a", "crash"), job("b"), job("c", "refuse"))
         messages, errors = await stream.finish()
 
-    ends = {message["job"]: message["done"] for message in messages if "done" in message}
+    outcomes = {message["job"]: message["done"] for message in messages if "done" in message}
     assert {"job": "a", "record": {"n": 1}} in messages
-    assert (ends["a"]["outcome"], ends["a"]["error"]) == ("failed", "ZeroDivisionError: oops")
-    assert not ends["a"]["complete"]
-    assert ends["b"]["outcome"] == "completed"
-    assert (ends["c"]["outcome"], ends["c"]["error"]) == ("fatal", "not there")
+    assert (outcomes["a"]["outcome"], outcomes["a"]["error"]) == ("failed", "ZeroDivisionError: oops")
+    assert not outcomes["a"]["complete"]
+    assert outcomes["b"]["outcome"] == "completed"
+    assert (outcomes["c"]["outcome"], outcomes["c"]["error"]) == ("skipped", "not there")
     assert "ZeroDivisionError: oops" in errors
 
 
-async def test_a_record_that_is_too_long_is_dropped_and_the_result_incomplete() -> None:
+async def test_oversized_record_is_dropped_and_marks_the_result_incomplete() -> None:
     async with faulty() as stream:
-        stream.say(job("a", "huge"))
+        stream.send(job("a", "huge"))
         messages, _ = await stream.finish()
 
     assert messages[0] == {"job": "a", "record": {"n": 2}}
@@ -166,14 +166,17 @@ async def test_a_record_that_is_too_long_is_dropped_and_the_result_incomplete() 
     assert messages[1]["done"]["complete"] is False
 
 
-async def test_a_job_over_its_time_fails_and_its_siblings_go_on() -> None:
+async def test_timeout_of_one_job_does_not_affect_others() -> None:
     async with noop() as stream:
-        stream.say(job("slow", sleep_ms=600_000, timeout_s=0.1), job("fast"))
+        stream.send(job("slow", sleep_ms=600_000, timeout_s=0.1), job("fast"))
         messages, _ = await stream.finish()
 
-    ends = {message["job"]: message["done"] for message in messages}
-    assert (ends["slow"]["outcome"], ends["slow"]["error"]) == ("failed", "timed out after 0.1 s")
-    assert ends["fast"]["outcome"] == "completed"
+    outcomes = {message["job"]: message["done"] for message in messages}
+    assert (outcomes["slow"]["outcome"], outcomes["slow"]["error"]) == (
+        "failed",
+        "The job timed out after 0.1 s.",
+    )
+    assert outcomes["fast"]["outcome"] == "completed"
 
 
 @pytest.mark.parametrize(
@@ -193,40 +196,40 @@ async def test_a_job_over_its_time_fails_and_its_siblings_go_on() -> None:
         {"target": {"host": "x"}, "options": {"resolver": "127.0.0.1"}},
     ],
 )
-async def test_a_job_that_cannot_be_read_is_fatal(fields: dict[str, object]) -> None:
+async def test_invalid_job_is_fatal(fields: dict[str, object]) -> None:
     async with noop() as stream:
-        stream.say({"job": "a", **fields})
+        stream.send({"job": "a", **fields})
         messages, _ = await stream.finish()
 
     assert [message["done"]["outcome"] for message in messages] == ["fatal"]
 
 
-async def test_lines_that_say_nothing_are_ignored() -> None:
+async def test_invalid_lines_are_ignored() -> None:
     async with noop() as stream:
-        stream.say(b"rubbish", b"[" * 100_000, b"", b"null", {"job": 7}, b"\xff\xfe", job("a"))
+        stream.send(b"rubbish", b"[" * 100_000, b"", b"null", {"job": 7}, b"\xff\xfe", job("a"))
         messages, errors = await stream.finish()
 
     assert [message["job"] for message in messages] == ["a"]
-    assert "ignored: b'rubbish'" in errors
+    assert "Ignored an invalid or duplicate input line: b'rubbish'" in errors
 
 
-async def test_life_signs_come_while_a_job_works() -> None:
+async def test_ticks_are_sent_while_a_job_runs() -> None:
     async with noop() as stream:
-        stream.say(job("a", sleep_ms=600_000))
+        stream.send(job("a", sleep_ms=600_000))
 
-        assert await stream.hear() == {"tick": 1}
-        assert await stream.hear() == {"tick": 2}
+        assert await stream.receive() == {"tick": 1}
+        assert await stream.receive() == {"tick": 2}
 
 
-async def test_a_job_is_done_before_more_input_comes() -> None:
+async def test_job_finishes_without_waiting_for_more_input() -> None:
     async with noop() as stream:
         for number in ("1", "2"):
-            stream.say(job(number))
+            stream.send(job(number))
 
-            assert (await stream.hear())["job"] == number
+            assert (await stream.receive())["job"] == number
 
 
-async def test_the_program_ends_when_its_reader_is_gone() -> None:
+async def test_probe_exits_when_its_output_is_closed() -> None:
     read_end, write_end = os.pipe()
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "runlane.probes.noop"),
@@ -241,10 +244,10 @@ async def test_the_program_ends_when_its_reader_is_gone() -> None:
     assert process.returncode == 1
 
 
-async def test_a_slow_reader_slows_the_jobs_and_loses_nothing() -> None:
+async def test_slow_reader_loses_no_records() -> None:
     async with noop() as stream:
-        stream.say(job("a", records=20_000), job("b", records=20_000))
-        await stream.hear()
+        stream.send(job("a", records=20_000), job("b", records=20_000))
+        await stream.receive()
         messages, _ = await stream.finish()
 
     assert len(messages) + 1 == 40_002

@@ -1,4 +1,4 @@
-"""URLs that a target stands for, and the text of an answer."""
+"""The probes' HTTP client, body decoding and the HTTP probe."""
 
 import asyncio
 import gzip
@@ -39,7 +39,7 @@ def client(**addresses: str) -> WebClient:
     return WebClient(Egress(ProbeOptions(60.0, tuple(LOOPBACK))), known)
 
 
-def here(server: WebServer, path: str = "/", host: str = "app.test", scheme: str = "http") -> Any:
+def server_url(server: WebServer, path: str = "/", host: str = "app.test", scheme: str = "http") -> Any:
     return parse_url(f"{scheme}://{host}:{server.port}{path}")
 
 
@@ -54,7 +54,7 @@ async def probe(server: WebServer, *, tls: bool | None = False, **options: Any) 
     return record
 
 
-async def test_headers_of_a_step_are_sent_to_its_own_service_only() -> None:
+async def test_custom_headers_are_sent_only_to_the_target_service() -> None:
     def respond(request: Request) -> Reply:
         if request.headers["host"].startswith("app.test"):
             return Reply(status=302, headers={"Location": f"http://127.0.0.1:{other.port}/"})
@@ -79,58 +79,58 @@ async def test_headers_of_a_step_are_sent_to_its_own_service_only() -> None:
         ["X: y"],
     ],
 )
-async def test_headers_that_would_change_the_request_itself_are_refused(headers: object) -> None:
+async def test_invalid_headers_are_bad_input(headers: object) -> None:
     target = {"host": "app.test", "address": "127.0.0.1", "port": 1}
-    with pytest.raises(BadInput, match="option headers"):
+    with pytest.raises(BadInput, match="option 'headers'"):
         await run_job(webprobe.run_job, target, headers=headers)
 
 
 class TestClient:
-    async def test_the_connection_is_pinned_and_host_is_kept(self) -> None:
+    async def test_pinned_request_keeps_the_host_header(self) -> None:
         async with serve_http(lambda _: page("x")) as server, client(app_test="127.0.0.1") as http:
-            answer = await http.get(here(server, "/a?b=%2F"))
+            response = await http.get(server_url(server, "/a?b=%2F"))
 
-        assert answer.status == 200
+        assert response.status == 200
         assert server.requests == [Request("/a?b=%2F", server.requests[0].headers)]
         assert server.requests[0].headers["host"] == f"app.test:{server.port}"
 
-    async def test_the_name_is_sent_in_the_handshake_and_the_session_told(self, tmp_path: Path) -> None:
+    async def test_https_sends_sni_and_returns_the_session(self, tmp_path: Path) -> None:
         context = server_context(tmp_path)
         async with (
             serve_http(lambda _: page("x"), tls=context) as server,
             client(app_test="127.0.0.1") as http,
         ):
-            answer = await http.get(here(server, scheme="https"))
+            response = await http.get(server_url(server, scheme="https"))
 
         assert server.server_names == ["app.test"]
-        assert answer.tls is not None
-        assert answer.tls.version == "TLSv1.3"
-        assert answer.tls.certificate_der
+        assert response.tls is not None
+        assert response.tls.version == "TLSv1.3"
+        assert response.tls.certificate_der
 
-    async def test_connections_are_kept_for_a_host_and_not_shared_with_another(self) -> None:
+    async def test_connections_are_reused_only_for_the_same_host(self) -> None:
         known = {"app_test": "127.0.0.1", "other_test": "127.0.0.1"}
         async with serve_http(lambda _: page("x")) as server, client(**known) as http:
             for _ in range(3):
-                await http.get(here(server))
-            await http.get(here(server, host="other.test"))
+                await http.get(server_url(server))
+            await http.get(server_url(server, host="other.test"))
 
         assert server.connections == 2
 
-    async def test_a_kept_connection_that_was_closed_is_opened_anew(self) -> None:
+    async def test_closed_keep_alive_connection_is_retried(self) -> None:
         replies: Iterator[Any] = iter([page("1"), b"", page("2")])
         async with serve_http(lambda _: next(replies)) as server, client(app_test="127.0.0.1") as http:
-            await http.get(here(server))
-            answer = await http.get(here(server))
+            await http.get(server_url(server))
+            response = await http.get(server_url(server))
 
-        assert answer.body == b"2"
+        assert response.body == b"2"
 
-    async def test_proxies_of_the_environment_are_not_used(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_proxy_environment_variables_are_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         for name in ("http_proxy", "all_proxy", "HTTP_PROXY", "ALL_PROXY"):
             monkeypatch.setenv(name, "http://127.0.0.1:1")
         async with serve_http(lambda _: page("x")) as server, client(app_test="127.0.0.1") as http:
-            assert (await http.get(here(server))).status == 200
+            assert (await http.get(server_url(server))).status == 200
 
-    async def test_a_host_that_leads_inside_is_refused_before_any_connection(self) -> None:
+    async def test_host_resolving_to_a_private_address_is_not_contacted(self) -> None:
         async with (
             serve_http(lambda _: page("x")) as server,
             serve_dns({"in.test": {"A": ["127.0.0.1"]}}) as dns,
@@ -138,7 +138,7 @@ class TestClient:
             address, _, port = dns.address.rpartition(":")
             async with WebClient(Egress(ProbeOptions(60.0, (), (address, int(port)))), {}) as http:
                 with pytest.raises(EgressDenied):
-                    await http.get(here(server, host="in.test"))
+                    await http.get(server_url(server, host="in.test"))
 
         assert server.connections == 0
 
@@ -152,12 +152,12 @@ class TestClient:
             b"HTTP/1.1 999999 What\r\n\r\n",
         ],
     )
-    async def test_what_is_not_http_is_no_answer(self, raw: bytes) -> None:
+    async def test_invalid_http_raises(self, raw: bytes) -> None:
         async with serve_http(lambda _: raw) as server, client(app_test="127.0.0.1") as http:
             with pytest.raises(NoHttpResponse):
-                await http.get(here(server))
+                await http.get(server_url(server))
 
-    async def test_a_drip_is_cut_off_by_the_total_time(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_slow_response_hits_the_total_timeout(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 0.3)
 
         async def drip(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -171,31 +171,31 @@ class TestClient:
                 await http.get(parse_url(f"http://app.test:{port}/"))
 
     @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
-    async def test_a_bomb_costs_the_limit_and_not_its_size(self, encoding: str) -> None:
+    async def test_zip_bomb_uses_bounded_memory(self, encoding: str) -> None:
         zeros = b"\0" * (64 * MIB)
         bomb = gzip.compress(zeros) if encoding == "gzip" else zlib.compress(zeros)
         reply = Reply(bomb, headers={"Content-Encoding": encoding})
         async with serve_http(lambda _: reply) as server, client(app_test="127.0.0.1") as http:
             before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-            answer = await http.get(here(server))
+            response = await http.get(server_url(server))
 
-        assert len(answer.body) == MIB
-        assert answer.is_truncated
+        assert len(response.body) == MIB
+        assert response.is_truncated
         assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 16 * 1024
 
-    async def test_an_endless_body_is_cut(self) -> None:
-        async def pour(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def test_endless_body_is_truncated(self) -> None:
+        async def flood(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readuntil(b"\r\n\r\n")
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
             while True:
                 writer.write(b"x" * 65_536)
                 await writer.drain()
 
-        async with serve_tcp(pour) as port, client(app_test="127.0.0.1") as http:
-            answer = await http.get(parse_url(f"http://app.test:{port}/"), max_body=1_000)
+        async with serve_tcp(flood) as port, client(app_test="127.0.0.1") as http:
+            response = await http.get(parse_url(f"http://app.test:{port}/"), max_body=1_000)
 
-        assert answer.body == b"x" * 1_000
-        assert answer.is_truncated
+        assert response.body == b"x" * 1_000
+        assert response.is_truncated
 
 
 class TestBody:
@@ -210,7 +210,7 @@ class TestBody:
             ("deflate", zlib.compress(b"plain")[2:-4]),
         ],
     )
-    def test_encodings_are_undone_byte_by_byte_too(self, encoding: str, data: bytes) -> None:
+    def test_body_is_decoded_incrementally(self, encoding: str, data: bytes) -> None:
         body = BoundedBody(100, encoding)
         if encoding != "deflate":
             for byte in data:
@@ -221,13 +221,13 @@ class TestBody:
         assert body.value() == b"plain"
         assert not body.is_truncated
 
-    def test_a_body_of_exactly_the_limit_is_not_cut(self) -> None:
+    def test_body_at_the_limit_is_not_truncated(self) -> None:
         body = BoundedBody(5, "gzip")
 
         assert body.feed(gzip.compress(b"plain"))
         assert not body.is_truncated
 
-    def test_a_broken_body_is_cut(self) -> None:
+    def test_corrupt_body_is_marked_truncated(self) -> None:
         body = BoundedBody(100, "gzip")
 
         assert not body.feed(b"not gzip")
@@ -235,7 +235,7 @@ class TestBody:
 
 
 class TestProbe:
-    async def test_the_answer_is_described(self) -> None:
+    async def test_record_describes_the_response(self) -> None:
         def respond(request: Request) -> Reply:
             if request.target == "/icon.png":
                 return Reply(b"icon", headers={"Content-Type": "image/png"})
@@ -250,7 +250,7 @@ class TestProbe:
 
         assert record.url == f"http://app.test:{server.port}/"
         assert (record.status, record.title, record.server) == (200, "A & B", "nginx/1.24.0")
-        assert {(each.name, each.version) for each in record.technologies} == {
+        assert {(tech.name, tech.version) for tech in record.technologies} == {
             ("nginx", "1.24.0"),
             ("PHP", "8.2.7"),
             ("WordPress", "6.5.2"),
@@ -259,7 +259,7 @@ class TestProbe:
         assert record.redirects == ()
         assert record.tls is None
 
-    async def test_tls_is_found_and_its_certificate_described(self, tmp_path: Path) -> None:
+    async def test_record_describes_the_tls_certificate(self, tmp_path: Path) -> None:
         context = server_context(tmp_path, days=-1)
         async with serve_http(lambda _: page("x"), tls=context) as server:
             record = await probe(server, tls=None)
@@ -270,7 +270,7 @@ class TestProbe:
         assert record.tls.expired
         assert record.tls.self_signed
 
-    async def test_redirects_are_followed_and_told_but_the_status_is_the_services_own(self) -> None:
+    async def test_record_keeps_the_first_status_of_a_redirect_chain(self) -> None:
         def respond(request: Request) -> Reply:
             number = int(request.target.strip("/") or 0)
             return Reply(status=302, headers={"Location": f"/{number + 1}"}) if number < 3 else page("end")
@@ -282,22 +282,22 @@ class TestProbe:
         assert [redirect.status for redirect in record.redirects] == [302, 302, 302]
         assert record.final_url == f"http://app.test:{server.port}/3"
 
-    async def test_a_redirect_loop_ends(self) -> None:
+    async def test_redirect_loop_stops_at_the_limit(self) -> None:
         async with serve_http(lambda _: Reply(status=302, headers={"Location": "/"})) as server:
             record = await probe(server)
 
         assert len(record.redirects) == webprobe.MAX_REDIRECTS
 
     @pytest.mark.parametrize(
-        "place",
+        "template",
         ["http://{closed}/", "http://169.254.169.254/latest/", "http://secret.test:{port}/", "ftp://x/"],
     )
-    async def test_a_redirect_to_a_refused_address_is_not_followed(self, place: str) -> None:
+    async def test_a_redirect_to_a_refused_address_is_not_followed(self, template: str) -> None:
         async with (
             serve_http(lambda _: page("secret"), host="127.0.0.2") as secret,
             serve_dns({"secret.test": {"A": ["127.0.0.2"]}}) as dns,
         ):
-            location = place.format(closed=f"127.0.0.2:{secret.port}", port=secret.port)
+            location = template.format(closed=f"127.0.0.2:{secret.port}", port=secret.port)
             reply = Reply(status=302, headers={"Location": location})
             async with serve_http(lambda _: reply) as server:
                 record = await probe(server, allow=["127.0.0.1/32"], resolver=dns.address)
@@ -308,7 +308,7 @@ class TestProbe:
     @pytest.mark.parametrize(
         "deny", ["secret.test", ".test", "127.0.0.2/32", "::ffff:127.0.0.2/128", ":{port}"]
     )
-    async def test_a_redirect_to_what_is_excluded_sends_nothing_there(self, deny: str) -> None:
+    async def test_redirect_to_an_excluded_destination_is_not_followed(self, deny: str) -> None:
         async with (
             serve_http(lambda _: page("secret"), host="127.0.0.2") as secret,
             serve_dns({"secret.test": {"A": ["127.0.0.2"]}}) as dns,
@@ -323,7 +323,7 @@ class TestProbe:
         assert records[0]["final_url"] == f"http://127.0.0.1:{server.port}/"
 
     @pytest.mark.parametrize("greeting", [b"SSH-2.0-OpenSSH_9.6\r\n", b""])
-    async def test_a_service_that_is_not_http_is_an_empty_result(self, greeting: bytes) -> None:
+    async def test_non_http_service_gives_an_empty_result(self, greeting: bytes) -> None:
         async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(greeting)
             await reader.read(100)
@@ -335,14 +335,14 @@ class TestProbe:
         assert records == []
         assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
 
-    async def test_a_host_without_address_is_an_empty_result_that_says_nothing(self) -> None:
+    async def test_unresolvable_host_is_not_marked_reachable(self) -> None:
         async with serve_dns({}) as dns:
             target = {"host": "gone.test", "port": 80}
             records, done = await run_job(webprobe.run_job, target, resolver=dns.address)
 
         assert (records, done.outcome, done.reachable) == ([], ProbeOutcome.COMPLETED, False)
 
-    async def test_a_target_that_may_not_be_contacted_is_refused(self) -> None:
+    async def test_forbidden_target_is_denied(self) -> None:
         with pytest.raises(EgressDenied):
             await run_job(webprobe.run_job, {"host": "a.test", "address": "10.0.0.1", "port": 80})
 
@@ -356,7 +356,7 @@ class TestProbe:
         (ProbeTarget("a.test", "host", port=1, url="http://a.test:2/x"), ["http://a.test:2/x"]),
     ],
 )
-def test_urls_to_try(target: ProbeTarget, urls: list[str]) -> None:
+def test_candidate_urls_depend_on_port_and_tls(target: ProbeTarget, urls: list[str]) -> None:
     assert [str(url) for url in webprobe.candidate_urls(target)] == urls
 
 
@@ -369,7 +369,7 @@ def test_urls_to_try(target: ProbeTarget, urls: list[str]) -> None:
         ProbeTarget("a.test", "host", url="file:///etc/passwd"),
     ],
 )
-def test_a_target_without_place_or_name_is_bad_input(target: ProbeTarget) -> None:
+def test_incomplete_or_invalid_target_is_bad_input(target: ProbeTarget) -> None:
     with pytest.raises(BadInput):
         webprobe.candidate_urls(target)
 
@@ -387,6 +387,6 @@ def test_a_target_without_place_or_name_is_bad_input(target: ProbeTarget) -> Non
 )
 def test_text_is_decoded_by_known_charsets_only(content_type: str, body: bytes, text: str) -> None:
     url = parse_url("http://a.test/")
-    answer = web.WebResponse(url, 200, {"content-type": content_type}, (), body, False, 1, None)
+    response = web.WebResponse(url, 200, {"content-type": content_type}, (), body, False, 1, None)
 
-    assert answer.text == text
+    assert response.text == text

@@ -1,4 +1,4 @@
-"""Readers of records, one for each category."""
+"""The record parser of each category."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -23,13 +23,13 @@ FINDING: dict[str, Any] = {
 }
 
 
-def test_every_category_has_a_reader_and_every_tool_a_category() -> None:
+def test_every_category_has_a_parser_and_a_tool() -> None:
     assert set(RECORD_PARSERS) == set(Category)
     assert {tool.category for tool in TOOLS.values()} == set(Category)
     assert all(name == tool.name for name, tool in TOOLS.items())
 
 
-def test_subdomain_record_is_sorted_without_repetition_and_unknown_types() -> None:
+def test_subdomain_record_is_normalized() -> None:
     record = records.parse_subdomain_record(
         {
             "name": "App.Lab.test.",
@@ -42,7 +42,7 @@ def test_subdomain_record_is_sorted_without_repetition_and_unknown_types() -> No
     assert record.addresses == ("127.7.0.2", "127.7.0.3")
 
 
-def test_port_record_is_read() -> None:
+def test_port_record_is_parsed() -> None:
     raw = {"port": 22, "protocol": "tcp", "address": "::ffff:127.7.0.3", "banner": "SSH-2.0-x", "tls": None}
 
     assert records.parse_port_record(raw) == records.PortRecord(22, "tcp", "127.7.0.3", "SSH-2.0-x", None)
@@ -67,7 +67,7 @@ def test_port_record_with_a_wrong_field_is_malformed(change: dict[str, Any]) -> 
         records.parse_port_record(raw | change)
 
 
-def test_http_record_takes_the_place_from_the_url_and_times_as_utc() -> None:
+def test_http_record_is_normalized() -> None:
     record = records.parse_http_record(
         {
             "url": "https://App.lab.test:8443",
@@ -99,7 +99,7 @@ def test_http_record_takes_the_place_from_the_url_and_times_as_utc() -> None:
     assert not record.tls.self_signed
 
 
-def test_url_key_is_that_of_the_normalised_url() -> None:
+def test_url_key_is_the_hash_of_the_normalized_url() -> None:
     record = records.parse_url_record(
         {"url": "HTTP://a.test:80/x#y", "status": None, "depth": 1, "source": "link"}
     )
@@ -108,7 +108,7 @@ def test_url_key_is_that_of_the_normalised_url() -> None:
     assert record.key == digest("http://a.test/x")
 
 
-def test_finding_identity_includes_where_it_was() -> None:
+def test_finding_key_depends_on_port_and_path() -> None:
     first = records.parse_finding_record(FINDING)
 
     assert (first.host, first.port) == ("app.lab.test", 8080)
@@ -123,7 +123,7 @@ def test_finding_identity_includes_where_it_was() -> None:
     )
 
 
-def test_malformed_records_are_quarantined_with_a_sample_and_the_rest_is_kept() -> None:
+def test_malformed_records_are_quarantined_individually() -> None:
     raws = [FINDING, *[FINDING | {"severity": f"bad{n}"} for n in range(7)], None, FINDING | {"cwe": ["x"]}]
 
     parsed = parse_records(Category.VULNERABILITIES, raws)
@@ -131,7 +131,7 @@ def test_malformed_records_are_quarantined_with_a_sample_and_the_rest_is_kept() 
     assert len(parsed.records) == 1
     assert parsed.quarantined == 9
     assert len(parsed.sample) == 5
-    assert parsed.sample[0].startswith("severity: one of critical")
+    assert parsed.sample[0].startswith("Field 'severity' must be one of: critical")
 
 
 def test_bench_has_no_records() -> None:
@@ -139,6 +139,6 @@ def test_bench_has_no_records() -> None:
     assert parse_records(Category.BENCH, [{}]).quarantined == 1
 
 
-def test_the_reason_of_a_malformed_record_is_short_and_storable() -> None:
+def test_rejection_reason_is_truncated_and_sanitized() -> None:
     assert len(MalformedRecord("x" * 1_000).reason) == 200
     assert MalformedRecord("a\x00").reason == "a\ufffd"

@@ -1,4 +1,4 @@
-"""Which addresses may be scanned, in every notation."""
+"""The egress policy's address rules, in every IP notation."""
 
 import ipaddress
 
@@ -33,7 +33,7 @@ REFUSED = [
     "127.1",
     "0177.0.0.1",
 ]
-NEVER = [
+ALWAYS_DENIED = [
     "169.254.169.254",
     "fd00:ec2::254",
     "100.100.100.200",
@@ -55,44 +55,44 @@ def test_global_addresses_are_allowed(address: str) -> None:
     assert is_allowed(address)
 
 
-@pytest.mark.parametrize("address", REFUSED + NEVER)
+@pytest.mark.parametrize("address", REFUSED + ALWAYS_DENIED)
 def test_other_addresses_are_refused_without_an_allow_list(address: str) -> None:
     assert not is_allowed(address)
 
 
-@pytest.mark.parametrize("address", NEVER)
-def test_an_allow_list_of_everything_does_not_open_metadata_multicast_or_unspecified(address: str) -> None:
+@pytest.mark.parametrize("address", ALWAYS_DENIED)
+def test_allow_list_cannot_permit_always_denied_addresses(address: str) -> None:
     assert not is_allowed(address, ["0.0.0.0/0", "::/0"])
 
 
 @pytest.mark.parametrize("address", ["127.7.0.3", "::ffff:127.7.0.3", "64:ff9b::7f07:3"])
-def test_an_allowed_network_opens_its_addresses_in_every_notation(address: str) -> None:
+def test_allowed_network_permits_its_addresses_in_every_notation(address: str) -> None:
     assert is_allowed(address, ["127.0.0.0/8"])
     assert not is_allowed(address, ["10.0.0.0/8", "fd00::/8"])
 
 
-def test_an_ipv6_allow_list_does_not_open_an_address_that_leads_to_an_ipv4_one() -> None:
+def test_ipv6_allow_list_does_not_permit_embedded_ipv4_addresses() -> None:
     assert not is_allowed("64:ff9b::7f00:1", ["::/0"])
 
 
-def test_address_objects_are_judged_like_text() -> None:
+def test_address_objects_are_checked_like_strings() -> None:
     assert not is_allowed(ipaddress.ip_address("10.0.0.1"))
     assert is_allowed(ipaddress.ip_address("10.0.0.1"), ["10.0.0.0/24"])
 
 
-def test_an_allow_list_that_is_no_cidr_is_an_error() -> None:
+def test_invalid_cidr_in_allow_list_raises() -> None:
     with pytest.raises(ValueError, match="does not appear"):
         is_allowed("10.0.0.1", ["ten/8"])
 
 
-def test_a_network_is_allowed_only_whole() -> None:
+def test_network_is_allowed_only_if_all_addresses_are() -> None:
     assert is_network_allowed(ipaddress.ip_network("10.0.0.0/24"), ["10.0.0.0/24"])
     assert not is_network_allowed(ipaddress.ip_network("10.0.0.0/23"), ["10.0.0.0/24"])
     assert not is_network_allowed(ipaddress.ip_network("168.63.129.0/24"))
 
 
 @pytest.mark.parametrize(
-    ("text", "is_inside"),
+    ("text", "expected"),
     [
         ("10.1.2.3", True),
         ("::ffff:10.1.2.3", True),
@@ -107,9 +107,9 @@ def test_a_network_is_allowed_only_whole() -> None:
         ("inside.example.com", False),
     ],
 )
-def test_what_is_neither_global_nor_forbidden_is_inside(text: str, is_inside: bool) -> None:
-    assert is_internal_only(text, ("10.0.0.0/8", "fd12::/16", "8.8.8.0/24", "169.254.0.0/16")) is is_inside
+def test_only_allowed_private_addresses_are_internal(text: str, expected: bool) -> None:
+    assert is_internal_only(text, ("10.0.0.0/8", "fd12::/16", "8.8.8.0/24", "169.254.0.0/16")) is expected
 
 
-def test_nothing_is_inside_where_nothing_is_allowed() -> None:
+def test_no_address_is_internal_without_an_allow_list() -> None:
     assert not is_internal_only("10.1.2.3", ())

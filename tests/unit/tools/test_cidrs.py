@@ -1,4 +1,4 @@
-"""CIDRs of internal networks: what may be one, and what of it may be contacted or be a target."""
+"""Validation of an internal network's CIDRs, and how they restrict targets and connections."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from runlane.tools.targets import Target, TargetKind, parse_target
 SITE = ["10.1.0.0/16", "fd00:1::/48"]
 
 
-def test_cidrs_have_one_spelling_and_one_order() -> None:
+def test_cidrs_are_normalized_and_sorted() -> None:
     texts = ["FD00:1:0::/48", "192.168.7.0/24", "10.1.0.0/16"]
 
     assert parse_cidrs(texts) == ["10.1.0.0/16", "192.168.7.0/24", "fd00:1::/48"]
@@ -38,14 +38,14 @@ def test_cidrs_have_one_spelling_and_one_order() -> None:
         (["::ffff:10.1.0.0/112"], "network.cidr"),
     ],
 )
-def test_what_is_no_network_of_somebody_is_refused(texts: list[str], code: str) -> None:
+def test_invalid_cidrs_are_rejected(texts: list[str], code: str) -> None:
     with pytest.raises(Invalid) as refused:
         parse_cidrs(texts)
 
     assert refused.value.code == code
 
 
-def test_bound_host_contacts_nothing_but_its_network() -> None:
+def test_bound_worker_may_contact_only_its_network() -> None:
     assert is_allowed("10.1.2.3", SITE, is_bound=True)
     assert is_allowed("::ffff:10.1.2.3", SITE, is_bound=True)
     assert is_allowed("fd00:1::7", SITE, is_bound=True)
@@ -64,7 +64,7 @@ async def test_probe_on_a_bound_host_refuses_a_public_address() -> None:
         await bound.connect("93.184.216.34", 80)
 
 
-def test_target_of_a_network_is_a_name_or_an_address_of_it() -> None:
+def test_bound_target_must_be_a_name_or_inside_the_network() -> None:
     assert parse_target("10.1.2.3", SITE, is_bound=True) == Target(TargetKind.IP, "10.1.2.3")
     assert parse_target("10.1.2.0/24", SITE, is_bound=True) == Target(TargetKind.CIDR, "10.1.2.0/24")
     assert parse_target("db.corp.test", SITE, is_bound=True).kind is TargetKind.DOMAIN
@@ -74,8 +74,8 @@ def test_target_of_a_network_is_a_name_or_an_address_of_it() -> None:
         assert refused.value.code == "target.address_refused"
 
 
-def test_lines_of_a_file_for_a_network_are_judged_by_it() -> None:
+def test_import_file_is_validated_against_the_network() -> None:
     read = read_targets("10.1.2.3\n93.184.216.34\n", FileFormat.CSV, SITE, is_bound=True)
 
     assert [target.value for target in read.targets] == ["10.1.2.3"]
-    assert [(fault.line, fault.code) for fault in read.errors] == [(2, "target.address_refused")]
+    assert [(error.line, error.code) for error in read.errors] == [(2, "target.address_refused")]

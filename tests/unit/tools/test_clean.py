@@ -1,4 +1,4 @@
-"""Values of tools made storable: size, depth, numbers and text."""
+"""Sanitizing of tool output for storage: size, depth, numbers and text."""
 
 import json
 from typing import Any
@@ -37,7 +37,7 @@ def test_an_integer_too_long_to_print_does_not_raise() -> None:
     assert sanitize_json(10**100_000) == "integer of 332193 bits"
 
 
-def test_deep_nesting_is_cut_without_recursion_error() -> None:
+def test_deep_nesting_is_truncated_without_recursion_error() -> None:
     value: Any = 1
     for _ in range(100_000):
         value = [value]
@@ -47,7 +47,7 @@ def test_deep_nesting_is_cut_without_recursion_error() -> None:
     assert cut == "[" * MAX_DEPTH + "null" + "]" * MAX_DEPTH
 
 
-def test_long_strings_are_cut_at_a_character_border() -> None:
+def test_long_strings_are_truncated_at_a_character_boundary() -> None:
     text = sanitize_json("é" * MAX_STRING_BYTES)
 
     assert isinstance(text, str)
@@ -55,20 +55,20 @@ def test_long_strings_are_cut_at_a_character_border() -> None:
     assert set(text) == {"é"}
 
 
-def test_long_lists_and_objects_are_cut() -> None:
+def test_long_lists_and_objects_are_truncated() -> None:
     assert sanitize_json([0] * (MAX_ITEMS + 1)) == [0] * MAX_ITEMS
     many = sanitize_json({str(n): n for n in range(MAX_ITEMS + 1)})
     assert isinstance(many, dict)
     assert len(many) == MAX_ITEMS
 
 
-def test_the_whole_is_bounded_even_when_each_part_is_small_enough() -> None:
+def test_total_size_is_limited() -> None:
     value = sanitize_json([["x" * 60_000] * 100] * 100)
 
     assert len(json.dumps(value)) < MAX_TOTAL_BYTES * 1.01
 
 
-def test_what_is_not_json_becomes_null() -> None:
+def test_non_json_values_become_null() -> None:
     assert sanitize_json([b"x", {1}, object(), (1, 2)]) == [None, None, None, [1, 2]]
 
 

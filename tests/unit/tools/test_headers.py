@@ -1,4 +1,4 @@
-"""Headers of a step reach foreign programs in a file: arguments are there for everybody to read."""
+"""Custom headers are passed to external programs in a private file, because arguments are public."""
 
 import json
 from types import ModuleType
@@ -14,9 +14,9 @@ HEADERS = {"Authorization": "Bearer q7Zw", "X-Scan": 'a "b"'}
 
 
 @pytest.mark.parametrize(("tool", "flag"), [(httpx, "header"), (nuclei, "header"), (katana, "headers")])
-def test_headers_are_in_a_private_file_and_not_among_the_arguments(tool: ModuleType, flag: str) -> None:
-    command = tool.command([JOB], ToolOptions(values={"headers": HEADERS}), ToolContext("/private"))
-    plain = tool.command([JOB], ToolOptions(), ToolContext("/private"))
+def test_headers_are_passed_in_a_private_file(tool: ModuleType, flag: str) -> None:
+    command = tool.build_command([JOB], ToolOptions(values={"headers": HEADERS}), ToolContext("/private"))
+    plain = tool.build_command([JOB], ToolOptions(), ToolContext("/private"))
 
     (path,) = command.files
     assert command.argv[command.argv.index("-config") + 1] == f"/private/{path}"
@@ -25,7 +25,7 @@ def test_headers_are_in_a_private_file_and_not_among_the_arguments(tool: ModuleT
     assert ("-config" in plain.argv, dict(plain.files)) == (False, {})
 
 
-def test_headers_may_refer_to_secrets_until_a_host_reads_them() -> None:
+def test_header_validation_accepts_secret_references() -> None:
     referring = {"headers": {"Authorization": {"secret_ref": "shop"}}}
 
     assert schema_errors(nuclei.ADAPTER.schema, referring) == {}

@@ -1,4 +1,4 @@
-"""The document of nmap: what is read of it, cut, hostile or of another host."""
+"""Parsing of nmap's XML output, including truncated and hostile input."""
 
 from collections.abc import Iterable
 
@@ -40,23 +40,23 @@ def read_nmap(
 ) -> tuple[list[RawRecord], list[str], nmap.NmapXmlReader]:
     reader = nmap.NmapXmlReader(address, "12222,18080,18443")
     found: list[RawRecord] = []
-    bad: list[str] = []
+    errors: list[str] = []
     for line in text.encode().split(b"\n"):
         try:
             found.extend(reader.feed(line))
         except MalformedRecord as error:
-            bad.append(error.reason)
-    return found, bad, reader
+            errors.append(error.reason)
+    return found, errors, reader
 
 
-def ports_of(found: Iterable[RawRecord]) -> list[object]:
+def port_numbers(found: Iterable[RawRecord]) -> list[object]:
     return [record["port"] for record in found]
 
 
-def test_nmap_document_is_read_port_by_port() -> None:
-    records, bad, reader = read_nmap(NMAP.format(address="127.7.0.11", kind="ipv4"))
+def test_open_ports_are_parsed() -> None:
+    records, errors, reader = read_nmap(NMAP.format(address="127.7.0.11", kind="ipv4"))
 
-    assert bad == []
+    assert errors == []
     assert records == [
         {
             "port": 12222,
@@ -73,57 +73,57 @@ def test_nmap_document_is_read_port_by_port() -> None:
     assert conclusion.coverage == {"ports": "12222,18080,18443", "protocol": "tcp", "address": "127.7.0.11"}
 
 
-def test_nmap_document_of_an_ipv6_host_is_read() -> None:
-    records, bad, _ = read_nmap(NMAP.format(address="0:0:0:0:0:0:0:1", kind="ipv6"), "::1")
+def test_ipv6_host_is_parsed() -> None:
+    records, errors, _ = read_nmap(NMAP.format(address="0:0:0:0:0:0:0:1", kind="ipv6"), "::1")
 
-    assert bad == []
+    assert errors == []
     assert {record["address"] for record in records} == {"::1"}
     assert is_readable(Category.PORTS_SCANNER, *records)
 
 
-def test_cut_nmap_document_keeps_the_ports_before_the_cut() -> None:
+def test_truncated_xml_keeps_earlier_ports() -> None:
     text = NMAP.format(address="127.7.0.11", kind="ipv4")
 
-    records, bad, reader = read_nmap(text[: text.index('<port protocol="tcp" portid="18443"')])
+    records, errors, reader = read_nmap(text[: text.index('<port protocol="tcp" portid="18443"')])
 
-    assert (ports_of(records), bad) == ([12222], [])
-    assert reader.conclude(ProcessResult(0, "")).failure == "the document has no end"
+    assert (port_numbers(records), errors) == ([12222], [])
+    assert reader.conclude(ProcessResult(0, "")).failure == "The XML output is truncated."
 
 
-def test_bad_port_of_an_nmap_document_costs_itself_only() -> None:
+def test_invalid_port_does_not_affect_others() -> None:
     text = NMAP.format(address="127.7.0.11", kind="ipv4").replace('portid="12222"', 'portid="99999999"')
 
-    records, bad, reader = read_nmap(text)
+    records, errors, reader = read_nmap(text)
 
-    assert (ports_of(records), len(bad)) == ([18443], 1)
+    assert (port_numbers(records), len(errors)) == ([18443], 1)
     assert not reader.conclude(ProcessResult(0, "")).failure
 
 
-def test_nmap_document_of_another_host_brings_nothing() -> None:
-    records, bad, _ = read_nmap(NMAP.format(address="127.7.0.12", kind="ipv4"))
+def test_ports_of_another_host_are_rejected() -> None:
+    records, errors, _ = read_nmap(NMAP.format(address="127.7.0.12", kind="ipv4"))
 
     assert records == []
-    assert bad[0] == "a port of another address than was asked for"
+    assert errors[0] == "A port was reported for 127.7.0.12 instead of 127.7.0.11."
 
 
-def test_entities_and_deep_nesting_of_an_nmap_document_are_refused() -> None:
+def test_entities_and_deep_nesting_are_rejected() -> None:
     bomb = NMAP.format(address="127.7.0.11", kind="ipv4").replace(
         "<!DOCTYPE nmaprun>", '<!DOCTYPE nmaprun [<!ENTITY a "aaaa"><!ENTITY b "&a;&a;">]>'
     )
     deep = f"<nmaprun>{'<host>' * 50}"
 
-    assert read_nmap(bomb)[:2] == ([], ["the XML declares entities"])
-    assert read_nmap(deep)[:2] == ([], ["the XML is nested too deeply"])
+    assert read_nmap(bomb)[:2] == ([], ["The XML declares entities, which are not allowed."])
+    assert read_nmap(deep)[:2] == ([], ["The XML is nested more than 32 levels deep."])
 
 
-def test_nmap_scan_that_gave_up_on_the_host_is_incomplete() -> None:
+def test_host_timeout_makes_the_result_incomplete() -> None:
     text = NMAP.format(address="127.7.0.11", kind="ipv4").replace("<host ", '<host timedout="true" ')
 
     conclusion = read_nmap(text)[2].conclude(ProcessResult(0, ""))
 
-    assert (conclusion.complete, conclusion.note) == (False, "the host took too long")
+    assert (conclusion.complete, conclusion.note) == (False, "The host timed out. Raise the option 'host_s'.")
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_break_the_reader_of_nmap(data: bytes) -> None:
+def test_arbitrary_bytes_do_not_crash_the_reader(data: bytes) -> None:
     read_nmap(NMAP.format(address="127.7.0.11", kind="ipv4")[:700] + data.decode("latin-1"))

@@ -1,4 +1,4 @@
-"""Adapters of foreign programs: what is started, what may stand in a step's config, what output means."""
+"""The command lines that adapters build, and their validation of targets and options."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -19,20 +19,20 @@ from runlane.tools.adapters.options import PORTS, BadOption, read_options, schem
 from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, first_command
 
 
-def test_every_tool_that_is_no_stream_has_an_adapter_in_its_shape() -> None:
-    shapes = {
+def test_every_external_tool_has_an_adapter_for_its_process_mode() -> None:
+    modes = {
         name: tool.process_mode for name, tool in TOOLS.items() if tool.process_mode is not ProcessMode.STREAM
     }
 
-    assert set(shapes) == set(ADAPTERS)
-    assert {name for name, shape in shapes.items() if shape is ProcessMode.PER_JOB} == {
+    assert set(modes) == set(ADAPTERS)
+    assert {name for name, mode in modes.items() if mode is ProcessMode.PER_JOB} == {
         name for name, adapter in ADAPTERS.items() if isinstance(adapter.execution, PerJob)
     }
 
 
 @pytest.mark.parametrize("name", sorted(ADAPTERS))
 @pytest.mark.parametrize("job", [APP_JOB, IPV6_JOB], ids=["name", "ipv6"])
-def test_values_from_outside_stand_behind_the_options_or_on_standard_input(name: str, job: ToolJob) -> None:
+def test_target_values_appear_only_after_double_dash_or_on_stdin(name: str, job: ToolJob) -> None:
     command = first_command(name, job)
 
     assert command.argv[0] == ADAPTERS[name].programs[0].name
@@ -43,7 +43,7 @@ def test_values_from_outside_stand_behind_the_options_or_on_standard_input(name:
     assert list(tail) == plain
 
 
-def test_ipv6_is_told_to_each_program_in_its_own_notation() -> None:
+def test_ipv6_is_passed_in_each_programs_notation() -> None:
     assert first_command("nmap", IPV6_JOB).argv[-5:] == (
         "-6",
         "-p",
@@ -74,13 +74,13 @@ def test_ipv6_is_told_to_each_program_in_its_own_notation() -> None:
         {},
     ],
 )
-def test_target_that_is_no_target_never_becomes_an_argument(spec: Mapping[str, Any]) -> None:
+def test_invalid_target_is_rejected(spec: Mapping[str, Any]) -> None:
     with pytest.raises(BadTarget):
         read_job("j", spec)
 
 
 @given(st.text(max_size=40))
-def test_whatever_a_host_is_called_no_argument_begins_with_it_unless_it_is_a_name(text: str) -> None:
+def test_accepted_host_is_safe_as_an_argument(text: str) -> None:
     try:
         job = read_job("j", {"host": text, "address": "192.0.2.7", "port": 80, "url": f"http://{text}/"})
     except BadTarget:
@@ -119,9 +119,7 @@ def test_options_are_an_allow_list(name: str) -> None:
         ("httpx", {"timeout_s": -1}),
     ],
 )
-def test_option_of_the_wrong_type_is_refused_when_the_definition_is_read(
-    name: str, config: dict[str, Any]
-) -> None:
+def test_invalid_option_is_rejected_by_server_and_worker(name: str, config: dict[str, Any]) -> None:
     document = {"name": "d", "jobs": {"one": {"run": name, "config": config}}}
 
     with pytest.raises(Invalid) as refused:
@@ -129,18 +127,18 @@ def test_option_of_the_wrong_type_is_refused_when_the_definition_is_read(
 
     assert refused.value.code == "definition.invalid"
     assert list(refused.value.fields) == [f"jobs.one.config.{next(iter(config))}"]
-    with pytest.raises(BadOption, match=f"^option {next(iter(config))}: "):
+    with pytest.raises(BadOption, match=f"^Invalid option '{next(iter(config))}': "):
         read_options(ADAPTERS[name].schema, config)
 
 
-def test_options_for_all_steps_are_laid_over_those_that_take_them() -> None:
+def test_wildcard_config_applies_only_to_steps_that_accept_it() -> None:
     document = {"name": "d", "jobs": {"ports": {"run": "nmap"}, "names": {"run": "dnsprobe"}}}
 
-    laid = parse_definition(document).with_config(
+    merged = parse_definition(document).with_config(
         {"*": {"words": ["a"], "resolver": "127.0.0.1:53"}, "ports": {"ports": "80"}}
     )
 
-    assert [step.config for step in laid.steps] == [
+    assert [step.config for step in merged.steps] == [
         {"resolver": "127.0.0.1:53", "ports": "80"},
         {"words": ["a"], "resolver": "127.0.0.1:53"},
     ]
@@ -149,17 +147,17 @@ def test_options_for_all_steps_are_laid_over_those_that_take_them() -> None:
     assert list(refused.value.fields) == ["config.ports.ports"]
 
 
-def test_dns_server_that_may_not_be_contacted_is_refused() -> None:
+def test_forbidden_resolver_is_rejected() -> None:
     with pytest.raises(BadOption, match="resolver"):
         read_options({}, {"resolver": "127.0.0.1:53"})
     assert read_options({}, {"resolver": "127.0.0.1:53", "allow": ["127.0.0.0/8"]}).resolver == "127.0.0.1:53"
 
 
-def test_excluded_ports_are_not_told_to_a_program() -> None:
+def test_excluded_ports_are_removed_from_the_port_list() -> None:
     options = read_options({"ports": PORTS}, {"ports": "21-23", "deny": [":22", ".test"]})
 
     assert options.ports("ports") == [21, 23]
-    with pytest.raises(BadOption, match="option deny"):
+    with pytest.raises(BadOption, match="option 'deny'"):
         read_options({}, {"deny": ["not a name"]})
     with pytest.raises(BadOption, match="resolver"):
         read_options({}, {"resolver": "8.8.8.8:53", "deny": ["8.8.8.0/24"]})
@@ -168,7 +166,7 @@ def test_excluded_ports_are_not_told_to_a_program() -> None:
 @pytest.mark.parametrize(
     "deny", [{"options": [".test"]}, {"options": ["127.0.0.1/32"]}, {"target": [":80"]}, {"target": ["?"]}]
 )
-async def test_no_program_is_started_at_what_is_excluded(deny: dict[str, list[str]]) -> None:
+async def test_excluded_target_starts_no_program(deny: dict[str, list[str]]) -> None:
     target = {"host": "a.test", "address": "127.0.0.1", "port": 80, "deny": deny.get("target", [])}
     options = read_options({}, {"allow": ["127.0.0.0/8"], "deny": deny.get("options", [])})
 
@@ -178,8 +176,8 @@ async def test_no_program_is_started_at_what_is_excluded(deny: dict[str, list[st
     assert refused.outcome is (Outcome.FATAL if deny == {"target": ["?"]} else Outcome.SKIPPED)
 
 
-def test_no_third_party_hears_of_a_name_in_an_internal_network() -> None:
+def test_subfinder_refuses_internal_networks() -> None:
     bound = read_options(ADAPTERS["subfinder"].schema, {"allow": ["10.0.0.0/8"], "bound": True})
 
-    with pytest.raises(BadTarget, match="internal network"):
+    with pytest.raises(BadTarget, match="internal names"):
         first_command("subfinder", APP_JOB, bound)

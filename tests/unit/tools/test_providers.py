@@ -1,4 +1,4 @@
-"""Keys of third parties on their way to subfinder: references in options, a private file on the host."""
+"""Passing third-party API keys to subfinder through secret references and a private file."""
 
 import json
 from pathlib import Path
@@ -15,46 +15,46 @@ from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.providers import provider_file
 from tests.support.scanner.program_batches import make_batch, outcomes, run
 
-REFERRING = {
+REFERENCES = {
     "shodan": {"secret_ref": "shodan"},
     "censys": [{"secret_ref": "censys"}, {"secret_ref": "spare"}],
 }
 VALUES = {"shodan": "q7ZwKey", "censys": "id:q7Zw", "spare": "$HOME"}
 
 
-def test_keys_are_references_until_a_host_writes_them_into_a_private_file() -> None:
-    options = read_options(subfinder.ADAPTER.schema, {"providers": resolve_references(REFERRING, VALUES)})
+def test_resolved_keys_are_written_to_a_private_file() -> None:
+    options = read_options(subfinder.ADAPTER.schema, {"providers": resolve_references(REFERENCES, VALUES)})
     command, _ = subfinder.find_names(ToolJob("j", "lab.test"), options, ToolContext("/private"))
     plain, _ = subfinder.find_names(ToolJob("j", "lab.test"), ToolOptions(), ToolContext("/private"))
 
     (name,) = command.files
-    assert config_errors("subfinder", {"providers": REFERRING}) == {}
-    assert find_secret_names(REFERRING) == {"shodan", "censys", "spare"}
+    assert config_errors("subfinder", {"providers": REFERENCES}) == {}
+    assert find_secret_names(REFERENCES) == {"shodan", "censys", "spare"}
     assert command.argv[-2:] == ("-provider-config", f"/private/{name}")
     assert json.loads(command.files[name]) == {"shodan": ["q7ZwKey"], "censys": ["id:q7Zw", "$HOME"]}
     assert "q7Zw" not in " ".join(command.argv) + repr(command)
     assert ("-provider-config" in plain.argv, dict(plain.files)) == (False, {})
 
 
-def test_file_of_keys_is_one_word_in_which_no_variable_is_put_in_place() -> None:
-    """The program looks at words that begin with a dollar sign, whatever quotes are around them."""
-    (word,) = provider_file(resolve_references(REFERRING, VALUES)).split()
+def test_key_file_prevents_variable_expansion() -> None:
+    """subfinder expands words that start with a dollar sign, even inside quotes."""
+    (word,) = provider_file(resolve_references(REFERENCES, VALUES)).split()
 
     assert not word.strip(b'"`').startswith(b"$")
 
 
 @pytest.mark.parametrize("keys", ["q7ZwKey", ["q7ZwKey"], [{"secret_ref": "a"}, "q7ZwKey"]])
-def test_key_that_is_written_out_is_refused_and_not_repeated(keys: object) -> None:
-    (fault,) = config_errors("subfinder", {"providers": {"shodan": keys}}).values()
+def test_literal_key_is_rejected_without_being_echoed(keys: object) -> None:
+    (error,) = config_errors("subfinder", {"providers": {"shodan": keys}}).values()
 
-    assert "references to secrets" in fault
-    assert "q7Zw" not in fault
+    assert "references to secrets" in error
+    assert "q7Zw" not in error
 
 
 @pytest.mark.parametrize(
     "providers", [{}, [], {"Shodan": "k"}, {"a": []}, {"a": ["k"] * 11}, {"a": "two words"}, {"a": {"b": 1}}]
 )
-def test_keys_of_another_form_are_refused(providers: object) -> None:
+def test_malformed_providers_are_rejected(providers: object) -> None:
     with pytest.raises(BadOption, match="providers"):
         read_options(subfinder.ADAPTER.schema, {"providers": providers})
 
@@ -66,8 +66,8 @@ cat "$file" >> WITNESS
 """
 
 
-async def test_file_of_keys_is_for_the_worker_alone_and_gone_after_the_attempt(tmp_path: Path) -> None:
-    """A program stands where subfinder would, and tells what it was given."""
+async def test_key_file_is_private_and_removed_after_the_attempt(tmp_path: Path) -> None:
+    """A stub subfinder records the file's mode and content."""
     witness = tmp_path / "witness"
     for name, text in (("subfinder", SUBFINDER.replace("WITNESS", str(witness))), ("dnsx", "#!/bin/sh\n")):
         (tmp_path / name).write_text(text)

@@ -1,4 +1,4 @@
-"""What lines and screenshots of foreign programs mean, and that no line breaks a reader."""
+"""Parsing of the output of external programs."""
 
 import base64
 import json
@@ -19,12 +19,12 @@ from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT, first_comm
 PNG = b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + b"\x08\x06\x00\x00\x00"
 
 
-def found(value: KeyedRecord | None) -> KeyedRecord:
+def require(value: KeyedRecord | None) -> KeyedRecord:
     assert value is not None
     return value
 
 
-def test_naabu_line_is_read() -> None:
+def test_naabu_line_is_parsed() -> None:
     line = b'{"host":"app.lab.test","ip":"127.7.0.11","timestamp":"t","port":443,"protocol":"tcp","tls":true}'
 
     read = naabu.parse_line(line)
@@ -36,7 +36,7 @@ def test_naabu_line_is_read() -> None:
     assert is_readable(Category.PORTS_SCANNER, read.record)
 
 
-def test_httpx_line_is_read() -> None:
+def test_httpx_line_is_parsed() -> None:
     line = json.dumps(
         {
             "timestamp": "2026-11-30T10:00:00Z",
@@ -66,7 +66,7 @@ def test_httpx_line_is_read() -> None:
         }
     ).encode()
 
-    read = found(httpx.parse_line(line))
+    read = require(httpx.parse_line(line))
 
     assert read.key == "https://[::1]:8443"
     assert read.record["response_ms"] == 12
@@ -83,13 +83,13 @@ def test_httpx_line_is_read() -> None:
 @pytest.mark.parametrize(
     ("text", "ms"), [("1.5s", 1500), ("980µs", 1), ("1m2s", 62000), ("", None), ("x", None)]
 )
-def test_durations_of_httpx_are_read(text: str, ms: int | None) -> None:
+def test_httpx_duration_is_converted_to_milliseconds(text: str, ms: int | None) -> None:
     line = json.dumps({"url": "http://a.test", "status_code": 200, "input": "a", "time": text}).encode()
 
-    assert found(httpx.parse_line(line)).record["response_ms"] == ms
+    assert require(httpx.parse_line(line)).record["response_ms"] == ms
 
 
-def test_nuclei_line_is_read() -> None:
+def test_nuclei_line_is_parsed() -> None:
     line = json.dumps(
         {
             "template-id": "Git-Config",
@@ -110,7 +110,7 @@ def test_nuclei_line_is_read() -> None:
         }
     ).encode()
 
-    read = found(nuclei.parse_line(line))
+    read = require(nuclei.parse_line(line))
 
     assert read.key == "http://app.lab.test:18080/"
     assert read.record["check"] == "git-config:core-section"
@@ -120,15 +120,15 @@ def test_nuclei_line_is_read() -> None:
     assert nuclei.parse_line(b'{"duration":"0:00:05","requests":"12"}') is None
 
 
-def test_nuclei_match_without_a_url_is_placed_at_its_service() -> None:
+def test_nuclei_match_without_a_url_uses_the_service_url() -> None:
     line = b'{"template-id":"ssl","info":{"name":"n","severity":"unknown"},"matched-at":"[::1]:8443","url":"https://[::1]:8443"}'
 
-    read = found(nuclei.parse_line(line))
+    read = require(nuclei.parse_line(line))
 
     assert (read.key, read.record["severity"]) == ("https://[::1]:8443/", "info")
 
 
-def test_katana_line_is_read() -> None:
+def test_katana_line_is_parsed() -> None:
     line = (
         b'{"timestamp":"t","request":{"method":"GET","endpoint":"http://app.lab.test:18080/login","tag":"form",'
         b'"attribute":"action","source":"http://app.lab.test:18080/"},"response":{"status_code":200,'
@@ -151,7 +151,7 @@ def test_katana_line_is_read() -> None:
     assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["source"] == "start"
 
 
-def test_subfinder_hands_its_names_to_dnsx() -> None:
+def test_subfinder_names_are_passed_to_dnsx() -> None:
     job = ToolJob("j", "lab.test")
     command, names = subfinder.find_names(job, ToolOptions(), TOOL_CONTEXT)
     first = names.feed(b'{"host":"App.lab.test","input":"lab.test","source":"crtsh"}')
@@ -194,7 +194,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
-def test_hostile_lines_are_malformed_and_nothing_else(line: bytes) -> None:
+def test_hostile_lines_raise_malformed_record(line: bytes) -> None:
     for read in (naabu.parse_line, httpx.parse_line, nuclei.parse_line, katana.parse_line):
         with pytest.raises(MalformedRecord):
             read(line)
@@ -211,7 +211,7 @@ def test_hostile_lines_are_malformed_and_nothing_else(line: bytes) -> None:
         max_size=4,
     )
 )
-def test_no_object_breaks_a_reader(values: dict[str, Any]) -> None:
+def test_arbitrary_objects_do_not_crash_the_parsers(values: dict[str, Any]) -> None:
     samples: list[dict[str, Any]] = [
         {"ip": "192.0.2.7", "port": 1},
         {"url": "http://a.test", "status_code": 200, "input": "a", "tls": {}, "hash": {}},
@@ -229,7 +229,7 @@ def test_no_object_breaks_a_reader(values: dict[str, Any]) -> None:
             assert result is None or isinstance(result.record, dict)
 
 
-def test_browser_contacts_its_own_host_at_the_judged_address_and_nothing_else() -> None:
+def test_browser_is_pinned_to_the_approved_address() -> None:
     command = first_command("screenshot")
 
     assert "--host-resolver-rules=MAP app.lab.test 127.7.0.11,MAP * ~NOTFOUND" in command.argv
@@ -238,17 +238,20 @@ def test_browser_contacts_its_own_host_at_the_judged_address_and_nothing_else() 
     assert command.output == "page.png"
 
 
-def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
+def test_browser_result_is_classified_by_its_load_error() -> None:
     _, reader = chromium.take_screenshot(APP_JOB, ToolOptions(), TOOL_CONTEXT)
 
-    taken = reader.conclude(ProcessResult(0, "", PNG))
-    away = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
+    captured = reader.conclude(ProcessResult(0, "", PNG))
+    unresolved = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
     refused = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_CONNECTION_REFUSED\n"))
 
-    assert parse_records(Category.SCREENSHOT, taken.records).quarantined == 0
-    assert (away.complete, away.records, away.failure) == (True, (), None)
+    assert parse_records(Category.SCREENSHOT, captured.records).quarantined == 0
+    assert (unresolved.complete, unresolved.records, unresolved.failure) == (True, (), None)
     assert refused.failure == "net::ERR_CONNECTION_REFUSED"
-    assert reader.conclude(ProcessResult(0, "", None)).failure == "exit code 0, no screenshot"
+    assert (
+        reader.conclude(ProcessResult(0, "", None)).failure
+        == "Chromium exited with code 0 and no screenshot."
+    )
 
 
 @pytest.mark.parametrize(
@@ -263,12 +266,12 @@ def test_screenshot_is_a_record_and_an_error_page_is_none() -> None:
         "A" * (records.MAX_PNG_BYTES * 2),
     ],
 )
-def test_screenshot_that_is_none_is_malformed(png: object) -> None:
-    with pytest.raises(MalformedRecord, match=r"^png: "):
+def test_invalid_png_is_malformed(png: object) -> None:
+    with pytest.raises(MalformedRecord, match=r"^Field 'png' "):
         records.parse_screenshot_record({"url": "http://app.lab.test/", "png": png})
 
 
-def test_large_screenshot_is_not_cut_on_its_way() -> None:
+def test_large_screenshot_is_not_truncated() -> None:
     png = PNG + b"x" * 300_000
 
     record = records.parse_screenshot_record(

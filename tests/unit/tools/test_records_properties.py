@@ -1,4 +1,4 @@
-"""Whatever a tool says becomes a storable record or is counted."""
+"""Any tool output becomes a storable record or is counted as malformed."""
 
 import json
 from typing import Any
@@ -45,28 +45,28 @@ KEYS = st.text() | st.sampled_from(FIELD_NAMES)
 ANY_JSON = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner), max_leaves=30)
 
 
-def depth_of(value: Any) -> int:
+def nesting_depth(value: Any) -> int:
     if isinstance(value, dict):
-        return 1 + max(map(depth_of, value.values()), default=0)
+        return 1 + max(map(nesting_depth, value.values()), default=0)
     if isinstance(value, list):
-        return 1 + max(map(depth_of, value), default=0)
+        return 1 + max(map(nesting_depth, value), default=0)
     return 0
 
 
 @given(ANY_JSON)
-def test_clean_gives_strict_json_that_is_storable_and_stable(value: Any) -> None:
+def test_sanitizing_is_idempotent_and_gives_storable_json(value: Any) -> None:
     cleaned = sanitize_json(value)
 
     text = json.dumps(cleaned, allow_nan=False, ensure_ascii=False)
     assert "\x00" not in text.encode("utf-8").decode()
     assert json.loads(text) == cleaned
-    assert depth_of(cleaned) <= MAX_DEPTH
+    assert nesting_depth(cleaned) <= MAX_DEPTH
     assert sanitize_json(cleaned) == cleaned
 
 
 @pytest.mark.parametrize("category", list(Category))
 @given(value=ANY_JSON)
-def test_a_reader_gives_a_record_or_says_that_it_is_malformed(category: Category, value: Any) -> None:
+def test_parser_returns_a_record_or_raises_malformed_record(category: Category, value: Any) -> None:
     try:
         first = RECORD_PARSERS[category](value)
     except MalformedRecord:
@@ -86,7 +86,7 @@ PARTS = st.text(alphabet=st.characters(exclude_categories=["Cs"]), max_size=20)
 
 
 @given(path=PARTS, query=PARTS, port=st.integers(0, 70_000) | st.none())
-def test_normalising_a_url_twice_changes_nothing(path: str, query: str, port: int | None) -> None:
+def test_url_normalization_is_idempotent(path: str, query: str, port: int | None) -> None:
     authority = "a.test" if port is None else f"a.test:{port}"
     try:
         once = str(parse_url(f"http://{authority}/{path}?{query}"))

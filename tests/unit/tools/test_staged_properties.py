@@ -1,4 +1,4 @@
-"""Long lists of records are cut where one may cut them, whatever the records hold."""
+"""Record arrays are split only at record boundaries, regardless of their content."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -20,7 +20,7 @@ records = st.lists(values | st.dictionaries(st.text('ab"\\{}[],'), values), max_
 
 
 @pytest.fixture(scope="module", autouse=True)
-def small_portions() -> Iterator[None]:
+def small_chunks() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(staged, "RECORDS_PER_CHUNK", 2)
         yield
@@ -31,21 +31,21 @@ def read(text: bytes, start: int, end: int) -> list[list[object]]:
 
 
 @given(records, st.binary(max_size=5))
-def test_portions_are_the_list(given_records: list[object], around: bytes) -> None:
+def test_chunks_concatenate_to_the_original_list(given_records: list[object], around: bytes) -> None:
     text = orjson.dumps(given_records)[1:-1]
 
     found = read(around + text + around, len(around), len(around) + len(text))
 
-    assert [each for portion in found for each in portion] == given_records
-    assert all(sum(isinstance(each, dict | list) for each in portion) <= 2 for portion in found)
+    assert [record for chunk in found for record in chunk] == given_records
+    assert all(sum(isinstance(record, dict | list) for record in chunk) <= 2 for chunk in found)
 
 
 @given(st.binary())
-def test_any_bytes_are_cut_in_order_or_refused(text: bytes) -> None:
+def test_arbitrary_bytes_are_split_in_order_or_rejected(text: bytes) -> None:
     try:
-        cuts = list(staged.chunk_spans(text, 0, len(text)))
+        spans = list(staged.chunk_spans(text, 0, len(text)))
     except ValueError:
         return
 
-    assert all(text[end:start].strip(b" \t\r") == b"," for (_, end), (start, _) in pairwise(cuts))
-    assert text[: cuts[0][0]] == b"" if cuts else text == b""
+    assert all(text[end:start].strip(b" \t\r") == b"," for (_, end), (start, _) in pairwise(spans))
+    assert text[: spans[0][0]] == b"" if spans else text == b""

@@ -1,4 +1,4 @@
-"""Targets as people write them, and their one spelling."""
+"""Validation and normalization of targets."""
 
 import pytest
 
@@ -21,7 +21,7 @@ from runlane.tools.targets import Target, TargetKind, parse_target
         ("8.8.8.0/22", TargetKind.CIDR, "8.8.8.0/22"),
     ],
 )
-def test_target_is_read_in_its_one_spelling(text: str, kind: TargetKind, value: str) -> None:
+def test_target_is_normalized(text: str, kind: TargetKind, value: str) -> None:
     assert parse_target(text) == Target(kind, value)
 
 
@@ -72,7 +72,7 @@ def test_target_is_read_in_its_one_spelling(text: str, kind: TargetKind, value: 
         ("192.168.0.0/24", "target.address_refused"),
     ],
 )
-def test_anything_else_is_refused_with_a_code(text: str, code: str) -> None:
+def test_invalid_target_is_rejected_with_a_code(text: str, code: str) -> None:
     with pytest.raises(Invalid) as refusal:
         parse_target(text)
 
@@ -80,8 +80,8 @@ def test_anything_else_is_refused_with_a_code(text: str, code: str) -> None:
     assert refusal.value.fields == {"target": refusal.value.detail}
 
 
-def test_allowed_networks_open_private_targets_but_never_metadata() -> None:
+def test_allowed_networks_permit_private_targets_but_not_metadata() -> None:
     assert parse_target("127.7.0.3", ["127.0.0.0/8"]).value == "127.7.0.3"
     assert parse_target("127.7.0.0/24", ["127.0.0.0/8"]).kind is TargetKind.CIDR
-    with pytest.raises(Invalid, match="not a public address"):
+    with pytest.raises(Invalid, match="neither public nor"):
         parse_target("169.254.169.254", ["0.0.0.0/0"])

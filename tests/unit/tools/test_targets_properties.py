@@ -1,4 +1,4 @@
-"""Every text is refused or read to one spelling; no notation evades the verdict on an address."""
+"""Properties of target normalization and of the address policy across IP notations."""
 
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
@@ -15,7 +15,7 @@ from runlane.tools.targets import MAX_NETWORK_ADDRESSES, TargetKind, parse_targe
     | st.ip_addresses().map(str)
     | st.from_regex(r"[a-zA-Z0-9.-]{1,30}(/[0-9]{1,3})?", fullmatch=True)
 )
-def test_a_target_is_refused_or_read_to_a_spelling_that_reads_to_itself(text: str) -> None:
+def test_target_normalization_is_idempotent(text: str) -> None:
     try:
         target = parse_target(text)
     except Invalid:
@@ -30,7 +30,7 @@ def test_a_target_is_refused_or_read_to_a_spelling_that_reads_to_itself(text: st
 
 
 @given(st.ip_addresses(v=4))
-def test_an_ipv4_address_and_the_ipv6_forms_that_lead_to_it_have_one_verdict(address: IPv4Address) -> None:
+def test_embedded_ipv4_address_is_treated_like_the_plain_one(address: IPv4Address) -> None:
     number = int(address)
     forms = [0xFFFF << 32 | number, 0x64_FF9B << 96 | number, 0x2002 << 112 | number << 80]
 

@@ -1,4 +1,4 @@
-"""The one spelling of a URL, and its origin."""
+"""URL normalization."""
 
 import pytest
 
@@ -23,7 +23,7 @@ from runlane.tools.urls import MAX_URL_LENGTH, MalformedUrl, parse_url
         ("http://a.test//b//", "http://a.test//b//"),
     ],
 )
-def test_url_is_normalised(text: str, normal: str) -> None:
+def test_url_is_normalized(text: str, normal: str) -> None:
     assert str(parse_url(text)) == normal
     assert str(parse_url(normal)) == normal
 
@@ -49,10 +49,10 @@ def test_url_is_normalised(text: str, normal: str) -> None:
         "http://a.test/" + "é" * (MAX_URL_LENGTH // 2),
     ],
 )
-def test_anything_else_is_malformed(text: str) -> None:
+def test_invalid_url_is_rejected(text: str) -> None:
     with pytest.raises(MalformedUrl):
         parse_url(text)
 
 
-def test_origin_ends_in_a_slash_and_keeps_an_unusual_port() -> None:
+def test_origin_keeps_a_non_default_port() -> None:
     assert parse_url("https://a.test:8443/x?y").origin == "https://a.test:8443/"
