@@ -13,7 +13,6 @@ from uuid import uuid4
 import orjson
 import pytest
 import pytest_asyncio
-from runlane.scanner.service import EachBatch
 
 from runlane.lab.server import Lab
 from runlane.protocol import AttemptResult, ClaimedJob
