@@ -16,10 +16,10 @@ from runlane.worker import run_core, run_results
 from tests.support.api_harness import ApiWorld, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryWorld, delivery_world
 from tests.support.cli import Terminal
-from tests.support.registry.merge_harness import World as MergeWorld
-from tests.support.registry.run_harness import RunWorld
-from tests.support.registry.schedule_harness import ScheduleWorld, schedule_world
-from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.registry.merge_harness import MergeHarness as MergeWorld
+from tests.support.registry.run_harness import RunHarness
+from tests.support.registry.schedule_harness import ScheduleHarness, open_schedule_harness
+from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 from tests.support.work.work_runner_harness import WorkWorld, installed_kinds
 
@@ -41,9 +41,9 @@ async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
 
 
 @pytest_asyncio.fixture
-async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
+async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
     """The sweeps, a turn at a time, on the test's database."""
-    async with sweep_world(settings, pool) as opened:
+    async with open_sweep_harness(settings, pool) as opened:
         yield opened
 
 
@@ -69,22 +69,22 @@ async def terminal(api: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterat
 
 
 @pytest_asyncio.fixture
-async def idle_harness(settings: Settings, pool: Pool, workspace_id: UUID) -> RunWorld:
+async def idle_harness(settings: Settings, pool: Pool, workspace_id: UUID) -> RunHarness:
     """A workspace for runs, without any Temporal worker."""
     client = await Client.connect(settings.temporal_address)
     storage = Storage(StorageConfig(**settings.bucket))
-    return RunWorld(pool, settings.database_url, client, storage, workspace_id)
+    return RunHarness(pool, settings.database_url, client, storage, workspace_id)
 
 
 @pytest_asyncio.fixture
-async def run_harness(idle_harness: RunWorld) -> AsyncIterator[RunWorld]:
+async def run_harness(idle_harness: RunHarness) -> AsyncIterator[RunHarness]:
     """A workspace for runs, with minimal core and result workers on the test's pool."""
     async with idle_harness.workers():
         yield idle_harness
 
 
 @pytest_asyncio.fixture
-async def deployed_harness(idle_harness: RunWorld, settings: Settings) -> AsyncIterator[RunWorld]:
+async def deployed_harness(idle_harness: RunHarness, settings: Settings) -> AsyncIterator[RunHarness]:
     """A workspace for runs, with the core and result workers configured as in production."""
     stop = asyncio.Event()
     workers = asyncio.gather(run_core(settings, stop), run_results(settings, stop))
@@ -110,11 +110,11 @@ async def full_deployment(deployment: WorkerHarness) -> AsyncIterator[WorkerHarn
 @pytest_asyncio.fixture
 async def merge_harness(pool: Pool) -> MergeWorld:
     """A workspace with a run and an asset to merge scan results into."""
-    return await MergeWorld.make(pool)
+    return await MergeWorld.create(pool)
 
 
 @pytest_asyncio.fixture
-async def schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleWorld]:
+async def schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleHarness]:
     """An API caller with a target to schedule, backed by Temporal."""
-    async with schedule_world(settings, pool) as opened:
+    async with open_schedule_harness(settings, pool) as opened:
         yield opened

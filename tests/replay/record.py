@@ -25,7 +25,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.replay.scenarios import SHAPES, Execution, Shape
 from tests.support.factories import insert_workspace
-from tests.support.registry.run_harness import RunWorld
+from tests.support.registry.run_harness import RunHarness
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"
@@ -67,9 +67,9 @@ class Recorder:
             raise RuntimeError(f"{shape.histories[0]} closed as {played.status}, not as {shape.status}")
         return {name: await self._history(execution) for name, execution in played.executions.items()}
 
-    async def _world(self, name: str) -> RunWorld:
+    async def _world(self, name: str) -> RunHarness:
         workspace_id = await insert_workspace(self.pool, name, ["127.0.0.0/8"])
-        world = RunWorld(self.pool, self.owner_url, self.temporal, self.storage, workspace_id)
+        world = RunHarness(self.pool, self.owner_url, self.temporal, self.storage, workspace_id)
         return replace(world, workflows=self.workflows)
 
     async def _history(self, execution: Execution) -> str:

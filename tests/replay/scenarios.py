@@ -27,7 +27,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.work import KindRegistry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.bus.receivers import LOOPBACK, sender
-from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import WAIT_S, until
 from workflows.dispatcher import DispatchLimits
@@ -57,7 +57,7 @@ class Played:
 class Shape:
     """One shape. `play` brings its own workers."""
 
-    play: Callable[[RunWorld], Awaitable[Played]]
+    play: Callable[[RunHarness], Awaitable[Played]]
     histories: tuple[str, ...]
     status: str
 
@@ -66,36 +66,36 @@ def _completed(step_id: str, job: ClaimedJob) -> FakeResult:
     return FakeResult()
 
 
-async def _all_done(world: RunWorld) -> Played:
+async def _all_done(world: RunHarness) -> Played:
     async with world.workers(), world.host(_completed):
         run_id = await world.start(
             graph(a=[], b=["a"], c=["a"]),
         )
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_all_done")
 
 
-async def _admitted_aside(world: RunWorld) -> Played:
+async def _admitted_aside(world: RunHarness) -> Played:
     """The request admits one chunk, the workflow another, an activity of its own the rest."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(admission, "CHUNK_SIZE", 2)
         async with world.workers(), world.host(_completed):
             run_id = await world.start(graph(a=[]), count=7)
-            status = await world.end_of(run_id)
+            status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_admitted_aside")
 
 
-async def _step_failed(world: RunWorld) -> Played:
+async def _step_failed(world: RunHarness) -> Played:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with world.workers(), world.host(tool):
         run_id = await world.start(graph(a=[], b=["a"], side=[]))
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_step_failed_dependents_skipped")
 
 
-async def _worker_lost(world: RunWorld) -> Played:
+async def _worker_lost(world: RunHarness) -> Played:
     """Silent until its heartbeat is missed, then lost once more: the second time there is a back-off."""
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -105,23 +105,23 @@ async def _worker_lost(world: RunWorld) -> Played:
 
     async with world.workers(heartbeat_s=1), world.host(tool):
         run_id = await world.start(graph(a=[]))
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_worker_lost")
 
 
-async def _worker_disconnected(world: RunWorld) -> Played:
+async def _worker_disconnected(world: RunHarness) -> Played:
     gate = Gate()
     async with world.workers(), world.host(gate.tool, slots=1) as host:
         run_id = await world.start(graph(a=[]))
         await gate.entered()
         await world.lose(host)
         async with world.host(gate.tool):
-            status = await world.end_of(run_id)
+            status = await world.wait_for_result(run_id)
         gate.open()
     return _played(run_id, status, "run_worker_disconnected")
 
 
-async def _tool_failed(world: RunWorld) -> Played:
+async def _tool_failed(world: RunHarness) -> Played:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else FakeResult()
 
@@ -129,22 +129,22 @@ async def _tool_failed(world: RunWorld) -> Played:
         run_id = await world.start(graph(a=[]))
         await world.until_timer(run_id)
         await world.end_back_off(run_id)
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_tool_failed_then_retried")
 
 
-async def _cancelled(world: RunWorld) -> Played:
+async def _cancelled(world: RunHarness) -> Played:
     gate = Gate()
     async with world.workers(), world.host(gate.tool):
         run_id = await world.start(graph(a=[], b=["a"]))
         await gate.entered()
         await world.cancel(run_id)
         gate.open()
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_cancelled_in_the_middle")
 
 
-async def _cancelled_in_temporal(world: RunWorld) -> Played:
+async def _cancelled_in_temporal(world: RunHarness) -> Played:
     gate = Gate()
     async with world.workers(), world.host(gate.tool):
         run_id = await world.start(graph(a=[], b=["a"]))
@@ -153,22 +153,22 @@ async def _cancelled_in_temporal(world: RunWorld) -> Played:
         await world.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", run_id)
         gate.open()
         with suppress(WorkflowFailureError):
-            await world.end_of(run_id)
+            await world.wait_for_result(run_id)
         status = await world.value("SELECT status FROM job_histories WHERE id = $1", run_id)
     return _played(run_id, status, "run_cancelled_in_temporal")
 
 
-async def _sharded(world: RunWorld) -> Played:
+async def _sharded(world: RunHarness) -> Played:
     small = replace(world, limits=DispatchLimits(window=1, budget=2, open_shards=1))
     async with world.workers(), world.host(_completed):
         run_id = await small.start(graph(a=[]), count=5)
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     played = _played(run_id, status, "run_sharded_step")
     shard = Execution(names.shard_workflow_id(run_id, "a", 0))
     return replace(played, executions={**played.executions, "shard_of_step": shard})
 
 
-async def _resumed(world: RunWorld) -> Played:
+async def _resumed(world: RunHarness) -> Played:
     """Terminated while a batch is in progress: the next workflow takes it over from the rows."""
     gate = Gate()
     async with world.workers(), world.host(gate.tool):
@@ -178,11 +178,11 @@ async def _resumed(world: RunWorld) -> Played:
         await world.start_again(run_id)
         await world.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
         gate.open()
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_resumed_after_termination")
 
 
-async def _reset(world: RunWorld) -> Played:
+async def _reset(world: RunHarness) -> Played:
     """Reset to its first task while a batch is in progress: it adopts its own run once more."""
     gate = Gate()
     async with world.workers(), world.host(gate.tool):
@@ -191,11 +191,11 @@ async def _reset(world: RunWorld) -> Played:
         await world.reset(run_id)
         await world.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
         gate.open()
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_reset_to_its_first_task")
 
 
-async def _merge_failed(world: RunWorld) -> Played:
+async def _merge_failed(world: RunHarness) -> Played:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
@@ -203,11 +203,11 @@ async def _merge_failed(world: RunWorld) -> Played:
         async with world.broken_merge():
             run_id = await world.start(graph("dnsprobe", a=[]))
             await world.until_timer(run_id)
-        status = await world.end_of(run_id)
+        status = await world.wait_for_result(run_id)
     return _played(run_id, status, "run_merge_failed_then_retried")
 
 
-async def _swept(world: RunWorld) -> Played:
+async def _swept(world: RunHarness) -> Played:
     """Two parts, the second in several turns."""
     buckets = SweepBuckets(world.storage, world.storage)
     activities = SweepActivities(world.pool, world.temporal, buckets, SweepConfig())
@@ -224,7 +224,7 @@ async def _swept(world: RunWorld) -> Played:
     return Played(status, {"sweep_of_two_parts": Execution(handle.id)})
 
 
-async def _fired(world: RunWorld) -> Played:
+async def _fired(world: RunHarness) -> Played:
     """A fire that waits until the run before it has ended."""
     spec = {"cron": "0 0 1 1 *", "time_zone": "UTC", "jitter_s": 0, "overlap": "buffer_one",
             "catch_up_s": 60, "ends_at": None}  # fmt: skip
@@ -259,7 +259,7 @@ async def _fired(world: RunWorld) -> Played:
     return Played(answer.outcome, {"fire_that_waited": Execution(second.id)})
 
 
-async def _delivered(world: RunWorld) -> Played:
+async def _delivered(world: RunHarness) -> Played:
     """A turn of deliveries to an endpoint that is not there any more."""
     async with sender() as (client, _):
         outbound = SenderResources(client, build_transports(LOOPBACK), Keyring())
@@ -276,7 +276,7 @@ async def _delivered(world: RunWorld) -> Played:
     return Played("completed" if attempts == 0 else "failed", {"deliver_once": Execution(workflow_id)})
 
 
-async def _pumped(world: RunWorld) -> Played:
+async def _pumped(world: RunHarness) -> Played:
     """A lane that a worker asks for a pump, which finds nothing; and one whose worker is gone."""
     host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     queue = names.work_queue(uuid4().hex)
@@ -297,7 +297,7 @@ async def _pumped(world: RunWorld) -> Played:
     return Played("completed", executions)
 
 
-async def _handed_over(world: RunWorld) -> Played:
+async def _handed_over(world: RunHarness) -> Played:
     """A lane whose execution may begin no more pumps when another worker asks, while one is in flight."""
     host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     busy, other = (names.work_queue(uuid4().hex) for _ in range(2))

@@ -13,14 +13,14 @@ from runlane.registry.automation.firings import fire_now
 from runlane.registry.automation.schedule_spec import FiringOutcome
 from runlane.registry.runs.cancel import cancel_run
 from tests.support.api_harness import assert_problem
-from tests.support.registry.schedule_harness import ScheduleWorld, is_found, served
+from tests.support.registry.schedule_harness import ScheduleHarness, has_items, run_firing_worker
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="buffer_one")
     await schedule_harness.create("other")
@@ -50,7 +50,7 @@ async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
     assert (shown["name"], shown["spec"]["cron"], shown["spec"]["every_s"]) == ("often", None, 7200)
     assert (shown["run"]["targets"], shown["run"]["priority"]) == ([schedule_harness.target], "high")
     assert shown["version"] == read.json()["version"] + 1
-    assert (await schedule_harness.told(schedule)).spec.intervals[0].every == timedelta(hours=2)
+    assert (await schedule_harness.describe(schedule)).spec.intervals[0].every == timedelta(hours=2)
     expected_at = await schedule_harness.api.pool.fetchval(
         "SELECT expected_at FROM schedules WHERE id = $1", UUID(schedule)
     )
@@ -58,10 +58,10 @@ async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
 
 
 async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="skip")
-    await schedule_harness.act(schedule, "pause")
+    await schedule_harness.apply_action(schedule, "pause")
     path = f"/v1/schedules/{schedule}/run"
     once = {"Idempotency-Key": "now"}
 
@@ -75,7 +75,7 @@ async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
     assert (fired["outcome"], fired["requested_by"]) == ("ran", "test")
     assert (open_one["outcome"], open_one["run_id"]) == ("skipped", None)
     assert_problem(foreign, 404, "schedule.not_found")
-    ledger = await schedule_harness.ledger(schedule)
+    ledger = await schedule_harness.list_firings(schedule)
     assert [(entry["outcome"], entry["run_id"]) for entry in ledger] == [
         ("ran", fired["run_id"]),
         ("skipped", None),
@@ -86,7 +86,7 @@ async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
 
 
 async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="buffer_one")
     path = f"/v1/schedules/{schedule}/run"
@@ -94,20 +94,23 @@ async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(
     second = (await schedule_harness.caller.http.post(path)).json()
 
     async def outcomes() -> list[object]:
-        return [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
+        return [entry["outcome"] for entry in await schedule_harness.list_firings(schedule)]
 
-    async with served(schedule_harness):
+    async with run_firing_worker(schedule_harness):
         await schedule_harness.relay()
         (await schedule_harness.caller.http.post(f"/v1/runs/{first['run_id']}/cancel")).raise_for_status()
         await schedule_harness.relay()
-        await until(lambda: is_found(outcomes, ["ran", "ran"]))
+        await until(lambda: has_items(outcomes, ["ran", "ran"]))
 
     assert second["outcome"] == "buffered"
-    assert [entry["requested_by"] for entry in await schedule_harness.ledger(schedule)] == ["test", "test"]
+    assert [entry["requested_by"] for entry in await schedule_harness.list_firings(schedule)] == [
+        "test",
+        "test",
+    ]
 
 
 async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
-    schedule_harness: ScheduleWorld, pool: Pool
+    schedule_harness: ScheduleHarness, pool: Pool
 ) -> None:
     schedule, workspace_id = (
         await schedule_harness.create(overlap="buffer_one"),
@@ -127,7 +130,7 @@ async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
 
 
 async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fires(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     http = schedule_harness.caller.http
     group = (await http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})).json()["id"]
@@ -151,7 +154,7 @@ async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fir
 
 
 async def test_schedule_of_a_saved_definition_runs_its_newest_version(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     def saved(tool: str) -> dict[str, object]:
         return {"definition": {"name": "look", "jobs": {"a": {"run": tool}}}}

@@ -14,35 +14,35 @@ from runlane.maintenance.model import SweepPart
 from runlane.registry.automation.schedule_spec import FiringOutcome, parse_timing
 from runlane.settings import Settings
 from tests.support.api_harness import assert_problem
-from tests.support.registry.schedule_harness import YEARLY, ScheduleWorld, is_found, served
-from tests.support.registry.sweep_harness import sweep_world
+from tests.support.registry.schedule_harness import YEARLY, ScheduleHarness, has_items, run_firing_worker
+from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.waiting import until
 from workflows.schedules import build_spec
 
 pytestmark = pytest.mark.integration
 
 
-async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness: ScheduleWorld) -> None:
+async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create(
         cron="30 2 * * mon-fri", time_zone="Europe/Berlin", catch_up_s=7200
     )
     await schedule_harness.relay()
-    made = await schedule_harness.told(schedule)
-    await schedule_harness.act(schedule, "pause")
+    made = await schedule_harness.describe(schedule)
+    await schedule_harness.apply_action(schedule, "pause")
     await schedule_harness.relay()
-    paused = await schedule_harness.told(schedule)
+    paused = await schedule_harness.describe(schedule)
     shown = (await schedule_harness.caller.http.get(f"/v1/schedules/{schedule}")).json()
-    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.apply_action(schedule, "resume")
     await schedule_harness.relay()
-    resumed = await schedule_harness.told(schedule)
-    await schedule_harness.act(schedule, "delete")
+    resumed = await schedule_harness.describe(schedule)
+    await schedule_harness.apply_action(schedule, "delete")
     await schedule_harness.relay()
 
     assert made.policy.catchup_window == timedelta(hours=2)
     assert (made.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
     assert (shown["next_fires"], shown["paused_at"] is not None) == ([], True)
     with pytest.raises(RPCError):
-        await schedule_harness.told(schedule)
+        await schedule_harness.describe(schedule)
     assert await schedule_harness.events("scan.schedule.%") == [
         "scan.schedule.created", "scan.schedule.updated", "scan.schedule.updated", "scan.schedule.deleted",
     ]  # fmt: skip
@@ -51,7 +51,7 @@ async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness
 
 
 async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is_told_again(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create()
     await schedule_harness.relay()
@@ -59,16 +59,16 @@ async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is
         note="maintenance"
     )
 
-    await schedule_harness.act(schedule, "pause")
-    await schedule_harness.act(schedule, "resume")
+    await schedule_harness.apply_action(schedule, "pause")
+    await schedule_harness.apply_action(schedule, "resume")
     await schedule_harness.relay()
 
-    state = (await schedule_harness.told(schedule)).state
+    state = (await schedule_harness.describe(schedule)).state
     assert (state.paused, state.note) == (True, "maintenance")
 
 
 async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     cases: list[tuple[dict[str, object], datetime]] = [
         ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 3, 26, tzinfo=UTC)),
@@ -82,7 +82,7 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
         await schedule_harness.relay()
         timing = parse_timing(plain | spec, UUID(schedule))
         wanted = replace(
-            await schedule_harness.told(schedule), spec=replace(build_spec(timing), start_at=start_at)
+            await schedule_harness.describe(schedule), spec=replace(build_spec(timing), start_at=start_at)
         )
         handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
         await schedule_harness.client.create_schedule(handle.id, wanted)
@@ -93,7 +93,7 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
 
 
 async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_run_once(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
     await schedule_harness.relay()
@@ -102,18 +102,20 @@ async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_
     backfill = ScheduleBackfill(since, until_then, overlap=ScheduleOverlapPolicy.ALLOW_ALL)
 
     async def outcomes() -> list[object]:
-        return [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
+        return [entry["outcome"] for entry in await schedule_harness.list_firings(schedule)]
 
-    async with served(schedule_harness):
+    async with run_firing_worker(schedule_harness):
         await handle.backfill(backfill)
-        await until(lambda: is_found(outcomes, ["ran", "buffered", "skipped"]))
-        (ran, *_) = [entry for entry in await schedule_harness.ledger(schedule) if entry["outcome"] == "ran"]
+        await until(lambda: has_items(outcomes, ["ran", "buffered", "skipped"]))
+        (ran, *_) = [
+            entry for entry in await schedule_harness.list_firings(schedule) if entry["outcome"] == "ran"
+        ]
         await schedule_harness.caller.http.post(f"/v1/runs/{ran['run_id']}/cancel")
         await schedule_harness.relay()
-        await until(lambda: is_found(outcomes, ["ran", "ran", "skipped"]))
+        await until(lambda: has_items(outcomes, ["ran", "ran", "skipped"]))
         again = await schedule_harness.fire(schedule, 4)
 
-    ledger = await schedule_harness.ledger(schedule)
+    ledger = await schedule_harness.list_firings(schedule)
     assert [entry["due_at"] for entry in ledger] == [f"2026-01-01T0{hour}:00:00Z" for hour in (4, 5, 6)]
     runs = (await schedule_harness.caller.http.get("/v1/runs")).json()["items"]
     assert {run["id"] for run in runs} == {entry["run_id"] for entry in ledger} - {None}
@@ -122,7 +124,7 @@ async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_
     assert len(runs) == 2
 
 
-async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: ScheduleWorld) -> None:
+async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create()
 
     first, second = await asyncio.gather(schedule_harness.fire(schedule), schedule_harness.fire(schedule))
@@ -133,7 +135,7 @@ async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: Schedule
 
 
 async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     replacing = await schedule_harness.create("replacing", overlap="cancel_other")
     both = await schedule_harness.create("both", overlap="allow")
@@ -148,7 +150,7 @@ async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
 
 
 async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_nothing(
-    schedule_harness: ScheduleWorld,
+    schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="cancel_other")
     first = await schedule_harness.fire(schedule, 0)
@@ -165,9 +167,9 @@ async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_noth
     assert status == "accepted"
 
 
-async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleWorld) -> None:
+async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create()
-    await schedule_harness.act(schedule, "delete")
+    await schedule_harness.apply_action(schedule, "delete")
 
     fired = await schedule_harness.fire(schedule)
 
@@ -176,7 +178,7 @@ async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: Sched
 
 
 async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_schedule_is_told_again(
-    schedule_harness: ScheduleWorld, settings: Settings
+    schedule_harness: ScheduleHarness, settings: Settings
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60)
     await schedule_harness.relay()
@@ -185,22 +187,22 @@ async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_sched
         "UPDATE schedules SET expected_at = date_trunc('hour', clock_timestamp()) - interval '5 hours'"
     )
 
-    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
+    async with open_sweep_harness(settings, schedule_harness.api.pool) as sweeps:
         report = await sweeps.sweep(SweepPart.MISSED_FIRINGS)
         again = await sweeps.sweep(SweepPart.MISSED_FIRINGS)
     await schedule_harness.relay()
 
-    ledger = await schedule_harness.ledger(schedule)
+    ledger = await schedule_harness.list_firings(schedule)
     assert (report.changed, again.changed) == (1, 0)
     assert {entry["outcome"] for entry in ledger} == {"missed"}
     assert len(ledger) in {5, 6}
     assert all("catch-up" in str(entry["reason"]) for entry in ledger)
-    assert not (await schedule_harness.told(schedule)).state.paused
+    assert not (await schedule_harness.describe(schedule)).state.paused
     assert await schedule_harness.events("scan.schedule.missed") == ["scan.schedule.missed"]
 
 
 async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_stays(
-    schedule_harness: ScheduleWorld, settings: Settings
+    schedule_harness: ScheduleHarness, settings: Settings
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60, ends_at="2099-01-01T00:00:00Z")
     await schedule_harness.api.pool.execute("UPDATE schedules SET expected_at = '2026-01-01T00:00Z'")
@@ -209,10 +211,10 @@ async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_s
     )
     await schedule_harness.fire(schedule, 1)
 
-    async with sweep_world(settings, schedule_harness.api.pool) as sweeps:
+    async with open_sweep_harness(settings, schedule_harness.api.pool) as sweeps:
         await sweeps.sweep(SweepPart.MISSED_FIRINGS)
 
-    outcomes = [entry["outcome"] for entry in await schedule_harness.ledger(schedule)]
+    outcomes = [entry["outcome"] for entry in await schedule_harness.list_firings(schedule)]
     assert outcomes == ["missed", "ran", "missed"]
     data = await schedule_harness.api.pool.fetchval(
         "SELECT data FROM outbox WHERE type = 'scan.schedule.missed'"
@@ -221,7 +223,7 @@ async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_s
     assert await schedule_harness.api.pool.fetchval("SELECT expected_at FROM schedules") is None
 
 
-async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harness: ScheduleWorld) -> None:
+async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harness: ScheduleHarness) -> None:
     body = {
         "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "targets": [str(uuid4())],
         "definition": {"name": "x", "jobs": {"a": {"run": "nothing"}}},
@@ -233,7 +235,9 @@ async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harn
     assert problem["fields"].keys() == {"cron", "time_zone", "targets", "jobs.a.run"}  # type: ignore[attr-defined]
 
 
-async def test_name_is_taken_once_and_another_workspace_sees_nothing(schedule_harness: ScheduleWorld) -> None:
+async def test_name_is_taken_once_and_another_workspace_sees_nothing(
+    schedule_harness: ScheduleHarness,
+) -> None:
     schedule = await schedule_harness.create()
     body = {
         "name": "nightly",

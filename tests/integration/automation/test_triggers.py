@@ -22,8 +22,8 @@ from runlane.registry.definitions.trigger_queue import MAX_HOPS, DiscoverySource
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.triggers import STEP, end_runs, hops_of, relay, save
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.triggers import STEP, end_runs, list_run_hops, relay, save
 from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
@@ -137,7 +137,7 @@ async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_say
             )
     await relay(api, settings)
 
-    assert sorted(await hops_of(api)) == [1, 2, 3]
+    assert sorted(await list_run_hops(api)) == [1, 2, 3]
     stopped = await api.pool.fetch("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert [(row["data"]["name"], row["data"]["reason"], row["data"]["targets"]) for row in stopped] == [
         ("scan", "hop_limit", 1)
@@ -156,7 +156,7 @@ async def test_definition_that_starts_itself_stops_at_the_hop_limit_and_says_so(
     while await end_runs(api):
         await relay(api, settings)
 
-    assert sorted(await hops_of(api)) == [0, 1, 2, 3]
+    assert sorted(await list_run_hops(api)) == [0, 1, 2, 3]
     stopped = await api.pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert (stopped["name"], stopped["cause"], stopped["reason"]) == (
         "again", "workflow.run.completed", "hop_limit",
@@ -206,7 +206,7 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
 async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape("dnsprobe"))
+    run = await dispatched_run(pool, workspace_id, RunShape("dnsprobe"))
     on = {"ours": ["dnsprobe"], "theirs": ["subfinder"]}
     for name, tools in on.items():
         entry = {"event": "asset.discovered", "tools": tools}

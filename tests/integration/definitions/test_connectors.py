@@ -28,7 +28,7 @@ from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
-from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
+from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.scanner.manifests import ECHO
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
@@ -84,7 +84,7 @@ async def test_jobs_of_a_connector_go_to_workers_in_container_mode_with_its_mani
         await enroll(pool, workspace_id, toolset="container"),
     )
 
-    run = await dispatched_run(pool, workspace_id, Shape("echo", {"times": 3}, batches=2, jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape("echo", {"times": 3}, batches=2, jobs_each=2))
     unfit = await probes.claim(run.dispatches[0], "probe", 10)
     answer = await containers.claim(run.dispatches[1], "container", 10)
 
@@ -149,9 +149,9 @@ async def test_shared_worker_is_never_given_a_workspace_s_own_image(pool: Pool, 
     await add(pool, None, slug="common")
     shared = await enroll(pool, workspace_id, toolset="container", is_shared=True)
 
-    run = await dispatched_run(pool, workspace_id, Shape("echo"))
+    run = await dispatched_run(pool, workspace_id, RunShape("echo"))
     await pool.execute("UPDATE targets SET value = 'other.test'")
-    common = await dispatched_run(pool, workspace_id, Shape("common"))
+    common = await dispatched_run(pool, workspace_id, RunShape("common"))
 
     assert [tuple(row) for row in await pool.fetch(f"{RUNNING} WHERE run_id = $1", run.run_id)] == [
         (tool_id, "container", "bench", True, "pending")
@@ -172,7 +172,7 @@ async def _why(pool: Pool, workspace_id: UUID, run: DispatchedRun) -> str:
 async def test_new_manifest_is_what_later_claims_are_given(pool: Pool, workspace_id: UUID) -> None:
     await add(pool, workspace_id)
     host = await enroll(pool, workspace_id, toolset="container")
-    run = await dispatched_run(pool, workspace_id, Shape("echo"))
+    run = await dispatched_run(pool, workspace_id, RunShape("echo"))
 
     await add(pool, workspace_id, version="3", digest=f"sha256:{'ff' * 32}", limits={"timeout_s": 30})
     answer = await host.claim(run.dispatches[0], "key", 1)
@@ -214,7 +214,7 @@ async def test_what_was_dispatched_before_a_connector_was_switched_off_is_given_
 ) -> None:
     await add(pool, workspace_id)
     host = await enroll(pool, workspace_id, toolset="container")
-    run = await dispatched_run(pool, workspace_id, Shape("echo", batches=2))
+    run = await dispatched_run(pool, workspace_id, RunShape("echo", batches=2))
     running = await host.claim(run.dispatches[0], "first", 1)
 
     changed, again = (

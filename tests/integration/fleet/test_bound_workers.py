@@ -1,6 +1,6 @@
-"""Workers that are bound to an internal network: they get its jobs and no others.
+"""Workers bound to an internal network receive only that network's jobs.
 
-That they contact nothing else is the option `bound`; what tools make of it is tested with the tools.
+The tool tests cover the `bound` option, which stops them from contacting other addresses.
 """
 
 import asyncio
@@ -30,8 +30,7 @@ BASE = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}.64/26"
 CONNECTED = "SELECT data FROM outbox WHERE type = 'worker.network.connected'"
 
 
-async def network(deployment: WorkerHarness, name: str = "site", cidr: str = BASE) -> UUID:
-    """A network of the workspace."""
+async def create_network(deployment: WorkerHarness, name: str = "site", cidr: str = BASE) -> UUID:
     network_id: UUID = await deployment.pool.fetchval(
         """INSERT INTO internal_networks (workspace_id, name, cidrs) VALUES ($1, $2, $3::text[]::cidr[])
            RETURNING id""",
@@ -44,10 +43,10 @@ async def network(deployment: WorkerHarness, name: str = "site", cidr: str = BAS
 
 @asynccontextmanager
 async def bound_worker(deployment: WorkerHarness, key: str, name: str = "bound") -> AsyncIterator[None]:
-    """A real worker that was enrolled with this key, on line."""
+    """Run a real worker enrolled with this key, and wait until it is online."""
     stop = asyncio.Event()
-    wanted = replace(deployment.scan_settings(name), enrollment_key=key)
-    worker = asyncio.create_task(run_scan_worker(wanted, stop))
+    request = replace(deployment.scan_settings(name), enrollment_key=key)
+    worker = asyncio.create_task(run_scan_worker(request, stop))
     try:
         await until(lambda: deployment.is_online(name))
         yield
@@ -57,21 +56,24 @@ async def bound_worker(deployment: WorkerHarness, key: str, name: str = "bound")
 
 
 @pytest.mark.slow
-async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment: WorkerHarness) -> None:
-    site = await network(deployment)
+async def test_network_targets_are_scanned_only_by_bound_workers(deployment: WorkerHarness) -> None:
+    site = await create_network(deployment)
     key = await key_of(deployment, site)
     async with (
         Lab.open(BASE, "small") as lab,
         run_core_services(deployment.settings),
         operator(deployment) as http,
     ):
-        found = next(each for each in lab.manifest.services)
-        address = next(each.address for each in lab.manifest.assets if each.name == found.host)
+        service = next(item for item in lab.manifest.services)
+        address = next(item.address for item in lab.manifest.assets if item.name == service.host)
         inside = (await http.post("/v1/targets", json={"value": address, "network": "site"})).json()["id"]
-        look = {"name": "look", "jobs": {"ports": {"run": "portprobe", "config": {"ports": str(found.port)}}}}
+        definition = {
+            "name": "look",
+            "jobs": {"ports": {"run": "portprobe", "config": {"ports": str(service.port)}}},
+        }
 
         async def begin() -> str:
-            body = {"definition": look, "targets": [inside]}
+            body = {"definition": definition, "targets": [inside]}
             return str((await http.post("/v1/runs", json=body)).json()["run_id"])
 
         async def why(run_id: str) -> str:
@@ -89,16 +91,16 @@ async def test_targets_of_a_network_are_scanned_by_its_workers_alone(deployment:
         services = (await http.get("/v1/services")).json()["items"]
 
     assert blocked.startswith("no live worker for the tool set probe in the network site")
-    assert {each["name"]: each["network_id"] for each in workers} == {"open": None, "bound": str(site)}
-    assert [(each["host"], each["port"]) for each in services] == [(address, found.port)]
+    assert {item["name"]: item["network_id"] for item in workers} == {"open": None, "bound": str(site)}
+    assert [(item["host"], item["port"]) for item in services] == [(address, service.port)]
     assert await deployment.pool.fetchval(
         "SELECT array_agg(DISTINCT w.name) FROM job_attempts a JOIN workers w ON w.id = a.worker_id"
     ) == ["bound"]
     assert busy.json()["code"] == "network.in_use"
 
 
-async def test_worker_is_bound_by_its_key_and_says_so_once(deployment: WorkerHarness) -> None:
-    site = await network(deployment)
+async def test_enrollment_key_binds_worker_and_publishes_one_event(deployment: WorkerHarness) -> None:
+    site = await create_network(deployment)
     key = await key_of(deployment, site)
 
     async with joined_host(deployment, key) as first:
@@ -112,41 +114,39 @@ async def test_worker_is_bound_by_its_key_and_says_so_once(deployment: WorkerHar
 
 
 async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> None:
-    site = await network(deployment)
-    said: Mapping[str, object] = {
+    site = await create_network(deployment)
+    body: Mapping[str, object] = {
         "name": "host", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1",
         "protocol": names.WORKER_PROTOCOL, "incarnation": str(uuid4()),
     }  # fmt: skip
     bearer = {"Authorization": f"Bearer {deployment.enrollment_key}"}
 
     fields = ("network_id", "network")
-    chosen = [await post(deployment, "/join", {**said, field: str(site)}, **bearer) for field in fields]
+    chosen = [await post(deployment, "/join", {**body, field: str(site)}, **bearer) for field in fields]
     async with joined_host(deployment) as host:
         queues = [queue.task_queue for queue in host.joined.queues]
 
-    assert [answer.status_code for answer in chosen] == [422, 422]
+    assert [response.status_code for response in chosen] == [422, 422]
     assert queues == [names.scan_queue(deployment.workspace_id, "probe")]
     assert await deployment.pool.fetch(CONNECTED) == []
 
 
-async def test_bound_worker_gets_nothing_of_others_and_others_nothing_of_it(
-    deployment: WorkerHarness,
-) -> None:
-    here, there = await network(deployment, "here"), await network(deployment, "there")
+async def test_claims_across_networks_are_forbidden(deployment: WorkerHarness) -> None:
+    here, there = await create_network(deployment, "here"), await create_network(deployment, "there")
     run_id = await deployment.start_run(1)
     hosts = [await key_of(deployment, here), await key_of(deployment, there), deployment.enrollment_key]
 
     refusals = 0
-    for at in (here, there, None):
-        await deployment.pool.execute("UPDATE targets SET network_id = $1", at)
-        await deployment.pool.execute("UPDATE jobs SET network_id = $1", at)
-        queue = names.scan_queue(deployment.workspace_id, "probe", at)
+    for network_id in (here, there, None):
+        await deployment.pool.execute("UPDATE targets SET network_id = $1", network_id)
+        await deployment.pool.execute("UPDATE jobs SET network_id = $1", network_id)
+        queue = names.scan_queue(deployment.workspace_id, "probe", network_id)
         for secret, bound_to in zip(hosts, (here, there, None), strict=True):
-            if bound_to == at:
+            if bound_to == network_id:
                 continue
             dispatch_id = await dispatch(deployment, run_id, queue)
             async with joined_host(deployment, secret) as host:
-                with pytest.raises(Forbidden, match="not for this worker"):
+                with pytest.raises(Forbidden, match="not on this worker's queues"):
                     await host.api.claim(dispatch_id, str(uuid4()), 1)
                 refusals += 1
 
@@ -154,8 +154,8 @@ async def test_bound_worker_gets_nothing_of_others_and_others_nothing_of_it(
     assert await deployment.statuses(run_id) == {"pending": 1}
 
 
-async def test_gateway_lets_a_bound_worker_poll_no_other_queue(deployment: WorkerHarness) -> None:
-    here, there = await network(deployment, "here"), await network(deployment, "there")
+async def test_gateway_rejects_bound_worker_polling_other_queues(deployment: WorkerHarness) -> None:
+    here, there = await create_network(deployment, "here"), await create_network(deployment, "there")
     deployment.enrollment_key = await key_of(deployment, here)
 
     async with raw_host(deployment) as raw:
@@ -170,13 +170,13 @@ async def test_gateway_lets_a_bound_worker_poll_no_other_queue(deployment: Worke
     assert raw.queue == names.scan_queue(deployment.workspace_id, "probe", here)
 
 
-async def test_bound_worker_is_told_to_contact_its_network_alone(deployment: WorkerHarness) -> None:
-    site = await network(deployment, cidr="10.1.0.0/16")
+async def test_claim_options_restrict_bound_worker_to_its_network(deployment: WorkerHarness) -> None:
+    site = await create_network(deployment, cidr="10.1.0.0/16")
     await deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/8}'")
 
     async with claimed_host(deployment, 1) as (_, _, claimed):
         open_options = claimed.options
-    run_id = await deployment.start_run(2)  # about the target that is new
+    run_id = await deployment.start_run(2)  # Scans only the new target.
     await deployment.pool.execute("UPDATE jobs SET network_id = $1 WHERE run_id = $2", site, run_id)
     await deployment.pool.execute(
         "UPDATE targets t SET network_id = j.network_id FROM jobs j WHERE j.target_id = t.id"
@@ -191,8 +191,8 @@ async def test_bound_worker_is_told_to_contact_its_network_alone(deployment: Wor
     assert (options["allow"], options["bound"]) == (["10.1.0.0/16"], True)
 
 
-async def test_key_of_a_network_stays_one_when_it_is_rotated(deployment: WorkerHarness) -> None:
-    site = await network(deployment)
+async def test_rotated_enrollment_key_keeps_its_network(deployment: WorkerHarness) -> None:
+    site = await create_network(deployment)
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     await key_of(deployment, site)
     key_id = await deployment.pool.fetchval("SELECT id FROM api_keys WHERE network_id = $1", site)

@@ -1,4 +1,4 @@
-"""Scan workers that beat and take no work: told to renew their polls, lost if that does not help."""
+"""Workers that send heartbeats but do not poll are instructed to reconnect, then taken offline."""
 
 import asyncio
 import re
@@ -23,8 +23,8 @@ from runlane.registry.runs.explain import explain_run
 from runlane.scanner import poller
 from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.gateway_host import RawGatewayClient, raw_host
 from tests.support.scanner.worker_harness import (
     WorkerHarness,
@@ -47,8 +47,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 LONG = timedelta(minutes=2)
-LOOK_S = 0.5
-"""What counts as long in tests where processes run."""
+POLL_TIMEOUT_S = 0.5
+"""The poll timeout for tests that run real workers."""
 
 
 @pytest_asyncio.fixture
@@ -57,75 +57,77 @@ async def deployment(
 ) -> AsyncIterator[WorkerHarness]:
     monkeypatch.setattr(poll_recorder, "RECORD_INTERVAL_S", 0.1)
     monkeypatch.setattr(poller, "_SHUTDOWN_MARGIN_S", 1.0)
-    async with open_worker_harness(settings, pool, tmp_path) as world:
-        yield world
+    async with open_worker_harness(settings, pool, tmp_path) as harness:
+        yield harness
 
 
 @pytest_asyncio.fixture
-async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
-    async with sweep_world(settings.model_copy(update={"worker_poll_timeout_s": LOOK_S}), pool) as sweeps:
+async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
+    async with open_sweep_harness(
+        settings.model_copy(update={"worker_poll_timeout_s": POLL_TIMEOUT_S}), pool
+    ) as sweeps:
         yield sweeps
 
 
-class TestWhoIsTold:
+class TestDetection:
     @pytest_asyncio.fixture
-    async def patient(self, settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
-        async with sweep_world(settings, pool) as sweeps:
+    async def patient(self, settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
+        async with open_sweep_harness(settings, pool) as sweeps:
             yield sweeps
 
-    async def test_worker_that_lets_work_wait_is_told_once_and_then_lost(
-        self, deployment: WorkerHarness, patient: SweepWorld
+    async def test_non_polling_worker_is_notified_once_then_taken_offline(
+        self, deployment: WorkerHarness, patient: SweepHarness
     ) -> None:
         async with joined_host(deployment) as host:
-            await waiting_batch(deployment)
-            await came_long_ago(deployment, host)
+            await create_waiting_batch(deployment)
+            await backdate_join(deployment, host)
 
-            told = await patient.sweep(SweepPart.MISSING_POLLS)
+            notified = await patient.sweep(SweepPart.MISSING_POLLS)
             again = await patient.sweep(SweepPart.MISSING_POLLS)
-            is_told = await row_of(deployment, host, "status", "not_polling")
+            flagged = await fetch_columns(deployment, host, "status", "not_polling")
             await deployment.pool.execute("UPDATE workers SET not_polling_since = now() - $1::interval", LONG)
             lost = await patient.sweep(SweepPart.MISSING_POLLS)
 
-        assert (told, again, lost) == (SweepCounts(1, 1), SweepCounts(1, 0), SweepCounts(1, 1))
-        assert is_told == ("online", ["probe"])
-        assert await row_of(deployment, host, "status", "not_polling") == ("offline", ["probe"])
+        assert (notified, again, lost) == (SweepCounts(1, 1), SweepCounts(1, 0), SweepCounts(1, 1))
+        assert flagged == ("online", ["probe"])
+        assert await fetch_columns(deployment, host, "status", "not_polling") == ("offline", ["probe"])
         assert await deployment.pool.fetchval("SELECT count(*) FROM worker_losses") == 1
         assert await loss_reasons(deployment) == ["not_polling"]
 
-    async def test_worker_that_polls_is_left_alone_whoever_noted_it(
-        self, deployment: WorkerHarness, patient: SweepWorld
+    async def test_poll_recorded_by_any_gateway_counts(
+        self, deployment: WorkerHarness, patient: SweepHarness
     ) -> None:
         async with joined_host(deployment) as host:
-            await waiting_batch(deployment)
-            await came_long_ago(deployment, host)
-            await note(deployment, host)
+            await create_waiting_batch(deployment)
+            await backdate_join(deployment, host)
+            await record_poll(deployment, host)
 
             assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
 
-    async def test_worker_that_is_full_or_has_nothing_to_take_is_left_alone(
-        self, deployment: WorkerHarness, patient: SweepWorld
+    async def test_worker_is_flagged_only_with_free_slots_and_waiting_work(
+        self, deployment: WorkerHarness, patient: SweepHarness
     ) -> None:
         async with claimed_host(deployment, 1) as (host, _, _):
-            await came_long_ago(deployment, host)
+            await backdate_join(deployment, host)
             nothing_waits = await patient.sweep(SweepPart.MISSING_POLLS)
-            await waiting_batch(deployment)
+            await create_waiting_batch(deployment)
             await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 1}'")
             is_full = await patient.sweep(SweepPart.MISSING_POLLS)
             await deployment.pool.execute("UPDATE workers SET slots = '{\"probe\": 2}'")
-            has_room = await patient.sweep(SweepPart.MISSING_POLLS)
+            has_capacity = await patient.sweep(SweepPart.MISSING_POLLS)
 
-        assert (nothing_waits, is_full, has_room) == (SweepCounts(), SweepCounts(), SweepCounts(1, 1))
+        assert (nothing_waits, is_full, has_capacity) == (SweepCounts(), SweepCounts(), SweepCounts(1, 1))
 
     @pytest.mark.parametrize(
         ("seen", "steady"), [(LONG, LONG), (timedelta(0), LONG / 4)], ids=["gone", "just back"]
     )
-    async def test_missing_polls_say_nothing_while_no_gateway_noted_any(
-        self, deployment: WorkerHarness, patient: SweepWorld, seen: timedelta, steady: timedelta
+    async def test_missing_polls_are_ignored_without_a_healthy_gateway(
+        self, deployment: WorkerHarness, patient: SweepHarness, seen: timedelta, steady: timedelta
     ) -> None:
         await deployment.stop_gateway()
         async with joined_host(deployment) as host:
-            await waiting_batch(deployment)
-            await came_long_ago(deployment, host)
+            await create_waiting_batch(deployment)
+            await backdate_join(deployment, host)
             await deployment.pool.execute(
                 """UPDATE gateway_replicas
                    SET seen_at = now() - $1::interval, healthy_since = now() - $2::interval""",
@@ -135,27 +137,27 @@ class TestWhoIsTold:
 
             assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
 
-    async def test_new_life_of_a_worker_is_given_time(
-        self, deployment: WorkerHarness, patient: SweepWorld
+    async def test_new_incarnation_gets_a_grace_period(
+        self, deployment: WorkerHarness, patient: SweepHarness
     ) -> None:
         async with joined_host(deployment) as host:
-            await waiting_batch(deployment)
-            await came_long_ago(deployment, host)
-            await note(deployment, host)
+            await create_waiting_batch(deployment)
+            await backdate_join(deployment, host)
+            await record_poll(deployment, host)
             await patient.sweep(SweepPart.MISSING_POLLS)
             await host.api.leave()
-            async with joined_host(deployment, host.joined.token) as next_life:
+            async with joined_host(deployment, host.joined.token) as restarted:
                 await deployment.pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp()")
 
                 assert await patient.sweep(SweepPart.MISSING_POLLS) == SweepCounts()
-                assert await row_of(deployment, next_life, "status", "not_polling") == ("online", [])
+                assert await fetch_columns(deployment, restarted, "status", "not_polling") == ("online", [])
         assert await deployment.pool.fetchval("SELECT count(*) FROM worker_polls") == 0
 
 
-async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_only(
+async def test_missing_polls_query_reads_only_open_batches_and_live_jobs(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    await dispatched_run(pool, workspace_id, Shape(batches=3))
+    await dispatched_run(pool, workspace_id, RunShape(batches=3))
     await pool.execute(
         """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
                                    task_queue, priority, size, closed_at)
@@ -165,31 +167,31 @@ async def test_look_for_missing_polls_reads_open_batches_and_their_live_jobs_onl
     await pool.execute("VACUUM ANALYZE dispatches")
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
-        await conn.execute("SET LOCAL enable_seqscan = off")  # the few rows of the other tables
+        await conn.execute("SET LOCAL enable_seqscan = off")  # The other tables are tiny.
         rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {workers._FIND_NOT_POLLING}", UUID(int=0), 1_000, 60.0)
-    found = "\n".join(row[0] for row in rows)
+    plan = "\n".join(row[0] for row in rows)
 
-    assert "dispatches_queued" in found
-    assert "jobs_dispatched" in found
-    assert not re.search("Seq Scan on (dispatches|jobs|workers|worker_polls)", found)
+    assert "dispatches_queued" in plan
+    assert "jobs_dispatched" in plan
+    assert not re.search("Seq Scan on (dispatches|jobs|workers|worker_polls)", plan)
 
 
 @pytest.mark.slow
-async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
-    deployment: WorkerHarness, sweeps: SweepWorld
+async def test_worker_with_dead_poll_connection_reconnects_and_runs_jobs(
+    deployment: WorkerHarness, sweeps: SweepHarness
 ) -> None:
-    async def is_told() -> bool:
+    async def flagged() -> bool:
         return (await sweeps.sweep(SweepPart.MISSING_POLLS)).changed > 0
 
     async with (
         run_core_services(deployment.settings),
-        line_to(deployment.settings.gateway_port) as line,
-        worker_on(deployment, line),
+        open_proxy(deployment.settings.gateway_port) as proxy,
+        run_proxied_worker(deployment, proxy),
     ):
         await until(lambda: deployment.pool.fetchval("SELECT count(*) FROM worker_polls"))
-        line.die()
+        proxy.break_connections()
         run_id = await deployment.start_run(1)
-        await until(is_told)
+        await until(flagged)
         assert await deployment.wait_for_run(run_id) == "completed"
         await until(lambda: deployment.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
     assert await deployment.attempts(run_id) == {"completed": 1}
@@ -197,8 +199,8 @@ async def test_worker_whose_line_for_work_is_dead_renews_it_and_does_the_work(
 
 
 @pytest.mark.slow
-async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_polls(
-    deployment: WorkerHarness, sweeps: SweepWorld
+async def test_offline_worker_returns_only_when_it_polls_again(
+    deployment: WorkerHarness, sweeps: SweepHarness
 ) -> None:
     async def sweep_finds(status: str) -> bool:
         await sweeps.sweep(SweepPart.MISSING_POLLS)
@@ -215,7 +217,7 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
         serve_gateway(other),
         raw_host(deployment) as host,
         open_stream(deployment, host.host) as messages,
-        beating(host),
+        send_heartbeats(host),
     ):
         run_id = await deployment.start_run(1)
         await until(lambda: sweep_finds("online"))
@@ -223,7 +225,7 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
 
         await until(lambda: sweep_finds("offline"))
         async with deployment.pool.acquire() as conn:
-            why = await explain_run(conn, deployment.workspace_id, run_id)
+            explanation = await explain_run(conn, deployment.workspace_id, run_id)
         seen = await deployment.pool.fetchval("SELECT stream_seen_at FROM workers")
         await until(is_seen_again)
         is_back_too_soon = await deployment.is_online("host")
@@ -234,21 +236,21 @@ async def test_worker_that_does_not_poll_is_told_then_lost_and_is_back_when_it_p
         await asyncio.wait([poll])
 
     assert not is_back_too_soon
-    assert [group.explanation.text for step in why.steps for group in step.groups] == [
+    assert [group.explanation.text for step in explanation.steps for group in step.groups] == [
         "no live worker for the tool set probe (1 not polling)"
     ]
     assert await loss_reasons(deployment) == ["not_polling"]
-    assert await row_of(deployment, host.host, "not_polling") == ([],)
+    assert await fetch_columns(deployment, host.host, "not_polling") == ([],)
 
 
-async def waiting_batch(deployment: WorkerHarness) -> None:
-    """A batch that has waited for long on the queue of the workspace's workers."""
+async def create_waiting_batch(deployment: WorkerHarness) -> None:
+    """Create a batch that has been waiting on the workspace's queue for a long time."""
     await dispatch(deployment, await deployment.start_run(2))
     await deployment.pool.execute("UPDATE dispatches SET created_at = now() - $1::interval", LONG)
 
 
-async def came_long_ago(deployment: WorkerHarness, host: JoinedWorker) -> None:
-    """A host that is there since long, as is a gateway."""
+async def backdate_join(deployment: WorkerHarness, host: JoinedWorker) -> None:
+    """Backdate the host's join and the start of a healthy gateway."""
     await deployment.pool.execute(
         "UPDATE workers SET joined_at = now() - $2::interval, stream_seen_at = now() WHERE id = $1",
         UUID(host.joined.worker_id),
@@ -258,14 +260,14 @@ async def came_long_ago(deployment: WorkerHarness, host: JoinedWorker) -> None:
         await polls.record_gateway_health(conn, "gateway", 120)
 
 
-async def note(deployment: WorkerHarness, host: JoinedWorker) -> None:
+async def record_poll(deployment: WorkerHarness, host: JoinedWorker) -> None:
     async with deployment.pool.acquire() as conn:
         await polls.record_polls(
             conn, [WorkerPoll(UUID(host.joined.worker_id), UUID(host.incarnation), "probe")]
         )
 
 
-async def row_of(deployment: WorkerHarness, host: JoinedWorker, *columns: str) -> tuple[object, ...]:
+async def fetch_columns(deployment: WorkerHarness, host: JoinedWorker, *columns: str) -> tuple[object, ...]:
     row = await deployment.pool.fetchrow("SELECT * FROM workers WHERE id = $1", UUID(host.joined.worker_id))
     assert row is not None
     return tuple(row[column] for column in columns)
@@ -277,7 +279,7 @@ async def loss_reasons(deployment: WorkerHarness) -> list[str]:
 
 
 @asynccontextmanager
-async def beating(host: RawGatewayClient) -> AsyncIterator[None]:
+async def send_heartbeats(host: RawGatewayClient) -> AsyncIterator[None]:
     async def beat() -> None:
         while True:
             await host.host.api.heartbeat(IDLE_HEARTBEAT)
@@ -292,23 +294,22 @@ async def beating(host: RawGatewayClient) -> AsyncIterator[None]:
 
 
 @dataclass(slots=True)
-class Line:
-    """A line to a server that can die: who is on it then hears nothing any more; others are served."""
+class FlakyProxy:
+    """A TCP proxy that can silently break its existing connections while accepting new ones."""
 
     address: str = ""
     pipes: set[asyncio.Task[None]] = field(default_factory=set)
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
     inner: list[asyncio.StreamWriter] = field(default_factory=list)
 
-    def die(self) -> None:
-        """Ends every connection on the server's side, and tells the client nothing."""
+    def break_connections(self) -> None:
+        """Close the upstream connections without notifying the clients."""
         for pipe in self.pipes:
             pipe.cancel()
         for writer in self.inner:
             writer.close()
 
-    async def pass_on(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serves a connection."""
+    async def forward(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", port)
         self.writers.append(writer)
         self.inner.append(inner_writer)
@@ -325,24 +326,24 @@ async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 @asynccontextmanager
-async def line_to(port: int) -> AsyncIterator[Line]:
-    line = Line()
-    server = await asyncio.start_server(partial(line.pass_on, port), "127.0.0.1", 0)
-    line.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+async def open_proxy(port: int) -> AsyncIterator[FlakyProxy]:
+    proxy = FlakyProxy()
+    server = await asyncio.start_server(partial(proxy.forward, port), "127.0.0.1", 0)
+    proxy.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     async with server:
-        yield line
-        line.die()
-        for writer in [*line.writers, *line.inner]:
+        yield proxy
+        proxy.break_connections()
+        for writer in [*proxy.writers, *proxy.inner]:
             writer.close()
             with suppress(OSError):
                 await writer.wait_closed()
 
 
 @asynccontextmanager
-async def worker_on(deployment: WorkerHarness, line: Line) -> AsyncIterator[None]:
-    """A scan worker that reaches the gateway over a line."""
+async def run_proxied_worker(deployment: WorkerHarness, proxy: FlakyProxy) -> AsyncIterator[None]:
+    """Run a scan worker that reaches the gateway through the proxy."""
     stop = asyncio.Event()
-    settings = replace(deployment.scan_settings(), temporal_address=line.address)
+    settings = replace(deployment.scan_settings(), temporal_address=proxy.address)
     worker = asyncio.create_task(run_scan_worker(settings, stop))
     try:
         await until(lambda: deployment.is_online("one"))

@@ -1,4 +1,4 @@
-"""What people do to scan workers: look at one, drain it, have it take jobs again, revoke it, put it away."""
+"""Worker administration: show, drain, undrain, revoke and delete."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -26,16 +26,16 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
-ACTS = "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
+AUDIT_ACTIONS = "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
 
 
 @pytest_asyncio.fixture
 async def live(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
-    async with open_worker_harness(settings, pool, tmp_path) as world:
-        yield world
+    async with open_worker_harness(settings, pool, tmp_path) as harness:
+        yield harness
 
 
-async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_is_undone(
+async def test_drained_worker_finishes_running_jobs_but_claims_none_until_undrained(
     live: WorkerHarness,
 ) -> None:
     async with run_core_services(live.settings), live.scan_worker(), operator(live) as http:
@@ -45,7 +45,7 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
 
         drained = await http.post(f"/v1/workers/{worker_id}/drain", json={"reason": "patches"})
         shown = (await http.get(f"/v1/workers/{worker_id}")).json()
-        second = await live.start_run(2)  # about the target that is new
+        second = await live.start_run(2)  # Scans only the new target.
         assert await live.wait_for_run(first) == "completed"
         await until(
             lambda: is_true(
@@ -61,16 +61,17 @@ async def test_drained_worker_finishes_what_it_has_and_takes_nothing_until_that_
     assert (shown["status"], shown["drained_at"] is not None) == ("draining", True)
     assert waiting == {"pending": 1}
     assert await live.attempts(first) == {"completed": 1}
-    assert [row["action"] for row in await live.pool.fetch(ACTS)] == ["worker.drain", "worker.undrain"]
+    assert [row["action"] for row in await live.pool.fetch(AUDIT_ACTIONS)] == [
+        "worker.drain",
+        "worker.undrain",
+    ]
 
 
 @pytest.mark.slow
-async def test_batch_that_waits_for_a_revoked_worker_is_dispatched_where_another_is(
-    live: WorkerHarness,
-) -> None:
+async def test_batch_queued_for_revoked_worker_runs_on_another(live: WorkerHarness) -> None:
     await live.pool.execute("UPDATE workspaces SET allow_shared = true")
     async with run_core_services(live.settings), operator(live) as http:
-        lost = await enroll(live.pool, live.workspace_id)  # on line, but never polls
+        lost = await enroll(live.pool, live.workspace_id)  # Online, but never polls.
         run_id = await live.start_run(1)
         await until(lambda: is_true(live.pool.fetchval("SELECT count(*) = 1 FROM dispatches")))
 
@@ -80,7 +81,7 @@ async def test_batch_that_waits_for_a_revoked_worker_is_dispatched_where_another
             assert await live.wait_for_run(run_id) == "completed"
 
 
-async def test_host_that_is_started_again_stays_drained(live: WorkerHarness) -> None:
+async def test_restarted_worker_stays_drained(live: WorkerHarness) -> None:
     async with operator(live) as http, joined_host(live) as host:
         await http.post(f"/v1/workers/{host.joined.worker_id}/drain")
         async with joined_host(live, host.joined.token) as again, open_stream(live, again):
@@ -95,7 +96,7 @@ async def test_host_that_is_started_again_stays_drained(live: WorkerHarness) -> 
     assert claimed.jobs == ()
 
 
-async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
+async def test_actions_are_idempotent_and_check_worker_state(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     host = await enroll(pool, caller.workspace_id)
@@ -103,23 +104,25 @@ async def test_acts_are_repeatable_and_refused_where_they_make_no_sense(
 
     async def act(verb: str) -> object:
         if verb == "delete":
-            answer = await caller.http.delete(path, params={"reason": "why"})
+            response = await caller.http.delete(path, params={"reason": "why"})
         else:
-            answer = await caller.http.post(f"{path}/{verb}", json={"reason": "why"})
-        return answer.json().get("changed", answer.json().get("code"))
+            response = await caller.http.post(f"{path}/{verb}", json={"reason": "why"})
+        return response.json().get("changed", response.json().get("code"))
 
-    said = [(verb, await act(verb)) for verb in ("drain", "drain", "undrain", "undrain", "delete")]
-    said += [(verb, await act(verb)) for verb in ("revoke", "revoke", "drain", "delete", "delete", "revoke")]
+    results = [(verb, await act(verb)) for verb in ("drain", "drain", "undrain", "undrain", "delete")]
+    results += [
+        (verb, await act(verb)) for verb in ("revoke", "revoke", "drain", "delete", "delete", "revoke")
+    ]
     shown = (await caller.http.get(path)).json()
 
-    assert said == [
+    assert results == [
         ("drain", True), ("drain", False), ("undrain", True), ("undrain", False),
         ("delete", "worker.present"), ("revoke", True), ("revoke", False), ("drain", "worker.revoked"),
         ("delete", True), ("delete", False), ("revoke", "worker.not_found"),
     ]  # fmt: skip
     assert (shown["status"], shown["deleted_at"] is not None, shown["jobs"]) == ("revoked", True, 0)
     assert (await caller.http.get("/v1/workers")).json()["items"] == []
-    assert [row["action"] for row in await pool.fetch(ACTS)] == [
+    assert [row["action"] for row in await pool.fetch(AUDIT_ACTIONS)] == [
         "worker.drain", "worker.undrain", "worker.revoke", "worker.delete",
     ]  # fmt: skip
     async with api.caller_of(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
@@ -154,13 +157,13 @@ async def test_workers_are_managed_from_the_command_line(
         drained = await terminal.run("worker", "drain", own[-8:], "--reason", "patches")
         shown = await terminal.run("worker", "show", own, "--json")
         undrained = await terminal.run("worker", "undrain", own, "--json")
-        foreign = await terminal.run("worker", "revoke", shared)
+        cross_tenant = await terminal.run("worker", "revoke", shared)
         revoked = await terminal.run("worker", "revoke", own)
         deleted = await terminal.run("worker", "delete", own)
 
     assert [done.code for done in (drained, shown, undrained, revoked, deleted)] == [0] * 5, drained.err
     assert (shown.json["status"], undrained.json["changed"]) == ("draining", True)
-    assert (foreign.code != 0, "worker.not_found" in foreign.err) == (True, True)
+    assert (cross_tenant.code != 0, "worker.not_found" in cross_tenant.err) == (True, True)
     assert await pool.fetchval("SELECT deleted_at IS NOT NULL FROM workers WHERE id = $1", UUID(own))
     assert names.worker_subject(UUID(own)) in [
         row["subject"] for row in await pool.fetch("SELECT subject FROM outbox")

@@ -1,4 +1,4 @@
-"""Rotation of a scan worker's credential, asked for by a person or due by age."""
+"""Worker token rotation, on request and by age."""
 
 import asyncio
 from pathlib import Path
@@ -20,13 +20,13 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
-OVERLAP_IS_OVER = "UPDATE workers SET previous_expires_at = clock_timestamp()"
+END_OVERLAP = "UPDATE workers SET previous_expires_at = clock_timestamp()"
 
 
-async def ask(
+async def request_rotation(
     deployment: WorkerHarness, worker_id: object, scope: str = Scope.WORKERS_WRITE
 ) -> httpx2.Response:
-    """What the API says to somebody who wants a worker to get a new credential."""
+    """Request a rotation through the API with a key that has this scope."""
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     workspace_id = None if scope == Scope.PLATFORM_ADMIN else deployment.workspace_id
     async with deployment.pool.acquire() as conn:
@@ -37,9 +37,9 @@ async def ask(
         return await http.post(path, json={"reason": "quarterly"}, headers=headers)
 
 
-async def rotated(deployment: WorkerHarness, host: JoinedWorker) -> str:
-    """A host that has been asked, has taken a new token, and has used it."""
-    assert (await ask(deployment, host.joined.worker_id)).status_code == 202
+async def rotate_token(deployment: WorkerHarness, host: JoinedWorker) -> str:
+    """Complete a rotation and return the new token."""
+    assert (await request_rotation(deployment, host.joined.worker_id)).status_code == 202
     token = await host.api.rotate_token()
     host.api.use_token(token)
     await host.api.heartbeat(IDLE_HEARTBEAT)
@@ -47,7 +47,7 @@ async def rotated(deployment: WorkerHarness, host: JoinedWorker) -> str:
 
 
 @pytest.mark.slow
-async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: WorkerHarness) -> None:
+async def test_rotation_does_not_interrupt_running_jobs(deployment: WorkerHarness) -> None:
     folder = deployment.scan_settings().state_dir
     async with run_core_services(deployment.settings), deployment.scan_worker():
         run_id = await deployment.start_run(3, {"sleep_ms": 3_000})
@@ -55,18 +55,18 @@ async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: Wor
         before = load_credential(folder)
         assert before is not None
 
-        answer = await ask(deployment, before.worker_id)
-        again = await ask(deployment, before.worker_id)
+        response = await request_rotation(deployment, before.worker_id)
+        again = await request_rotation(deployment, before.worker_id)
         await until(lambda: deployment.pool.fetchval("SELECT previous_expires_at IS NOT NULL FROM workers"))
-        await deployment.pool.execute(OVERLAP_IS_OVER)
+        await deployment.pool.execute(END_OVERLAP)
 
         assert await deployment.wait_for_run(run_id) == "completed"
-        later = await deployment.start_run(5)  # two targets more
+        later = await deployment.start_run(5)  # Adds two targets.
         assert await deployment.wait_for_run(later) == "completed"
     after = load_credential(folder)
     assert after is not None
     assert (after.worker_id, after.token == before.token) == (before.worker_id, False)
-    assert (answer.status_code, again.json()) == (202, answer.json())
+    assert (response.status_code, again.json()) == (202, response.json())
     assert await deployment.attempts(run_id) == {"completed": 3}
     with pytest.raises(Unauthenticated):
         async with joined_host(deployment, before.token):
@@ -81,29 +81,29 @@ async def test_running_worker_takes_a_new_credential_and_goes_on(deployment: Wor
     ]
 
 
-async def test_stolen_old_credential_begins_nothing_and_is_dead_after_the_overlap(
+async def test_replaced_token_cannot_join_or_rotate_and_expires_after_overlap(
     deployment: WorkerHarness,
 ) -> None:
     async with joined_host(deployment) as host:
         stolen = str(host.joined.token)
-        await rotated(deployment, host)
+        await rotate_token(deployment, host)
 
         host.api.use_token(stolen)
         with pytest.raises(Unauthenticated) as no_token:
             await host.api.rotate_token()
-        with pytest.raises(Unauthenticated) as no_life:
+        with pytest.raises(Unauthenticated) as no_join:
             await host.api.join(join_request(str(uuid4())), stolen)
         await host.api.heartbeat(IDLE_HEARTBEAT)
-        await deployment.pool.execute(OVERLAP_IS_OVER)
+        await deployment.pool.execute(END_OVERLAP)
         with pytest.raises(Unauthenticated) as dead:
             await host.api.heartbeat(IDLE_HEARTBEAT)
 
-    assert {no_token.value.code, no_life.value.code, dead.value.code} == {"worker.token"}
+    assert {no_token.value.code, no_join.value.code, dead.value.code} == {"worker.token"}
 
 
-async def test_token_whose_answer_was_lost_is_asked_for_again(deployment: WorkerHarness) -> None:
+async def test_token_can_be_requested_again_after_lost_response(deployment: WorkerHarness) -> None:
     async with joined_host(deployment) as host:
-        await ask(deployment, host.joined.worker_id)
+        await request_rotation(deployment, host.joined.worker_id)
         lost = await host.api.rotate_token()
         await host.api.heartbeat(IDLE_HEARTBEAT)
         token = await host.api.rotate_token()
@@ -116,26 +116,27 @@ async def test_token_whose_answer_was_lost_is_asked_for_again(deployment: Worker
             assert not (await later.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
 
 
-async def test_worker_that_is_told_twice_that_a_credential_is_due_goes_on_with_the_one_it_keeps(
+async def test_duplicate_rotation_requests_leave_worker_with_valid_stored_token(
     deployment: WorkerHarness, tmp_path: Path
 ) -> None:
     async with joined_host(deployment) as host:
-        await ask(deployment, host.joined.worker_id)
+        await request_rotation(deployment, host.joined.worker_id)
         token = CurrentToken(str(host.joined.token))
         token.follow(host.api.use_token)
         rotation = TokenRotator(host.api, tmp_path, host.joined.worker_id, token)
 
-        await asyncio.gather(rotation.rotate(), rotation.rotate())  # by both heartbeats when a drain begins
+        # Two heartbeats overlap when a drain starts.
+        await asyncio.gather(rotation.rotate(), rotation.rotate())
         await host.api.heartbeat(IDLE_HEARTBEAT)
-        await rotation.rotate()  # by an API with other settings than the one that is asked then
-        answer = await host.api.heartbeat(IDLE_HEARTBEAT)
+        await rotation.rotate()  # As if API replicas disagreed about the maximum token age.
+        response = await host.api.heartbeat(IDLE_HEARTBEAT)
 
     kept = load_credential(tmp_path)
     assert kept is not None
-    assert (kept.token, answer.must_rotate) == (token.value, False)
+    assert (kept.token, response.must_rotate) == (token.value, False)
 
 
-async def test_token_that_is_replaced_while_the_gateway_is_connected_to_is_presented_there(
+async def test_token_replaced_during_connect_is_used_for_gateway(
     deployment: WorkerHarness,
 ) -> None:
     async with raw_host(deployment) as host:
@@ -145,7 +146,7 @@ async def test_token_that_is_replaced_while_the_gateway_is_connected_to_is_prese
             joined.temporal_address, joined.temporal_namespace, "test", token, host.host.incarnation
         )
         connecting = asyncio.create_task(connect(temporal, asyncio.Event()))
-        await asyncio.sleep(0)  # it has taken the token of the moment
+        await asyncio.sleep(0)  # Let it read the current token.
         token.replace("later")
 
         client = await connecting
@@ -154,7 +155,7 @@ async def test_token_that_is_replaced_while_the_gateway_is_connected_to_is_prese
     assert client.api_key == "later"
 
 
-async def test_credential_is_given_only_when_one_is_due(deployment: WorkerHarness) -> None:
+async def test_token_is_issued_only_when_rotation_is_due(deployment: WorkerHarness) -> None:
     async with joined_host(deployment) as host:
         assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
         with pytest.raises(Conflict) as refused_:
@@ -172,12 +173,10 @@ async def test_credential_is_given_only_when_one_is_due(deployment: WorkerHarnes
     assert await deployment.pool.fetchval(cause) == "age"
 
 
-async def test_gateway_takes_the_new_token_at_once_and_the_old_one_for_the_overlap(
-    deployment: WorkerHarness,
-) -> None:
+async def test_gateway_accepts_both_tokens_during_overlap(deployment: WorkerHarness) -> None:
     async with present_host(deployment) as host:
         await call(host)
-        await ask(deployment, host.host.joined.worker_id)
+        await request_rotation(deployment, host.host.joined.worker_id)
         token = await host.host.api.rotate_token()
         renewed = RawGatewayClient(deployment, host.channel, token, host.incarnation, host.host)
 
@@ -185,16 +184,16 @@ async def test_gateway_takes_the_new_token_at_once_and_the_old_one_for_the_overl
         host.host.api.use_token(token)
         await host.host.api.heartbeat(IDLE_HEARTBEAT)
         await call(host)
-        await deployment.pool.execute(OVERLAP_IS_OVER)
+        await deployment.pool.execute(END_OVERLAP)
 
         await until(lambda: is_refused(host))
         await call(renewed)
 
 
-async def test_new_token_is_taken_though_the_row_was_read_a_moment_before(deployment: WorkerHarness) -> None:
+async def test_gateway_accepts_new_token_despite_freshly_cached_row(deployment: WorkerHarness) -> None:
     async with present_host(deployment) as host:
         for _ in range(5):
-            await ask(deployment, host.host.joined.worker_id)
+            await request_rotation(deployment, host.host.joined.worker_id)
             token = await host.host.api.rotate_token()
             wrong = RawGatewayClient(
                 deployment, host.channel, token[:-43] + "x" * 43, host.incarnation, host.host
@@ -206,16 +205,15 @@ async def test_new_token_is_taken_though_the_row_was_read_a_moment_before(deploy
             await call(RawGatewayClient(deployment, host.channel, token, host.incarnation, host.host))
 
             host.host.api.use_token(token)
-            await host.host.api.heartbeat(IDLE_HEARTBEAT)  # the new token replaces the old one
+            await host.host.api.heartbeat(IDLE_HEARTBEAT)  # The first use replaces the old token.
 
 
 async def call(host: RawGatewayClient) -> None:
-    """A call that the gateway answers at once, if it takes the credential."""
+    """Make a gateway request that succeeds immediately if the token is valid."""
     await host.call("GetSystemInfo", api.GetSystemInfoRequest(), api.GetSystemInfoResponse)
 
 
 async def is_refused(host: RawGatewayClient) -> bool:
-    """Whether the gateway knows this credential no more."""
     try:
         async with raises_status(StatusCode.UNAUTHENTICATED):
             await call(host)
@@ -224,7 +222,7 @@ async def is_refused(host: RawGatewayClient) -> bool:
     return True
 
 
-async def test_wrong_token_of_a_known_worker_is_refused_by_the_gateway(deployment: WorkerHarness) -> None:
+async def test_wrong_token_of_a_known_worker_is_rejected_by_the_gateway(deployment: WorkerHarness) -> None:
     async with raw_host(deployment) as host:
         wrong = RawGatewayClient(
             deployment, host.channel, host.token[:-43] + "x" * 43, host.incarnation, host.host
@@ -234,17 +232,21 @@ async def test_wrong_token_of_a_known_worker_is_refused_by_the_gateway(deploymen
                 await call(wrong)
 
 
-async def test_rotation_of_a_worker_that_is_not_there_is_refused(deployment: WorkerHarness) -> None:
+async def test_rotation_is_rejected_for_unknown_inaccessible_or_revoked_worker(
+    deployment: WorkerHarness,
+) -> None:
     async with joined_host(deployment) as host:
         worker_id = UUID(host.joined.worker_id)
-        unknown = await ask(deployment, uuid4())
-        foreign = await ask(deployment, worker_id, Scope.PLATFORM_ADMIN)
-        unentitled = await ask(deployment, worker_id, Scope.WORKERS_READ)
+        unknown = await request_rotation(deployment, uuid4())
+        cross_tenant = await request_rotation(deployment, worker_id, Scope.PLATFORM_ADMIN)
+        unentitled = await request_rotation(deployment, worker_id, Scope.WORKERS_READ)
         await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
-        revoked = await ask(deployment, worker_id)
+        revoked = await request_rotation(deployment, worker_id)
 
-    answers = [(each.status_code, each.json()["code"]) for each in (unknown, foreign, unentitled, revoked)]
-    assert answers == [
+    responses = [
+        (item.status_code, item.json()["code"]) for item in (unknown, cross_tenant, unentitled, revoked)
+    ]
+    assert responses == [
         (404, "worker.not_found"),
         (404, "worker.not_found"),
         (403, "key.scope"),
@@ -252,13 +254,13 @@ async def test_rotation_of_a_worker_that_is_not_there_is_refused(deployment: Wor
     ]
 
 
-async def test_shared_worker_is_asked_by_the_platform(deployment: WorkerHarness) -> None:
+async def test_platform_key_rotates_shared_worker_token(deployment: WorkerHarness) -> None:
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
         key = await create_key(conn, NewKey("shared", None, [Scope.WORKER_JOIN]), pepper)
     async with joined_host(deployment, key.plaintext) as host:
-        answer = await ask(deployment, host.joined.worker_id, Scope.PLATFORM_ADMIN)
+        response = await request_rotation(deployment, host.joined.worker_id, Scope.PLATFORM_ADMIN)
         token = await host.api.rotate_token()
         host.api.use_token(token)
         assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate
-    assert answer.status_code == 202
+    assert response.status_code == 202

@@ -15,7 +15,7 @@ OTHER = "01234567-89ab-7def-8123-456789abcdef"
 
 
 @pytest.mark.parametrize("key", ["\x00", "a\x00b", "two words", "ü", ""])
-async def test_claim_key_that_cannot_be_stored_is_refused(deployment: WorkerHarness, key: str) -> None:
+async def test_malformed_claim_key_is_rejected(deployment: WorkerHarness, key: str) -> None:
     async with joined_host(deployment) as host:
         with pytest.raises(Invalid) as refused:
             await host.api.claim(str(uuid4()), key, 1)
@@ -24,7 +24,7 @@ async def test_claim_key_that_cannot_be_stored_is_refused(deployment: WorkerHarn
 
 
 @pytest.mark.parametrize("name", [f"../{OTHER}/{NAME}", f"./{NAME}", f"/{NAME}", f"{NAME}\n", "\x00", ""])
-async def test_object_key_that_was_not_given_out_is_refused(deployment: WorkerHarness, name: str) -> None:
+async def test_forged_object_key_is_rejected(deployment: WorkerHarness, name: str) -> None:
     async with claimed_host(deployment, 1) as (host, dispatch_id, claimed):
         odd = {"key": f"{deployment.workspace_id}/{dispatch_id}/{name}", "size": 1, "sha256": "0" * 64}
         fields = {**package(host, dispatch_id, claimed).fields, "object": odd}
@@ -35,7 +35,7 @@ async def test_object_key_that_was_not_given_out_is_refused(deployment: WorkerHa
     assert await deployment.pool.fetchval("SELECT count(*) FROM job_results") == 0
 
 
-async def test_worker_has_one_control_stream_however_many_it_opens(deployment: WorkerHarness) -> None:
+async def test_new_control_stream_closes_the_previous_one(deployment: WorkerHarness) -> None:
     async with (
         joined_host(deployment) as host,
         open_stream(deployment, host) as first,

@@ -1,4 +1,4 @@
-"""The control stream of scan workers: what goes down it, and what its being open says."""
+"""Control stream messages and worker presence."""
 
 import asyncio
 from uuid import uuid4
@@ -27,9 +27,7 @@ pytestmark = pytest.mark.integration
 
 
 class TestStream:
-    async def test_cancelled_run_is_told_to_workers_of_its_workspace_only(
-        self, deployment: WorkerHarness
-    ) -> None:
+    async def test_run_cancellation_reaches_only_its_workspace(self, deployment: WorkerHarness) -> None:
         other = await insert_workspace(deployment.pool, "other")
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
@@ -37,42 +35,42 @@ class TestStream:
         run_id = await deployment.start_run(1)
         async with (
             joined_host(deployment) as host,
-            joined_host(deployment, key.plaintext) as stranger,
+            joined_host(deployment, key.plaintext) as other_host,
             open_stream(deployment, host) as mine,
-            open_stream(deployment, stranger) as theirs,
+            open_stream(deployment, other_host) as other_tenant,
         ):
             async with deployment.pool.acquire() as conn, conn.transaction():
                 await cancel_run(conn, deployment.workspace_id, run_id)
             assert await next_message(mine, "cancel_run") == str(run_id)
-            assert await next_message(theirs, "ping") == 1
-            assert theirs.empty()
+            assert await next_message(other_tenant, "ping") == 1
+            assert other_tenant.empty()
 
-    async def test_cancelled_jobs_are_told_to_their_worker(self, deployment: WorkerHarness) -> None:
+    async def test_job_cancellation_reaches_the_worker(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
-            notice = {"kind": "cancel_jobs", "worker": host.joined.worker_id, "jobs": [["j", 3], ["k", 1]]}
+            message = {"kind": "cancel_jobs", "worker": host.joined.worker_id, "jobs": [["j", 3], ["k", 1]]}
             await deployment.pool.execute(
-                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(notice).decode()
+                "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(message).decode()
             )
             async with asyncio.timeout(WAIT_S):
                 assert await messages.get() == {"cancel_jobs": [["j", 3], ["k", 1]]}
 
-    async def test_malformed_notices_are_survived(self, deployment: WorkerHarness) -> None:
+    async def test_malformed_notifications_do_not_break_the_stream(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
-            for notice in (
+            for message in (
                 "",
                 "[]",
                 "{",
                 '{"kind": "drain", "worker": "no id"}',
                 '{"kind": "cancel_run", "run": "x"}',
             ):
-                await deployment.pool.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, notice)
+                await deployment.pool.execute("SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, message)
             drain = {"kind": "drain", "worker": host.joined.worker_id}
             await deployment.pool.execute(
                 "SELECT pg_notify($1, $2)", names.CONTROL_CHANNEL, orjson.dumps(drain).decode()
             )
             assert await next_message(messages, "drain") is True
 
-    async def test_broken_stream_takes_the_worker_off_line_after_the_grace(
+    async def test_broken_stream_takes_worker_offline_after_grace_period(
         self, deployment: WorkerHarness
     ) -> None:
         async with joined_host(deployment) as host:
@@ -83,7 +81,7 @@ class TestStream:
             await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 1
         )
 
-    async def test_stream_that_comes_back_in_time_keeps_the_worker(self, deployment: WorkerHarness) -> None:
+    async def test_reconnect_within_grace_period_keeps_worker_online(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             async with open_stream(deployment, host):
                 pass
@@ -95,7 +93,7 @@ class TestStream:
             await deployment.pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'worker.timed_out'") == 0
         )
 
-    async def test_stop_of_the_api_is_no_disconnect(self, deployment: WorkerHarness) -> None:
+    async def test_api_shutdown_does_not_disconnect_workers(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host):
             await deployment.stop_api()
             seen = await column(deployment, host, "stream_seen_at")
@@ -104,7 +102,7 @@ class TestStream:
         assert seen is not None
         assert status == "online"
 
-    async def test_worker_whose_replica_died_with_it_is_found(
+    async def test_worker_of_dead_replica_is_taken_offline(
         self, deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(control, "SILENT_S", 0.5)
@@ -116,7 +114,7 @@ class TestStream:
             )
             await until(lambda: column_equals(deployment, host, "status", "offline"), 15)
 
-    async def test_stream_of_a_replaced_life_is_closed(self, deployment: WorkerHarness) -> None:
+    async def test_stream_of_replaced_incarnation_is_closed(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             await deployment.pool.execute("UPDATE workers SET incarnation = $1", uuid4())
             assert await next_message(messages, "ended")

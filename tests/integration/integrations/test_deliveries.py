@@ -24,7 +24,7 @@ from runlane.maintenance.model import SweepPart
 from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled
 from tests.support.bus.receivers import Received, receiver, sender
 from tests.support.factories import insert_workspace
-from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.sweep_harness import SweepHarness
 
 pytestmark = pytest.mark.integration
 
@@ -283,7 +283,7 @@ async def test_an_endpoint_is_called_once_for_what_is_due_and_earlier_for_what_i
 
 
 async def test_deliveries_that_nobody_makes_are_called_for_again(
-    ways: DeliveryWorld, pool: Pool, sweeps: SweepWorld
+    ways: DeliveryWorld, pool: Pool, sweeps: SweepHarness
 ) -> None:
     hook = await ways.connect(NOWHERE)
     await ways.hear(cancelled(ways.workspace_id))
@@ -308,7 +308,7 @@ async def test_two_senders_at_once_send_each_delivery_once(ways: DeliveryWorld) 
 
 
 async def test_old_deliveries_go_with_their_attempts_and_what_is_pending_stays(
-    ways: DeliveryWorld, pool: Pool, sweeps: SweepWorld
+    ways: DeliveryWorld, pool: Pool, sweeps: SweepHarness
 ) -> None:
     async with receiver(answering(200)) as served:
         hook = await ways.connect(served.url)

@@ -15,14 +15,14 @@ from runlane.storage import Storage, StorageConfig
 from runlane.tools import Category
 from tests.support.api_harness import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
-from tests.support.registry.merge_harness import World, png
+from tests.support.registry.merge_harness import MergeHarness, png
 
 pytestmark = pytest.mark.integration
 
 URL = "http://app.lab.test:8080/"
 
 
-async def take_screenshot(inventory: World, settings: Settings) -> Storage:
+async def take_screenshot(inventory: MergeHarness, settings: Settings) -> Storage:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await inventory.merge(Category.PORTS_SCANNER, inventory.job(Category.PORTS_SCANNER, scan))
     screenshot = {"url": URL, "png": base64.b64encode(png()).decode()}
@@ -37,7 +37,7 @@ async def take_screenshot(inventory: World, settings: Settings) -> Storage:
 async def test_screenshots_are_visible_only_to_their_workspace(
     api: ApiWorld, pool: Pool, settings: Settings
 ) -> None:
-    inventory = await World.make(pool)
+    inventory = await MergeHarness.create(pool)
     await take_screenshot(inventory, settings)
 
     async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as other_tenant:
@@ -70,7 +70,7 @@ async def test_screenshots_are_visible_only_to_their_workspace(
 async def test_cli_download_does_not_overwrite_a_file(
     api: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
-    inventory = await World.make(pool)
+    inventory = await MergeHarness.create(pool)
     await take_screenshot(inventory, settings)
     async with api.caller_of(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
@@ -85,7 +85,7 @@ async def test_cli_download_does_not_overwrite_a_file(
 
 
 async def test_corrupt_screenshot_returns_409(api: ApiWorld, pool: Pool, settings: Settings) -> None:
-    inventory = await World.make(pool)
+    inventory = await MergeHarness.create(pool)
     screenshots = await take_screenshot(inventory, settings)
     row = await inventory.row("SELECT id, object_key FROM screenshots WHERE workspace_id = $1")
     await screenshots.put(row["object_key"], png(b"else"))

@@ -4,7 +4,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World, at
+from tests.support.registry.merge_harness import MergeHarness, at
 
 pytestmark = pytest.mark.integration
 
@@ -19,7 +19,7 @@ def http_record(minute: float | None, name: str = "app.lab.test") -> object:
 
 
 async def merge_certificate(
-    harness: World, minute: float, expires: float | None, name: str = "app.lab.test"
+    harness: MergeHarness, minute: float, expires: float | None, name: str = "app.lab.test"
 ) -> list[str]:
     merged = await harness.merge(WEB, harness.job(WEB, http_record(expires, name), minute=minute))
     return [
@@ -32,7 +32,7 @@ async def merge_certificate(
 async def test_each_expired_certificate_emits_one_event(
     pool: Pool,
 ) -> None:
-    harness = await World.make(pool)
+    harness = await MergeHarness.create(pool)
 
     seen = [
         await merge_certificate(harness, minute, expires)
@@ -56,7 +56,7 @@ async def test_each_expired_certificate_emits_one_event(
 async def test_expiry_event_identifies_the_service_and_run(
     pool: Pool,
 ) -> None:
-    harness = await World.make(pool)
+    harness = await MergeHarness.create(pool)
 
     merged = await harness.merge(WEB, harness.job(WEB, http_record(1, "old.lab.test"), minute=2))
 

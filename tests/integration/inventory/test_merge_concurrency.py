@@ -12,7 +12,13 @@ from runlane.registry.inventory.merge import merge
 from runlane.registry.inventory.observations import MergeJob
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.tools import Category
-from tests.support.registry.merge_harness import TOOL_OF, World, at, screenshot, untold
+from tests.support.registry.merge_harness import (
+    TOOL_BY_CATEGORY,
+    MergeHarness,
+    at,
+    discard_events,
+    screenshot,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -111,16 +117,16 @@ async def merge_all(conn: Connection, groups: Groups) -> None:
     async with conn.transaction():
         await lock_subjects(conn, groups)
         for category, jobs in groups.items():
-            await merge(conn, category, jobs, untold)
+            await merge(conn, category, jobs, discard_events)
 
 
-async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harness: World) -> None:
+async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harness: MergeHarness) -> None:
     assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS}
     rng = random.Random(7)
 
     def random_groups(minute: int) -> Groups:
         groups: dict[Category, list[MergeJob]] = {}
-        for category in rng.sample(list(TOOL_OF), k=3):
+        for category in rng.sample(list(TOOL_BY_CATEGORY), k=3):
             for host in rng.sample(HOSTS, k=3):
                 raws = [random_record(rng, category, host) for _ in range(rng.randint(0, 4))]
                 coverage = make_coverage(category, host)
@@ -144,13 +150,13 @@ async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harnes
     assert closed  # Confirms that the closing statements ran.
 
 
-async def test_concurrent_inserts_in_opposite_order_do_not_deadlock(merge_harness: World) -> None:
+async def test_concurrent_inserts_in_opposite_order_do_not_deadlock(merge_harness: MergeHarness) -> None:
     async def merge_names(conn: Connection, names: Sequence[str], minute: int) -> None:
         raws = [{"name": f"{name}{minute}.lab.test"} for name in names]
         async with conn.transaction():
             for raw in raws:
                 job = merge_harness.job(Category.SUBDOMAINS, raw, minute=minute)
-                await merge(conn, Category.SUBDOMAINS, [job], untold)
+                await merge(conn, Category.SUBDOMAINS, [job], discard_events)
 
     async with merge_harness.pool.acquire() as first, merge_harness.pool.acquire() as second:
         for minute in range(ROUNDS // 4):
@@ -171,10 +177,10 @@ def in_two_halves(jobs: Sequence[MergeJob]) -> list[Sequence[MergeJob]]:
     return [jobs[: len(jobs) // 2], jobs[len(jobs) // 2 :]]
 
 
-@pytest.mark.parametrize("category", list(TOOL_OF))
+@pytest.mark.parametrize("category", list(TOOL_BY_CATEGORY))
 @pytest.mark.parametrize("grouping", [one_by_one, in_two_halves], ids=lambda grouping: grouping.__name__)
 async def test_inventory_is_independent_of_merge_order(
-    merge_harness: World,
+    merge_harness: MergeHarness,
     category: Category,
     grouping: Callable[[Sequence[MergeJob]], list[Sequence[MergeJob]]],
 ) -> None:
@@ -199,13 +205,15 @@ async def test_inventory_is_independent_of_merge_order(
     assert len(states) == 1
 
 
-async def _state_after(merge_harness: World, category: Category, groups: Sequence[Sequence[MergeJob]]) -> str:
+async def _state_after(
+    merge_harness: MergeHarness, category: Category, groups: Sequence[Sequence[MergeJob]]
+) -> str:
     """Merge the groups, return the resulting state and roll back."""
     async with merge_harness.pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
         for group in groups:
-            await merge(conn, category, group, untold)
+            await merge(conn, category, group, discard_events)
         state = [
             [tuple(row.values()) for row in await conn.fetch(sql, merge_harness.workspace_id)]
             for sql in STATE
@@ -215,7 +223,9 @@ async def _state_after(merge_harness: World, category: Category, groups: Sequenc
 
 
 @pytest.mark.parametrize("category", list(SEEN))
-async def test_older_scan_merged_late_counts_no_misses(merge_harness: World, category: Category) -> None:
+async def test_older_scan_merged_late_counts_no_misses(
+    merge_harness: MergeHarness, category: Category
+) -> None:
     coverage = make_coverage(category, "app.lab.test")
 
     async def merge_scan(minute: int, *raws: Mapping[str, object]) -> int:
@@ -232,18 +242,18 @@ async def test_older_scan_merged_late_counts_no_misses(merge_harness: World, cat
     assert newer > 0
 
 
-async def test_merge_is_idempotent(merge_harness: World) -> None:
+async def test_merge_is_idempotent(merge_harness: MergeHarness) -> None:
     rng = random.Random(3)
     jobs = [
         merge_harness.job(
             category, *(random_record(rng, category, "app.lab.test") for _ in range(6)), minute=index
         )
-        for index, category in enumerate(TOOL_OF)
+        for index, category in enumerate(TOOL_BY_CATEGORY)
     ]
     by_tool = {job.tool_id: job for job in jobs}
     states = []
     for _ in range(2):
-        for category, tool in TOOL_OF.items():
+        for category, tool in TOOL_BY_CATEGORY.items():
             await merge_harness.merge(category, by_tool[tool])
         states.append([await merge_harness.rows(sql) for sql in STATE])
 
@@ -251,7 +261,7 @@ async def test_merge_is_idempotent(merge_harness: World) -> None:
     assert all(states[0])
 
 
-async def test_largest_uuid_is_a_valid_lock_key(merge_harness: World) -> None:
+async def test_largest_uuid_is_a_valid_lock_key(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(Category.PORTS_SCANNER, asset_id=UUID(int=(1 << 128) - 1))
 
     merged = await merge_harness.merge(Category.PORTS_SCANNER, job)

@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World, at, types
+from tests.support.registry.merge_harness import MergeHarness, at, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
 
 pytestmark = pytest.mark.integration
@@ -12,7 +12,7 @@ FINDINGS = Category.VULNERABILITIES
 ROW = "SELECT * FROM vulnerabilities WHERE workspace_id = $1"
 
 
-async def test_new_finding_is_stored_with_one_event(merge_harness: World) -> None:
+async def test_new_finding_is_stored_with_one_event(merge_harness: MergeHarness) -> None:
     web = {"url": ORIGIN, "status": 200}
     await merge_harness.merge(Category.HTTP_PROBE, merge_harness.job(Category.HTTP_PROBE, web))
     job = merge_harness.job(
@@ -35,7 +35,7 @@ async def test_new_finding_is_stored_with_one_event(merge_harness: World) -> Non
     assert merged.summaries[job.job_id].new == 1
 
 
-async def test_findings_are_distinct_per_port_and_asset(merge_harness: World) -> None:
+async def test_findings_are_distinct_per_port_and_asset(merge_harness: MergeHarness) -> None:
     other = await merge_harness.add_asset("app2.lab.test")
     here = merge_harness.job(
         FINDINGS, finding(), finding(url="http://app.lab.test:9090/.git/HEAD"), finding()
@@ -48,14 +48,14 @@ async def test_findings_are_distinct_per_port_and_asset(merge_harness: World) ->
     assert (merged.summaries[here.job_id].new, merged.summaries[here.job_id].updated) == (2, 1)
 
 
-async def test_finding_on_another_host_is_skipped(merge_harness: World) -> None:
+async def test_finding_on_another_host_is_skipped(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(FINDINGS, finding(url="http://bank.example/.git/HEAD"))
 
     assert (await merge_harness.merge(FINDINGS, job)).summaries[job.job_id].outside == 1
     assert await merge_harness.rows(ROW) == []
 
 
-async def test_secret_in_the_evidence_is_masked(merge_harness: World) -> None:
+async def test_secret_in_the_evidence_is_masked(merge_harness: MergeHarness) -> None:
     planted = "AKIA" + "Q" * 16
     await merge_harness.merge(
         FINDINGS, merge_harness.job(FINDINGS, finding(evidence=f"KEY={planted} and more"))
@@ -66,7 +66,7 @@ async def test_secret_in_the_evidence_is_masked(merge_harness: World) -> None:
     assert evidence.endswith("and more")
 
 
-async def test_older_result_does_not_overwrite_a_finding(merge_harness: World) -> None:
+async def test_older_result_does_not_overwrite_a_finding(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(severity="critical"), minute=9))
 
     await merge_harness.merge(
@@ -82,7 +82,7 @@ async def test_older_result_does_not_overwrite_a_finding(merge_harness: World) -
     )
 
 
-async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harness: World) -> None:
+async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     events: list[list[str]] = []
     for minute in (1, 2):
@@ -101,7 +101,7 @@ async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harn
     assert (row["status"], row["resolved_at"], row["missed"]) == ("open", None, 0)
 
 
-async def test_finding_events_include_the_run_id(merge_harness: World) -> None:
+async def test_finding_events_include_the_run_id(merge_harness: MergeHarness) -> None:
     """Notifications use the run ID to group events into digests."""
     merges = [
         await merge_harness.merge(
@@ -119,7 +119,7 @@ async def test_finding_events_include_the_run_id(merge_harness: World) -> None:
     ]
 
 
-async def test_older_observation_does_not_reopen_a_finding(merge_harness: World) -> None:
+async def test_older_observation_does_not_reopen_a_finding(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.merge(
         FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE) for minute in (4, 5))
@@ -132,7 +132,7 @@ async def test_older_observation_does_not_reopen_a_finding(merge_harness: World)
 
 
 @pytest.mark.parametrize("status", ["accepted", "false_positive"])
-async def test_scans_keep_a_manual_triage_status(merge_harness: World, status: str) -> None:
+async def test_scans_keep_a_manual_triage_status(merge_harness: MergeHarness, status: str) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.pool.execute("UPDATE vulnerabilities SET status = $1", status)
 
@@ -156,7 +156,7 @@ async def test_scans_keep_a_manual_triage_status(merge_harness: World, status: s
     ],
 )
 async def test_scan_that_does_not_cover_a_finding_counts_no_miss(
-    merge_harness: World, changes: dict[str, object]
+    merge_harness: MergeHarness, changes: dict[str, object]
 ) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
 

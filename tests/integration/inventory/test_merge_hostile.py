@@ -5,7 +5,7 @@ import pytest_asyncio
 
 from runlane.db.connection import Pool
 from runlane.tools import Category, parse_records
-from tests.support.registry.merge_harness import World
+from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration
 
@@ -78,16 +78,16 @@ RAWS: dict[Category, list[object]] = {
 
 
 @pytest_asyncio.fixture
-async def merge_harness(pool: Pool) -> World:
-    harness = await World.make(pool)
+async def merge_harness(pool: Pool) -> MergeHarness:
+    harness = await MergeHarness.create(pool)
     await pool.execute("UPDATE assets SET addresses = '{127.7.0.3,127.0.0.1,2001:db8::1}'")
     return harness
 
 
 @pytest.mark.parametrize("category", list(RAWS))
-async def test_hostile_values_are_merged(merge_harness: World, category: Category) -> None:
+async def test_hostile_values_are_merged(merge_harness: MergeHarness, category: Category) -> None:
     parsed = parse_records(category, [*RAWS[category], DEEP, LONG, {SPECIAL: LONG}])
-    job = merge_harness.job_of(category, parsed.records, minute=1)
+    job = merge_harness.job_from_records(category, parsed.records, minute=1)
 
     merged = await merge_harness.merge(category, job)
 
@@ -99,9 +99,9 @@ async def test_hostile_values_are_merged(merge_harness: World, category: Categor
 
 
 @pytest.mark.parametrize("category", list(RAWS))
-async def test_hostile_coverage_closes_nothing(merge_harness: World, category: Category) -> None:
+async def test_hostile_coverage_closes_nothing(merge_harness: MergeHarness, category: Category) -> None:
     await merge_harness.merge(
-        category, merge_harness.job_of(category, parse_records(category, RAWS[category]).records)
+        category, merge_harness.job_from_records(category, parse_records(category, RAWS[category]).records)
     )
     values = [
         LONG,
@@ -131,7 +131,7 @@ async def test_hostile_coverage_closes_nothing(merge_harness: World, category: C
 KEYS = ("address", "ports", "protocol", "zone", "method", "scope", "url", "checks")
 
 
-async def test_coverage_with_thousands_of_ranges_closes_ports(merge_harness: World) -> None:
+async def test_coverage_with_thousands_of_ranges_closes_ports(merge_harness: MergeHarness) -> None:
     port = {"port": 9, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": None}
     ports = Category.PORTS_SCANNER
     await merge_harness.merge(ports, merge_harness.job(ports, port))

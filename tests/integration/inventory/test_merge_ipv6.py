@@ -4,7 +4,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World
+from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration
 
@@ -14,8 +14,8 @@ OPEN = {"port": 8080, "protocol": "tcp", "address": "2001:DB8:0:0::7", "banner":
 COVERAGE = {"ports": "1-9000", "address": "2001:db8:0::7", "protocol": "tcp"}
 
 
-async def make_ipv6_harness(pool: Pool) -> World:
-    harness = await World.make(pool, host="other.lab.test")
+async def make_ipv6_harness(pool: Pool) -> MergeHarness:
+    harness = await MergeHarness.create(pool, host="other.lab.test")
     harness.asset_id = await harness.add_asset(ADDRESS, ADDRESS)
     return harness
 

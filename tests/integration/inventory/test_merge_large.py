@@ -9,7 +9,7 @@ import pytest
 
 from runlane.tools import Category
 from runlane.tools.records import UrlRecord, digest
-from tests.support.registry.merge_harness import World
+from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -41,8 +41,8 @@ class LazyUrls(Sequence[UrlRecord]):
         return (self[index] for index in range(RECORD_COUNT))
 
 
-async def test_large_result_merges_in_bounded_memory(merge_harness: World) -> None:
-    job = merge_harness.job_of(URLS, LazyUrls())
+async def test_large_result_merges_in_bounded_memory(merge_harness: MergeHarness) -> None:
+    job = merge_harness.job_from_records(URLS, LazyUrls())
 
     merged = await merge_harness.merge(URLS, job)
 

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World, at, types
+from tests.support.registry.merge_harness import MergeHarness, at, types
 
 pytestmark = pytest.mark.integration
 
@@ -22,7 +22,7 @@ def port(number: int, address: str = ADDRESS, banner: str | None = None, protoco
     return {"port": number, "protocol": protocol, "address": address, "banner": banner, "tls": False}
 
 
-async def test_open_port_creates_rows_and_events(merge_harness: World) -> None:
+async def test_open_port_creates_rows_and_events(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(PORTS, port(22, banner="SSH-2.0-x"), minute=1)
 
     merged = await merge_harness.merge(PORTS, job)
@@ -39,7 +39,7 @@ async def test_open_port_creates_rows_and_events(merge_harness: World) -> None:
     assert discovered.data["value"] == "app.lab.test"
 
 
-async def test_ports_of_one_asset_and_run_have_different_event_ids(merge_harness: World) -> None:
+async def test_ports_of_one_asset_and_run_have_different_event_ids(merge_harness: MergeHarness) -> None:
     merged = await merge_harness.merge(
         PORTS, merge_harness.job(PORTS, *(port(number) for number in range(1, 50)))
     )
@@ -48,7 +48,7 @@ async def test_ports_of_one_asset_and_run_have_different_event_ids(merge_harness
     assert len(ids) == len(set(ids)) == 98
 
 
-async def test_port_on_two_addresses_is_one_service(merge_harness: World) -> None:
+async def test_port_on_two_addresses_is_one_service(merge_harness: MergeHarness) -> None:
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [ADDRESS, SECOND])
     job = merge_harness.job(PORTS, port(443), port(443, SECOND, banner="x"), port(443, protocol="udp"))
 
@@ -62,7 +62,7 @@ async def test_port_on_two_addresses_is_one_service(merge_harness: World) -> Non
     assert [(row["protocol"], row["banner"]) for row in services] == [("tcp", "x"), ("udp", None)]
 
 
-async def test_port_on_an_unrelated_address_is_skipped(merge_harness: World) -> None:
+async def test_port_on_an_unrelated_address_is_skipped(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(PORTS, port(443, UNRELATED), port(22), port(23, "::ffff:127.7.0.4"))
 
     merged = await merge_harness.merge(PORTS, job)
@@ -79,7 +79,7 @@ async def test_port_on_an_unrelated_address_is_skipped(merge_harness: World) -> 
 
 
 async def test_assigned_address_is_accepted_after_a_dns_change(
-    merge_harness: World,
+    merge_harness: MergeHarness,
 ) -> None:
     job = merge_harness.job(PORTS, port(443), port(22, UNRELATED))
     await merge_harness.pool.execute(
@@ -105,7 +105,7 @@ async def test_assigned_address_is_accepted_after_a_dns_change(
     assert str((await merge_harness.row(SERVICE, 443))["address"]) == ADDRESS
 
 
-async def test_service_of_an_unresolved_name_stores_no_address(merge_harness: World) -> None:
+async def test_service_of_an_unresolved_name_stores_no_address(merge_harness: MergeHarness) -> None:
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [])
 
     merged = await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443, UNRELATED)))
@@ -115,7 +115,7 @@ async def test_service_of_an_unresolved_name_stores_no_address(merge_harness: Wo
     assert (await merge_harness.row(SERVICE, 443))["address"] is None
 
 
-async def test_scan_of_an_unrelated_address_counts_no_miss(merge_harness: World) -> None:
+async def test_scan_of_an_unrelated_address_counts_no_miss(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), minute=0))
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [SECOND])
 
@@ -127,7 +127,7 @@ async def test_scan_of_an_unrelated_address_counts_no_miss(merge_harness: World)
     assert (await merge_harness.row(PORT, 443, ADDRESS))["missed"] == 0
 
 
-async def test_empty_result_records_an_observation(merge_harness: World) -> None:
+async def test_empty_result_records_an_observation(merge_harness: MergeHarness) -> None:
     merged = await merge_harness.merge(PORTS, merge_harness.job(PORTS, complete=False))
 
     assert merged.envelopes == []
@@ -135,7 +135,7 @@ async def test_empty_result_records_an_observation(merge_harness: World) -> None
     assert (seen["ports"], seen["is_complete"]) == ([], False)
 
 
-async def test_older_scan_merged_late_closes_nothing(merge_harness: World) -> None:
+async def test_older_scan_merged_late_closes_nothing(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(
         PORTS, merge_harness.job(PORTS, port(443, banner="new"), minute=30, coverage=FULL)
     )
@@ -147,7 +147,7 @@ async def test_older_scan_merged_late_closes_nothing(merge_harness: World) -> No
         assert (table_row["missed"], table_row["closed_at"], table_row["last_seen"]) == (0, None, at(30))
 
 
-async def test_older_scan_does_not_overwrite_a_service(merge_harness: World) -> None:
+async def test_older_scan_does_not_overwrite_a_service(merge_harness: MergeHarness) -> None:
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [ADDRESS, SECOND])
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443, banner="new"), minute=30))
 
@@ -158,7 +158,7 @@ async def test_older_scan_does_not_overwrite_a_service(merge_harness: World) -> 
     assert (service["first_seen"], service["last_seen"]) == (at(0), at(30))
 
 
-async def test_port_missed_twice_is_closed_with_its_service(merge_harness: World) -> None:
+async def test_port_missed_twice_is_closed_with_its_service(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), port(22), minute=0))
 
     for minute in (1, 2):
@@ -170,7 +170,7 @@ async def test_port_missed_twice_is_closed_with_its_service(merge_harness: World
         assert (opened["missed"], opened["closed_at"]) == (0, None)
 
 
-async def test_closed_port_reopens_when_seen_again(merge_harness: World) -> None:
+async def test_closed_port_reopens_when_seen_again(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), minute=0))
     gone = await merge_harness.merge(
         PORTS, *(merge_harness.job(PORTS, minute=minute, coverage=FULL) for minute in (1, 2))
@@ -199,7 +199,7 @@ async def test_closed_port_reopens_when_seen_again(merge_harness: World) -> None
     ],
 )
 async def test_scan_that_does_not_cover_a_port_counts_no_miss(
-    merge_harness: World, changes: dict[str, object]
+    merge_harness: MergeHarness, changes: dict[str, object]
 ) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), minute=0))
 
@@ -211,7 +211,7 @@ async def test_scan_that_does_not_cover_a_port_counts_no_miss(
     assert (await merge_harness.row(SERVICE, 443))["missed"] == 0
 
 
-async def test_scan_of_a_new_address_closes_ports_on_the_former_one(merge_harness: World) -> None:
+async def test_scan_of_a_new_address_closes_ports_on_the_former_one(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), minute=0))
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [SECOND])
 
@@ -224,7 +224,7 @@ async def test_scan_of_a_new_address_closes_ports_on_the_former_one(merge_harnes
     assert (await merge_harness.row(SERVICE, 443))["closed_at"] == at(2)
 
 
-async def test_scan_of_one_of_two_addresses_leaves_the_other_open(merge_harness: World) -> None:
+async def test_scan_of_one_of_two_addresses_leaves_the_other_open(merge_harness: MergeHarness) -> None:
     await merge_harness.pool.execute(SET_ADDRESSES, merge_harness.asset_id, [ADDRESS, SECOND])
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443, SECOND), minute=0))
 
@@ -236,7 +236,7 @@ async def test_scan_of_one_of_two_addresses_leaves_the_other_open(merge_harness:
     assert (await merge_harness.row(SERVICE, 443))["closed_at"] is None
 
 
-async def test_job_of_a_deleted_asset_merges_nothing(merge_harness: World) -> None:
+async def test_job_of_a_deleted_asset_merges_nothing(merge_harness: MergeHarness) -> None:
     gone = merge_harness.job(PORTS, port(22), asset_id=UUID(int=5))
     unknown = merge_harness.job(PORTS, port(22), asset_id=None)
 
@@ -246,8 +246,8 @@ async def test_job_of_a_deleted_asset_merges_nothing(merge_harness: World) -> No
     assert await merge_harness.rows("SELECT FROM port_observations WHERE workspace_id = $1") == []
 
 
-async def test_asset_of_another_workspace_is_not_touched(merge_harness: World, pool: Pool) -> None:
-    other = await World.make(pool)
+async def test_asset_of_another_workspace_is_not_touched(merge_harness: MergeHarness, pool: Pool) -> None:
+    other = await MergeHarness.create(pool)
     await other.merge(PORTS, other.job(PORTS, port(443), minute=0))
 
     for minute in (1, 2):
@@ -260,8 +260,8 @@ async def test_asset_of_another_workspace_is_not_touched(merge_harness: World, p
     assert (await other.row(PORT, 443, ADDRESS))["missed"] == 0
 
 
-async def test_jobs_of_several_workspaces_merge_in_one_call(merge_harness: World, pool: Pool) -> None:
-    other = await World.make(pool)
+async def test_jobs_of_several_workspaces_merge_in_one_call(merge_harness: MergeHarness, pool: Pool) -> None:
+    other = await MergeHarness.create(pool)
     job, other_job = merge_harness.job(PORTS, port(22)), other.job(PORTS, port(23), job_id=UUID(int=99))
 
     merged = await merge_harness.merge(PORTS, job, other_job)
@@ -276,7 +276,7 @@ async def test_jobs_of_several_workspaces_merge_in_one_call(merge_harness: World
     assert [row["port"] for row in await other.rows("SELECT port FROM ports WHERE workspace_id = $1")] == [23]
 
 
-async def test_deleting_a_run_removes_observations_but_keeps_ports(merge_harness: World) -> None:
+async def test_deleting_a_run_removes_observations_but_keeps_ports(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(22)))
 
     await merge_harness.pool.execute("DELETE FROM job_histories WHERE id = $1", merge_harness.run_id)

@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World, at, types
+from tests.support.registry.merge_harness import MergeHarness, at, types
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,7 @@ def link(path: str, status: int | None = 200, base: str = ORIGIN, **fields: obje
     return {"url": base + path, "status": status, "depth": 1, "source": "link"} | fields
 
 
-async def test_response_updates_the_existing_service(merge_harness: World) -> None:
+async def test_response_updates_the_existing_service(merge_harness: MergeHarness) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=0))
     job = merge_harness.job(
@@ -46,13 +46,13 @@ async def test_response_updates_the_existing_service(merge_harness: World) -> No
     assert (row["first_seen"], row["last_seen"]) == (at(0), at(1))
 
 
-async def test_response_on_an_unknown_port_creates_a_service(merge_harness: World) -> None:
+async def test_response_on_an_unknown_port_creates_a_service(merge_harness: MergeHarness) -> None:
     merged = await merge_harness.merge(WEB, merge_harness.job(WEB, response()))
 
     assert types(merged) == ["asset.service.discovered"]
 
 
-async def test_second_response_does_not_count_as_new(merge_harness: World) -> None:
+async def test_second_response_does_not_count_as_new(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(WEB, merge_harness.job(WEB, response(), minute=1))
     job = merge_harness.job(WEB, response(title="Other"), minute=2)
 
@@ -62,7 +62,7 @@ async def test_second_response_does_not_count_as_new(merge_harness: World) -> No
     assert (await merge_harness.row(SERVICE))["title"] == "Other"
 
 
-async def test_older_response_does_not_overwrite_a_service(merge_harness: World) -> None:
+async def test_older_response_does_not_overwrite_a_service(merge_harness: MergeHarness) -> None:
     nginx = [{"name": "nginx", "version": "2"}]
     await merge_harness.merge(
         WEB, merge_harness.job(WEB, response(title="new", technologies=nginx), minute=9)
@@ -77,7 +77,7 @@ async def test_older_response_does_not_overwrite_a_service(merge_harness: World)
     assert (technology["version"], technology["first_seen"], technology["last_seen"]) == ("2", at(1), at(9))
 
 
-async def test_first_response_is_stored_despite_a_newer_port_scan(merge_harness: World) -> None:
+async def test_first_response_is_stored_despite_a_newer_port_scan(merge_harness: MergeHarness) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=9))
 
@@ -87,7 +87,7 @@ async def test_first_response_is_stored_despite_a_newer_port_scan(merge_harness:
     assert (row["title"], row["web_seen_at"], row["last_seen"]) == ("Home", at(1), at(9))
 
 
-async def test_full_response_is_stored_with_the_run(merge_harness: World) -> None:
+async def test_full_response_is_stored_with_the_run(merge_harness: MergeHarness) -> None:
     redirects = [{"url": "http://app.lab.test:8080/a", "status": 302}]
     raw = response("https://app.lab.test:8080/", tls=TLS, headers={"X-A": "b"}, redirects=redirects)
     job = merge_harness.job(WEB, raw)
@@ -102,7 +102,7 @@ async def test_full_response_is_stored_with_the_run(merge_harness: World) -> Non
     assert (await merge_harness.row(SERVICE))["tls"]["not_after"] == "2027-01-01T00:00:00+00:00"
 
 
-async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harness: World) -> None:
+async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harness: MergeHarness) -> None:
     plain, both = (
         merge_harness.job(WEB, response(status=400)),
         merge_harness.job(WEB, response(status=400), response("https://app.lab.test:8080/"), minute=1),
@@ -116,7 +116,7 @@ async def test_two_jobs_and_two_schemes_on_one_port_are_one_service(merge_harnes
     assert len(await merge_harness.rows("SELECT FROM http_responses WHERE workspace_id = $1")) == 2
 
 
-async def test_response_from_another_host_is_skipped(merge_harness: World) -> None:
+async def test_response_from_another_host_is_skipped(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(WEB, response("http://evil.example/"), response("http://127.7.0.3:8080/"))
 
     merged = await merge_harness.merge(WEB, job)
@@ -125,7 +125,7 @@ async def test_response_from_another_host_is_skipped(merge_harness: World) -> No
     assert len(await merge_harness.rows("SELECT FROM asset_services WHERE workspace_id = $1")) == 1
 
 
-async def test_response_reopens_a_closed_service(merge_harness: World) -> None:
+async def test_response_reopens_a_closed_service(merge_harness: MergeHarness) -> None:
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     coverage = {"address": "127.7.0.3", "ports": "8080"}
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, scan, minute=0))
@@ -140,7 +140,7 @@ async def test_response_reopens_a_closed_service(merge_harness: World) -> None:
     assert (row["missed"], row["closed_at"], row["last_seen"]) == (0, None, at(3))
 
 
-async def test_new_urls_belong_to_the_service_of_their_port(merge_harness: World) -> None:
+async def test_new_urls_belong_to_the_service_of_their_port(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(WEB, merge_harness.job(WEB, response()))
     other = "http://app.lab.test:9090/"
     job = merge_harness.job(URLS, link(""), link("a"), link("b", base=other), minute=1)
@@ -156,7 +156,7 @@ async def test_new_urls_belong_to_the_service_of_their_port(merge_harness: World
     assert len(seen) == 3
 
 
-async def test_url_on_another_host_is_skipped(merge_harness: World) -> None:
+async def test_url_on_another_host_is_skipped(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(URLS, link("", base="http://elsewhere.example/"), link(""))
 
     merged = await merge_harness.merge(URLS, job)
@@ -164,7 +164,7 @@ async def test_url_on_another_host_is_skipped(merge_harness: World) -> None:
     assert (merged.summaries[job.job_id].outside, merged.summaries[job.job_id].new) == (1, 1)
 
 
-async def test_unrequested_link_does_not_overwrite_a_status(merge_harness: World) -> None:
+async def test_unrequested_link_does_not_overwrite_a_status(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(URLS, link("a", None), link("a", 200), link("a", None), minute=1)
 
     merged = await merge_harness.merge(URLS, job)
@@ -176,7 +176,7 @@ async def test_unrequested_link_does_not_overwrite_a_status(merge_harness: World
     ] == 200
 
 
-async def test_older_crawl_does_not_overwrite_a_url(merge_harness: World) -> None:
+async def test_older_crawl_does_not_overwrite_a_url(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a", 404), minute=9))
 
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a", 200), minute=1))
@@ -185,7 +185,7 @@ async def test_older_crawl_does_not_overwrite_a_url(merge_harness: World) -> Non
     assert (row["status"], row["first_seen"], row["last_seen"]) == (404, at(1), at(9))
 
 
-async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: World) -> None:
+async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(URLS, merge_harness.job(URLS, link(""), link("a"), minute=0))
 
     for minute in (1, 2):
@@ -211,7 +211,7 @@ async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: Wo
     ],
 )
 async def test_crawl_that_does_not_cover_a_url_counts_no_miss(
-    merge_harness: World, changes: dict[str, object]
+    merge_harness: MergeHarness, changes: dict[str, object]
 ) -> None:
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a"), minute=0))
 

@@ -14,7 +14,7 @@ from runlane.tools import Category
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.bus.projections import hand, settle
 from tests.support.cli import Terminal
-from tests.support.registry.merge_harness import START, World
+from tests.support.registry.merge_harness import START, MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
 
 pytestmark = pytest.mark.integration
@@ -28,9 +28,9 @@ FROM outbox WHERE type LIKE 'vulnerability.%' ORDER BY id
 
 
 @pytest_asyncio.fixture
-async def harness(caller: Caller, pool: Pool) -> World:
+async def harness(caller: Caller, pool: Pool) -> MergeHarness:
     """A harness with two findings in the caller's workspace."""
-    harness = World(pool, caller.workspace_id, uuid4(), uuid4(), uuid4())
+    harness = MergeHarness(pool, caller.workspace_id, uuid4(), uuid4(), uuid4())
     harness.run_id = await harness.add_run()
     harness.target_id = await harness.add_target("domain", "lab.test")
     harness.asset_id = await harness.add_asset("app.lab.test", "127.7.0.3")
@@ -38,7 +38,7 @@ async def harness(caller: Caller, pool: Pool) -> World:
     return harness
 
 
-async def scan(harness: World, minute: float) -> list[str]:
+async def scan(harness: MergeHarness, minute: float) -> list[str]:
     """Merge a scan that reports both findings, and return the emitted event types."""
     found = [finding(check, url=f"http://app.lab.test:8080/{check}") for check in CHECKS]
     job = harness.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
@@ -61,7 +61,7 @@ def minutes_from_now(minutes: int) -> float:
 
 @pytest.mark.parametrize("status", ["confirmed", "accepted", "false_positive"])
 async def test_triage_emits_one_event_and_survives_a_rescan(
-    harness: World, caller: Caller, pool: Pool, status: str
+    harness: MergeHarness, caller: Caller, pool: Pool, status: str
 ) -> None:
     one, _ = await list_finding_ids(caller)
     path, body = f"/v1/findings/{one}/status", {"status": status, "reason": "looked at it by hand"}
@@ -81,7 +81,9 @@ async def test_triage_emits_one_event_and_survives_a_rescan(
     assert (event["data"]["reason"], event["cause"]) == ("looked at it by hand", None)
 
 
-async def test_manually_resolved_finding_reopens_after_a_later_scan(harness: World, caller: Caller) -> None:
+async def test_manually_resolved_finding_reopens_after_a_later_scan(
+    harness: MergeHarness, caller: Caller
+) -> None:
     one, _ = await list_finding_ids(caller)
     await caller.http.post(f"/v1/findings/{one}/status", json={"status": "resolved", "reason": "patched"})
 
@@ -95,7 +97,7 @@ async def test_manually_resolved_finding_reopens_after_a_later_scan(harness: Wor
 
 
 async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
-    harness: World, caller: Caller, pool: Pool
+    harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, other = await list_finding_ids(caller)
     for finding_id, status in ((one, "confirmed"), (other, "false_positive")):
@@ -121,7 +123,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
 
 
 async def test_bulk_triage_is_atomic_and_emits_bulk_events(
-    harness: World, caller: Caller, pool: Pool
+    harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     findings = await list_finding_ids(caller)
     body = {"status": "accepted", "reason": "behind the firewall"}
@@ -142,7 +144,7 @@ async def test_bulk_triage_is_atomic_and_emits_bulk_events(
     assert events[2]["data"] == {"vulnerabilities": 2, "after": "accepted", "reason": "behind the firewall"}
 
 
-async def test_triage_refreshes_the_target_summary(harness: World, caller: Caller, pool: Pool) -> None:
+async def test_triage_refreshes_the_target_summary(harness: MergeHarness, caller: Caller, pool: Pool) -> None:
     findings = await list_finding_ids(caller)
     body = {"status": "false_positive", "reason": "no"}
     await caller.http.post("/v1/findings/status", json={**body, "findings": findings[:1]})
@@ -160,7 +162,7 @@ async def test_triage_refreshes_the_target_summary(harness: World, caller: Calle
 
 
 async def test_unauthorized_or_invalid_triage_is_rejected(
-    api: ApiWorld, harness: World, caller: Caller, pool: Pool
+    api: ApiWorld, harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await list_finding_ids(caller)
     path, body = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
@@ -180,7 +182,7 @@ async def test_unauthorized_or_invalid_triage_is_rejected(
 
 
 async def test_credential_in_a_reason_is_masked_in_row_and_event(
-    harness: World, caller: Caller, pool: Pool
+    harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await list_finding_ids(caller)
     reason = "the key is AKIAIOSFODNN7EXAMPLE"
@@ -192,7 +194,9 @@ async def test_credential_in_a_reason_is_masked_in_row_and_event(
     assert harness.workspace_id == caller.workspace_id
 
 
-async def test_cli_triages_findings(api: ApiWorld, harness: World, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_triages_findings(
+    api: ApiWorld, harness: MergeHarness, caller: Caller, tmp_path: Path
+) -> None:
     one, other = await list_finding_ids(caller)
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)

@@ -1,4 +1,4 @@
-"""What a claim hands out as the options of its jobs: the definition's, and above them the platform's."""
+"""Tool options in a claim: the platform's values override the definition's."""
 
 from uuid import UUID
 
@@ -7,7 +7,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimResult
 from runlane.tools import TOOLS
-from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
@@ -16,18 +16,18 @@ CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 1e9, "ports": "1-10"}
 SHARE = "UPDATE workers SET scope = 'shared', workspace_id = NULL WHERE id = $1"
 
 
-async def claimed(host: FakeScanWorker) -> ClaimResult:
-    """Starts a run of one job whose definition asks for more than it may have; the host claims it."""
-    shape = Shape(config=CONFIG)
+async def start_and_claim(host: FakeScanWorker) -> ClaimResult:
+    """Start and claim a job whose definition tries to override platform options."""
+    shape = RunShape(config=CONFIG)
     (dispatch_id,) = (await dispatched_run(host.pool, host.workspace_id, shape)).dispatches
     return await host.claim(dispatch_id, "key", 1)
 
 
-async def test_a_definition_widens_neither_egress_nor_time(pool: Pool, workspace_id: UUID) -> None:
-    answer = await claimed(await enroll(pool, workspace_id))
+async def test_definition_cannot_override_allowed_networks_or_timeout(pool: Pool, workspace_id: UUID) -> None:
+    response = await start_and_claim(await enroll(pool, workspace_id))
 
-    assert answer.jobs
-    assert dict(answer.options) == {
+    assert response.jobs
+    assert dict(response.options) == {
         "allow": ["127.0.0.0/8"],
         "bound": False,
         "deny": [],
@@ -36,14 +36,14 @@ async def test_a_definition_widens_neither_egress_nor_time(pool: Pool, workspace
     }
 
 
-async def test_shared_worker_reaches_no_network_that_a_workspace_allows_itself(
+async def test_shared_worker_does_not_receive_workspace_allowed_networks(
     pool: Pool, workspace_id: UUID
 ) -> None:
     host = await enroll(pool, workspace_id)
     await pool.execute(SHARE, host.worker_id)
     await pool.execute("UPDATE workspaces SET allow_shared = true")
 
-    answer = await claimed(host)
+    response = await start_and_claim(host)
 
-    assert answer.jobs
-    assert answer.options["allow"] == []
+    assert response.jobs
+    assert response.options["allow"] == []

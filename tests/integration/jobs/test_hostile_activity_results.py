@@ -1,4 +1,4 @@
-"""What a host answers to Temporal may be anything: rows decide, and the run comes to its end."""
+"""Runs finish based on the database, even if a host returns a malformed activity result."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,7 +15,7 @@ from temporalio.worker import Worker
 
 from runlane.core import names
 from runlane.registry.lifecycle.step_graph import BatchInput
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
@@ -25,17 +25,17 @@ UNKNOWN = RawValue(Payload(metadata={"encoding": b"binary/odd"}, data=b"x"))
 
 
 @asynccontextmanager
-async def answering(host: FakeScanWorker, client: Client, answer: object) -> AsyncIterator[None]:
-    """Serves the host's queue: does the work, stages it, and then answers this, or raises it."""
+async def run_hostile_worker(host: FakeScanWorker, client: Client, response: object) -> AsyncIterator[None]:
+    """Run a worker that stages each batch correctly, then returns or raises the given value."""
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(batch: BatchInput) -> object:
         dispatch_id = UUID(batch.dispatch_id)
         jobs = (await host.claim(dispatch_id, "key", batch.size)).jobs
         await host.stage(await host.delivery(dispatch_id, [(job, FakeResult()) for job in jobs]))
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     async with Worker(
         client,
@@ -47,7 +47,7 @@ async def answering(host: FakeScanWorker, client: Client, answer: object) -> Asy
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         {"dispatch_id": "x", "outcome": "no such outcome"},
         {"dispatch_id": "x", "outcome": "running"},
@@ -60,11 +60,13 @@ async def answering(host: FakeScanWorker, client: Client, answer: object) -> Asy
     ],
     ids=["outcome", "running", "fields", "nothing", "list", "unreadable", "unknown", "failure"],
 )
-async def test_run_ends_whatever_a_host_answers(deployed_harness: RunWorld, answer: object) -> None:
+async def test_run_completes_despite_malformed_activity_result(
+    deployed_harness: RunHarness, response: object
+) -> None:
     host = await enroll(deployed_harness.pool, deployed_harness.workspace_id)
-    async with answering(host, deployed_harness.temporal, answer):
+    async with run_hostile_worker(host, deployed_harness.temporal, response):
         run_id = await deployed_harness.start(graph(a=[]))
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.count_jobs(run_id) == {"completed": 1}

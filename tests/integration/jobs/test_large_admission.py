@@ -1,6 +1,6 @@
-"""A large step is admitted beside its run's workflow: what was admitted runs, whatever happens meanwhile.
+"""Admission of a large step, concurrent with the execution of its first jobs.
 
-The third chunk is held in its transaction by a lock of the database, as a slow disk would hold it.
+A database lock blocks the third chunk inside its transaction, as a slow disk would.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.policies import pauses
 from runlane.registry.runs.start import resume_run
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CHUNK: Final = 20
 FIRST: Final = 2 * CHUNK
-"""Jobs that the request and the workflow admit before they leave the rest to an activity."""
+"""Jobs admitted by the request and the workflow before a background activity takes over."""
 JOBS: Final = 5 * CHUNK + 7
 
 LOCK: Final = 4711
@@ -42,7 +42,7 @@ BEGIN
   RETURN new;
 END $$;
 CREATE TRIGGER hold_third_chunk BEFORE INSERT ON jobs FOR EACH ROW EXECUTE FUNCTION hold_third_chunk();
-"""  # noqa: S608  # constants of this file; a trigger takes no parameters
+"""  # noqa: S608  # Interpolates only constants; DDL takes no parameters.
 IS_HELD: Final = """
 SELECT EXISTS (SELECT FROM pg_locks l JOIN pg_database d ON d.oid = l.database
                WHERE d.datname = current_database() AND l.locktype = 'advisory' AND NOT l.granted)
@@ -63,30 +63,29 @@ SELECT count(*), count(DISTINCT subject) FROM outbox WHERE type = 'job.created' 
 """
 
 
-class Hold:
-    """Holds third chunks until it lets go."""
+class AdmissionLock:
+    """The lock that blocks the third and later chunks."""
 
     def __init__(self, conn: "asyncpg.Connection[asyncpg.Record]") -> None:
         self._conn = conn
 
-    async def let_go(self) -> None:
-        """Lets chunks be written from now on."""
+    async def release(self) -> None:
         await self._conn.execute("SELECT pg_advisory_unlock($1)", LOCK)
 
 
 @pytest_asyncio.fixture
-async def run_harness(idle_harness: RunWorld, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunWorld]:
+async def run_harness(idle_harness: RunHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunHarness]:
     monkeypatch.setattr(admission, "CHUNK_SIZE", CHUNK)
     async with idle_harness.workers(heartbeat_s=300):
         yield idle_harness
 
 
 @pytest_asyncio.fixture
-async def hold(run_harness: RunWorld) -> AsyncIterator[Hold]:
+async def admission_lock(run_harness: RunHarness) -> AsyncIterator[AdmissionLock]:
     owner = await asyncpg.connect(run_harness.owner_url)
     await owner.execute(HOLD)
     await owner.execute("SELECT pg_advisory_lock($1)", LOCK)
-    yield Hold(owner)
+    yield AdmissionLock(owner)
     await owner.close()
 
 
@@ -94,8 +93,7 @@ async def completes(step_id: str, job: ClaimedJob) -> FakeResult:
     return FakeResult()
 
 
-async def pause(run_harness: RunWorld, run_id: UUID) -> None:
-    """Pauses a run, as a request does."""
+async def pause(run_harness: RunHarness, run_id: UUID) -> None:
     async with run_harness.pool.acquire() as conn, conn.transaction():
         await pauses.create_pause(
             conn, pauses.NewPause(run_harness.workspace_id, run_id=run_id), AuditContext()
@@ -103,7 +101,7 @@ async def pause(run_harness: RunWorld, run_id: UUID) -> None:
 
 
 async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
-    run_harness: RunWorld, hold: Hold
+    run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
     async with run_harness.host(completes):
         run_id = await run_harness.start(graph(a=[], b=["a"]), count=JOBS)
@@ -117,9 +115,9 @@ async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
         )
         other_id = await run_harness.begin_over(graph(a=[]), [row["target_id"] for row in rows])
         await run_harness.relay()
-        other = await run_harness.end_of(other_id)
-        await hold.let_go()
-        status = await run_harness.end_of(run_id)
+        other = await run_harness.wait_for_result(other_id)
+        await admission_lock.release()
+        status = await run_harness.wait_for_result(run_id)
 
     assert [row["status"] for row in meanwhile] == ["running", "waiting"]
     assert (other, status) == ("completed", "completed")
@@ -129,8 +127,8 @@ async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
     assert await run_harness.count_jobs(run_id) == {"completed": 2 * JOBS}
 
 
-async def test_step_whose_first_jobs_failed_fails_only_after_the_rest_was_admitted_and_tried(
-    run_harness: RunWorld, hold: Hold
+async def test_step_fails_only_after_all_jobs_are_admitted_and_tried(
+    run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
     def fails(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing")
@@ -140,8 +138,8 @@ async def test_step_whose_first_jobs_failed_fails_only_after_the_rest_was_admitt
         await run_harness.until(ENDED, run_id, FIRST)
         await run_harness.until(IS_HELD)
         meanwhile = await run_harness.row(STEP, run_id)
-        await hold.let_go()
-        status = await run_harness.end_of(run_id)
+        await admission_lock.release()
+        status = await run_harness.wait_for_result(run_id)
 
     assert meanwhile == ("running", FIRST)
     assert status == "failed"
@@ -149,18 +147,16 @@ async def test_step_whose_first_jobs_failed_fails_only_after_the_rest_was_admitt
     assert await run_harness.count_jobs(run_id) == {"failed": JOBS}
 
 
-async def test_run_that_is_cancelled_while_it_is_admitted_gets_no_further_jobs(
-    run_harness: RunWorld, hold: Hold
-) -> None:
+async def test_cancel_stops_admission(run_harness: RunHarness, admission_lock: AdmissionLock) -> None:
     async with run_harness.host(completes):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
         await run_harness.until(ENDED, run_id, FIRST)
         await run_harness.until(IS_HELD)
         cancelling = asyncio.create_task(run_harness.cancel(run_id))
         await until(lambda: run_harness.pool.fetchval(WAITS))
-        await hold.let_go()
+        await admission_lock.release()
         await cancelling
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     jobs = await run_harness.count_jobs(run_id)
     assert status == "cancelled"
@@ -170,8 +166,8 @@ async def test_run_that_is_cancelled_while_it_is_admitted_gets_no_further_jobs(
     assert await run_harness.row(CREATED, str(run_id)) == (sum(jobs.values()), sum(jobs.values()))
 
 
-async def test_workflow_that_is_lost_while_its_step_is_admitted_is_followed_by_one_that_goes_on(
-    run_harness: RunWorld, hold: Hold
+async def test_restarted_workflow_resumes_admission(
+    run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
     async with run_harness.host(completes):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
@@ -179,8 +175,8 @@ async def test_workflow_that_is_lost_while_its_step_is_admitted_is_followed_by_o
         await run_harness.until(IS_HELD)
         await run_harness.handle(run_id).terminate("test")
         await run_harness.start_again(run_id)
-        await hold.let_go()
-        status = await run_harness.end_of(run_id)
+        await admission_lock.release()
+        status = await run_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await run_harness.row(STEP, run_id) == ("completed", JOBS)
@@ -188,22 +184,24 @@ async def test_workflow_that_is_lost_while_its_step_is_admitted_is_followed_by_o
     assert await run_harness.count_jobs(run_id) == {"completed": JOBS}
 
 
-async def test_shards_wait_until_all_of_their_step_is_admitted(run_harness: RunWorld, hold: Hold) -> None:
+async def test_shards_open_only_after_admission_completes(
+    run_harness: RunHarness, admission_lock: AdmissionLock
+) -> None:
     small = replace(run_harness, limits=DispatchLimits(window=1, budget=2, open_shards=1))
     async with run_harness.host(completes, slots=1):
         run_id = await small.start(graph(a=[]), count=JOBS)
         await run_harness.until(BATCHES_CLOSED, run_id, 2)
         await run_harness.until(IS_HELD)
-        await hold.let_go()
-        status = await run_harness.end_of(run_id)
+        await admission_lock.release()
+        status = await run_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await run_harness.count_jobs(run_id) == {"completed": JOBS}
     assert await run_harness.row(OPENED, run_id) == (True,)
 
 
-async def test_paused_run_is_admitted_and_begins_nothing_until_it_is_resumed(
-    run_harness: RunWorld, hold: Hold
+async def test_paused_run_is_admitted_but_not_dispatched(
+    run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
     async with run_harness.host(completes):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
@@ -211,14 +209,14 @@ async def test_paused_run_is_admitted_and_begins_nothing_until_it_is_resumed(
         await run_harness.until(IS_HELD)
         pausing = asyncio.create_task(pause(run_harness, run_id))
         await until(lambda: run_harness.pool.fetchval(WAITS))
-        await hold.let_go()
+        await admission_lock.release()
         await pausing
         await run_harness.until("SELECT admitted_at IS NOT NULL FROM run_steps WHERE run_id = $1", run_id)
         paused = await run_harness.count_jobs(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
             await resume_run(conn, run_harness.workspace_id, run_id, AuditContext())
         await run_harness.relay()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert (sum(paused.values()), "in_progress" in paused) == (JOBS, False)
     assert paused["pending"] > 0

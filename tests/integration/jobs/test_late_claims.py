@@ -1,4 +1,4 @@
-"""A worker that claims just when the settle gives its batch up."""
+"""A claim that races with the finalization of its batch."""
 
 import asyncio
 from uuid import UUID
@@ -24,7 +24,7 @@ WHERE datname = current_database() AND wait_event_type = 'Lock'
 """
 
 
-async def test_job_claimed_while_its_batch_is_given_up_is_settled_again(
+async def test_job_claimed_during_finalization_is_finalized_on_retry(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     host = await enroll(pool, workspace_id)
@@ -34,15 +34,15 @@ async def test_job_claimed_while_its_batch_is_given_up_is_settled_again(
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 1)
 
     async with pool.acquire() as conn, conn.transaction():
-        answer = await claim_jobs(conn, request)
-        settling = asyncio.create_task(
+        response = await claim_jobs(conn, request)
+        finalizing = asyncio.create_task(
             ActivityEnvironment().run(results.finalize_batches, FinalizeInput([batch]))
         )
         await until(lambda: pool.fetchval(WAITING))
-    first = await settling
+    first = await finalizing
     second = await ActivityEnvironment().run(results.finalize_batches, FinalizeInput(first.retry))
 
-    assert len(answer.jobs) == 1
+    assert len(response.jobs) == 1
     assert (first.retry, second.retry) == ([batch], [])
     assert await pool.fetchval("SELECT outcome FROM job_attempts") == "lost"
     assert await pool.fetchval("SELECT status FROM jobs") == "pending"

@@ -1,4 +1,4 @@
-"""The live tail: from a tool's line on a scan host to whoever looks at the job, and to nobody else."""
+"""Live job output, from the scan host to authorized subscribers."""
 
 import asyncio
 from pathlib import Path
@@ -44,9 +44,7 @@ async def _follow(client: httpx2.AsyncClient, job_id: UUID, seen: list[Event]) -
 
 
 @pytest.mark.slow
-async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(
-    full_deployment: WorkerHarness,
-) -> None:
+async def test_subscribers_receive_lines_until_job_ends(full_deployment: WorkerHarness) -> None:
     async with (
         full_deployment.scan_worker(),
         await _client(full_deployment, full_deployment.workspace_id) as client,
@@ -59,7 +57,7 @@ async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(
 
         first = asyncio.create_task(_follow(client, job_id, early))
         await until(lambda: len(early) >= 4)
-        second = asyncio.create_task(_follow(client, job_id, late))  # gets what the worker remembers
+        second = asyncio.create_task(_follow(client, job_id, late))  # Receives the worker's buffered lines.
         await until(lambda: len(late) >= 4)
         await client.post(f"/v1/runs/{run_id}/cancel")
         await asyncio.gather(first, second)
@@ -71,38 +69,36 @@ async def test_lines_of_a_running_job_reach_its_onlookers_until_it_ends(
             assert seen[-1] == ("end", {"status": "cancelled"})
 
 
-async def test_tail_of_a_job_of_others_is_404_and_of_an_ended_one_ends(
+async def test_tail_of_finished_job_ends_for_owner_and_is_404_for_other_tenants(
     full_deployment: WorkerHarness,
 ) -> None:
-    theirs = await insert_workspace(full_deployment.pool, "theirs")
+    other_tenant = await insert_workspace(full_deployment.pool, "theirs")
     run_id = await full_deployment.start_run(1)
     job_id = await full_deployment.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
     async with (
-        await _client(full_deployment, full_deployment.workspace_id) as ours,
-        await _client(full_deployment, theirs) as other,
+        await _client(full_deployment, full_deployment.workspace_id) as owner,
+        await _client(full_deployment, other_tenant) as other,
     ):
-        await ours.post(f"/v1/runs/{run_id}/cancel")
-        answer = await other.get(f"/v1/jobs/{job_id}/tail")
+        await owner.post(f"/v1/runs/{run_id}/cancel")
+        response = await other.get(f"/v1/jobs/{job_id}/tail")
         seen: list[Event] = []
-        await _follow(ours, job_id, seen)
+        await _follow(owner, job_id, seen)
 
-    assert (answer.status_code, answer.json()["code"]) == (404, "job.not_found")
+    assert (response.status_code, response.json()["code"]) == (404, "job.not_found")
     assert seen == [
         ("state", {"status": "cancelled", "attempt": 0}),
         ("end", {"status": "cancelled"}),
     ]
 
 
-async def test_workspace_that_looks_at_too_many_jobs_is_refused(
-    settings: Settings, pool: Pool, tmp_path: Path
-) -> None:
+async def test_tails_per_workspace_are_limited(settings: Settings, pool: Pool, tmp_path: Path) -> None:
     async with open_worker_harness(
         settings.model_copy(update={"max_tails_per_workspace": 1}), pool, tmp_path
-    ) as world:
-        run_id = await world.start_run(1)
-        job_id = await world.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
+    ) as harness:
+        run_id = await harness.start_run(1)
+        job_id = await harness.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         seen: list[Event] = []
-        async with await _client(world, world.workspace_id) as client:
+        async with await _client(harness, harness.workspace_id) as client:
             first = asyncio.create_task(_follow(client, job_id, seen))
             await until(lambda: seen)
             refused = await client.get(f"/v1/jobs/{job_id}/tail")
@@ -112,16 +108,16 @@ async def test_workspace_that_looks_at_too_many_jobs_is_refused(
     assert (refused.status_code, refused.json()["code"]) == (409, "tail.too_many")
 
 
-async def test_lines_are_passed_on_without_credentials_and_from_the_jobs_worker_only(
+async def test_lines_are_redacted_and_accepted_only_from_owning_worker(
     full_deployment: WorkerHarness,
 ) -> None:
-    heard: list[dict[str, object]] = []
+    received: list[dict[str, object]] = []
     token = "c2VjcmV0" * 8
     async with (
         claimed_host(full_deployment, 1) as (host, _, claimed),
         joined_host(full_deployment) as other,
         full_deployment.pool.acquire() as conn,
-        listening(conn, names.TAILS_CHANNEL, lambda text: heard.append(orjson.loads(text or "{}"))),
+        listening(conn, names.TAILS_CHANNEL, lambda text: received.append(orjson.loads(text or "{}"))),
     ):
         job = claimed.jobs[0]
         await other.api.tail(job.job_id, job.attempt, 0, ["from somebody else"])
@@ -129,16 +125,16 @@ async def test_lines_are_passed_on_without_credentials_and_from_the_jobs_worker_
         await host.api.tail(
             job.job_id, job.attempt, 7, [f"key {token}", "\x1b[2J\x00", *["\u00fc" * 2_000] * 3]
         )
-        await until(lambda: sum(len(list(_lines(each))) for each in heard) == 5)
+        await until(lambda: sum(len(list(_lines(item))) for item in received) == 5)
 
-    assert {each["job"] for each in heard} == {job.job_id}
-    assert all(len(orjson.dumps(each)) < 8_000 for each in heard)  # the most that NOTIFY takes
-    firsts = [each["first"] for each in heard]
+    assert {item["job"] for item in received} == {job.job_id}
+    assert all(len(orjson.dumps(item)) < 8_000 for item in received)  # The NOTIFY payload limit.
+    firsts = [item["first"] for item in received]
     assert (firsts[0], firsts) == (7, sorted({int(str(first)) for first in firsts}))
-    assert _lines(heard[0])[:2] == ["key ***", "\x1b[2J\N{REPLACEMENT CHARACTER}"]
+    assert _lines(received[0])[:2] == ["key ***", "\x1b[2J\N{REPLACEMENT CHARACTER}"]
 
 
-def _lines(notice: dict[str, object]) -> list[object]:
-    lines = notice["lines"]
+def _lines(message: dict[str, object]) -> list[object]:
+    lines = message["lines"]
     assert isinstance(lines, list)
     return lines

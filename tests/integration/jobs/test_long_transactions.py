@@ -1,4 +1,4 @@
-"""Beside a transaction that stays open and keeps every dead row: what it costs, how it is found and ended."""
+"""Long-running transactions: the cost of their dead rows, their detection and their timeout."""
 
 from collections import Counter
 from collections.abc import Awaitable, Sequence
@@ -37,62 +37,61 @@ JOBS = 4_000
 BATCHES = 16
 BATCH = 25
 RELAYED = 2_000
-"""Events of one turn of the relay: all that a turn of the jobs makes."""
+"""Relay batch size, large enough for all events of one pipeline iteration."""
 
 ARGV = ["/usr/bin/python3", "-m", "runlane.probes", "noop"]
 
-A_DEAD_ROW = 0.5
-"""Buffers that each job that was dispatched while the transaction is open may cost a later dispatch: its row
-is passed in the index. Nothing else may grow."""
+BUFFERS_PER_DEAD_ROW = 0.5
+"""Extra buffers that a dispatch may read per dead job row in the index. No other stage's cost may grow."""
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass
-class Turns:
-    """Jobs on their whole way, a few hundred at a time, and the buffers that each stage of it touches."""
+class PipelineRunner:
+    """Runs a few hundred jobs per iteration through the pipeline, counting the buffers of each stage."""
 
     conn: Connection
-    scene: Scene
+    dataset: Scene
     run_id: UUID
     bound: outbox.Bound = field(default_factory=outbox.Bound)
     touched: list[Counter[str]] = field(default_factory=list)
 
-    async def turn(self) -> None:
+    async def run_iteration(self) -> None:
         self.touched.append(Counter())
         conn, number = self.conn, len(self.touched)
         call = DispatchRequest(
-            self.run_id, self.scene.workspace_id, "run", "run", "me", number, {"a": BATCHES}, BATCH
+            self.run_id, self.dataset.workspace_id, "run", "run", "me", number, {"a": BATCHES}, BATCH
         )
         found = (await self._count("dispatch", next_batches(conn, call))).dispatches
         assert len(found) == BATCHES
-        for dispatch_id in [each.dispatch_id for each in found]:
-            asked = ClaimRequest(
-                dispatch_id, str(uuid4()), self.scene.worker_id, self.scene.incarnation, BATCH
+        for dispatch_id in [item.dispatch_id for item in found]:
+            request = ClaimRequest(
+                dispatch_id, str(uuid4()), self.dataset.worker_id, self.dataset.incarnation, BATCH
             )
-            answer = await self._count("claim", claim_jobs(conn, asked))
+            response = await self._count("claim", claim_jobs(conn, request))
             members = [
                 staging.JobOutcome(
                     job.job_id, job.attempt, Outcome.COMPLETED, None, True, True, {}, ARGV, "1"
                 )
-                for job in answer.jobs
+                for job in response.jobs
             ]
-            delivery = staging.ResultSubmission(asked.worker_id, asked.incarnation, dispatch_id, members)
+            delivery = staging.ResultSubmission(request.worker_id, request.incarnation, dispatch_id, members)
             await self._count("stage", staging.stage_results(conn, delivery))
-        await self._count("settle", self._settle([each.dispatch_id for each in found]))
-        bus = await self._count("look of the relay", outbox.bus(conn, self.bound.last_id))
+        await self._count("finalize", self._finalize([item.dispatch_id for item in found]))
+        bus = await self._count("relay poll", outbox.bus(conn, self.bound.last_id))
         self.bound.note_look(bus)
-        given = await self._count("relay", self._sequence())
-        assert given is not None
-        self.bound.note_numbers(given, RELAYED)
+        sequenced = await self._count("relay", self._sequence())
+        assert sequenced is not None
+        self.bound.note_numbers(sequenced, RELAYED)
 
     async def _sequence(self) -> outbox.Sequenced | None:
-        """As the relay does it, whose connection the planner treats otherwise."""
+        """Sequence events with the relay's planner settings."""
         for name, value in PLANNER.items():
             await self.conn.execute("SELECT set_config($1, $2, true)", name, value)
         return await outbox.sequence(self.conn, RELAYED, self.bound.last_id)
 
-    async def _settle(self, dispatch_ids: Sequence[UUID]) -> None:
+    async def _finalize(self, dispatch_ids: Sequence[UUID]) -> None:
         attempts = await finalization.lock_attempts(
             self.conn, await finalization.list_open_attempts(self.conn, dispatch_ids)
         )
@@ -101,43 +100,43 @@ class Turns:
         await outbox.insert(self.conn, build_job_events(decisions, datetime.now(UTC)))
         await finalization.close_dispatches(self.conn, dispatch_ids, is_lost=False)
 
-    async def _count(self, name: str, call: Awaitable[AnswerT]) -> AnswerT:
+    async def _count(self, name: str, call: Awaitable[ResultT]) -> ResultT:
         before = await growth._touched(self.conn)
         async with self.conn.transaction():
-            answer = await call
+            response = await call
         self.touched[-1][name] += await growth._touched(self.conn) - before
-        return answer
+        return response
 
 
-@pytest.mark.breaks_invariants  # the live rows are written without their events
+@pytest.mark.breaks_invariants  # Jobs are inserted without events.
 @pytest.mark.slow
-async def test_claims_settles_and_the_relay_cost_no_more_beside_an_open_snapshot(
+async def test_pipeline_cost_stays_bounded_with_an_open_snapshot(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    scene = await growth.make_scene(pool, database.owner, workspace_id, live=3 * JOBS)
+    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=3 * JOBS)
     run_id = await pool.fetchval("UPDATE job_histories SET owner = 'me' RETURNING id")
     async with pool.acquire() as reader, pool.acquire() as conn:
-        turns = Turns(conn, scene, run_id)
+        pipeline = PipelineRunner(conn, dataset, run_id)
         async with reader.transaction(isolation="repeatable_read", readonly=True):
             await reader.fetch("SELECT id FROM jobs LIMIT 1")
             for _ in range(JOBS // (BATCHES * BATCH) - 1):
-                await turns.turn()
+                await pipeline.run_iteration()
 
-    early, late = turns.touched[2], turns.touched[-1]
-    dead = BATCHES * BATCH * (len(turns.touched) - 3)
-    assert late["dispatch"] - early["dispatch"] <= A_DEAD_ROW * dead, turns.touched
-    for name in ("claim", "stage", "settle", "relay", "look of the relay"):
-        assert late[name] <= growth.MOST * early[name], (name, turns.touched)
+    early, late = pipeline.touched[2], pipeline.touched[-1]
+    dead = BATCHES * BATCH * (len(pipeline.touched) - 3)
+    assert late["dispatch"] - early["dispatch"] <= BUFFERS_PER_DEAD_ROW * dead, pipeline.touched
+    for name in ("claim", "stage", "finalize", "relay", "relay poll"):
+        assert late[name] <= growth.MOST * early[name], (name, pipeline.touched)
 
 
-@pytest.mark.breaks_invariants  # as above
-async def test_stage_and_settle_rewrite_an_attempt_in_its_own_page_and_touch_no_index(
+@pytest.mark.breaks_invariants  # Jobs are inserted without events.
+async def test_staging_and_finalization_use_hot_updates_for_attempts(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    scene = await growth.make_scene(pool, database.owner, workspace_id, live=3 * BATCHES * BATCH)
+    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=3 * BATCHES * BATCH)
     run_id = await pool.fetchval("UPDATE job_histories SET owner = 'me' RETURNING id")
     async with pool.acquire() as conn:
-        await Turns(conn, scene, run_id).turn()
+        await PipelineRunner(conn, dataset, run_id).run_iteration()
 
         (row,) = await conn.fetch(
             "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_user_tables WHERE relname = 'job_attempts'"
@@ -146,7 +145,7 @@ async def test_stage_and_settle_rewrite_an_attempt_in_its_own_page_and_touch_no_
     assert row["n_tup_hot_upd"] == row["n_tup_upd"] == 2 * BATCHES * BATCH
 
 
-async def test_doctor_names_whoever_keeps_a_transaction_open(stack: Stack, database: Database) -> None:
+async def test_doctor_identifies_owner_of_long_transaction(stack: Stack, database: Database) -> None:
     superuser = stack.database_admin
     assert superuser is not None
     url = f"{superuser.rpartition('/')[0]}/{database.system.rpartition('/')[2]}"
@@ -172,9 +171,7 @@ async def test_doctor_names_whoever_keeps_a_transaction_open(stack: Stack, datab
     assert evaluate_transactions(None, has_hidden_sessions=True).level is CheckLevel.WARN
 
 
-async def test_server_ends_a_transaction_of_ours_that_nobody_continues(
-    database: Database, pool: Pool
-) -> None:
+async def test_pools_set_idle_in_transaction_timeout(database: Database, pool: Pool) -> None:
     setting = "SELECT setting FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'"
     api_pool = await open_pool(database.api, size=1, at_once=0)
     try:
@@ -193,7 +190,7 @@ async def test_lane_that_waits_for_events_keeps_no_transaction_open(
     query = "SELECT state, backend_xid, backend_xmin FROM pg_stat_activity WHERE application_name = $1"
 
     async def waits() -> bool:
-        return any("b" in client["flags"] for client in await redis.client_list())  # blocked in a read
+        return any("b" in client["flags"] for client in await redis.client_list())  # Blocked in a read.
 
     async with running(lane(settings)) as waiting:
         await until(waits)

@@ -1,4 +1,4 @@
-"""Jobs that end the workers that have them, and jobs that only happened to be there."""
+"""Quarantine of jobs that crash their workers, without blaming unrelated jobs."""
 
 from uuid import UUID
 
@@ -9,53 +9,55 @@ from runlane.registry.fleet.presence import begin_outage, end_outages, record_lo
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.lost_jobs import LostJobs
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.lost_jobs import RunDriver
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
-BATCH = Shape(jobs_each=5)
+BATCH = RunShape(jobs_each=5)
 DONE = FakeResult()
 
 
-async def begin(pool: Pool, workspace_id: UUID, settings: Settings, shape: Shape) -> tuple[LostJobs, UUID]:
-    """A run with one batch that nobody has claimed yet."""
+async def create_run(
+    pool: Pool, workspace_id: UUID, settings: Settings, shape: RunShape
+) -> tuple[RunDriver, UUID]:
+    """Create a run with one unclaimed batch."""
     run = await dispatched_run(pool, workspace_id, shape)
     storage = Storage(StorageConfig(**settings.bucket))
-    return LostJobs(pool, storage, workspace_id, run.run_id), run.dispatches[0]
+    return RunDriver(pool, storage, workspace_id, run.run_id), run.dispatches[0]
 
 
-async def lose_three_times(world: LostJobs, host: FakeScanWorker, first: UUID) -> None:
-    """Loses the only job of a run in three lives of its worker."""
-    host = await world.lose(host, first)
+async def lose_three_times(driver: RunDriver, host: FakeScanWorker, first: UUID) -> None:
+    """Lose a run's only job in three worker incarnations."""
+    host = await driver.lose(host, first)
     for _ in range(2):
-        (again,) = await world.next()
-        host = await world.lose(host, again.dispatch_id)
+        (again,) = await driver.dispatch_due()
+        host = await driver.lose(host, again.dispatch_id)
 
 
-async def test_job_that_ends_its_worker_three_times_is_quarantined_and_its_siblings_finish(
+async def test_poison_job_is_quarantined_while_siblings_finish(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, first = await begin(pool, workspace_id, settings, BATCH)
+    driver, first = await create_run(pool, workspace_id, settings, BATCH)
     host = await enroll(pool, workspace_id)
-    jobs = await world.take(host, first)
+    jobs = await driver.claim(host, first)
     killer = jobs[2].job_id
-    await world.settle([first], BatchEnding.LOST)
-    host = await world.reborn(host)
+    await driver.finalize([first], BatchEnding.LOST)
+    host = await driver.restart(host)
 
     crashes = 1
-    while batches := await world.next():
-        held = {batch.dispatch_id: await world.take(host, batch.dispatch_id) for batch in batches}
+    while batches := await driver.dispatch_due():
+        held = {batch.dispatch_id: await driver.claim(host, batch.dispatch_id) for batch in batches}
         fatal = any(job.job_id == killer for members in held.values() for job in members)
-        if fatal:  # the worker is gone, and with it all that it had
+        if fatal:  # The worker crashes and loses all of its batches.
             crashes += 1
-            await world.settle(list(held), BatchEnding.LOST)
-            host = await world.reborn(host)
+            await driver.finalize(list(held), BatchEnding.LOST)
+            host = await driver.restart(host)
             continue
         for batch, members in held.items():
             await host.stage(await host.delivery(batch, [(job, DONE) for job in members]))
-        await world.settle(list(held), BatchEnding.ENDED)
+        await driver.finalize(list(held), BatchEnding.ENDED)
 
     rows = await pool.fetch("SELECT id, status, reason, quarantined, failures, retryable FROM jobs")
     by_id = {row["id"]: tuple(row)[1:] for row in rows}
@@ -66,70 +68,70 @@ async def test_job_that_ends_its_worker_three_times_is_quarantined_and_its_sibli
     assert await pool.fetchval("SELECT count(*) = 4 FROM outbox WHERE type = 'job.completed'")
 
 
-async def test_job_lost_three_times_in_one_life_of_its_worker_is_not_quarantined(
+async def test_repeated_losses_in_one_incarnation_do_not_quarantine(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
+    driver, dispatch_id = await create_run(pool, workspace_id, settings, RunShape())
     host = await enroll(pool, workspace_id)
 
     for _ in range(4):
-        await world.take(host, dispatch_id)
-        await world.settle([dispatch_id], BatchEnding.LOST)
-        dispatch_id = (await world.next())[0].dispatch_id
+        await driver.claim(host, dispatch_id)
+        await driver.finalize([dispatch_id], BatchEnding.LOST)
+        dispatch_id = (await driver.dispatch_due())[0].dispatch_id
 
     row = await pool.fetchrow("SELECT status, losses, quarantined FROM jobs")
     assert row is not None
     assert tuple(row) == ("pending", 4, False)
 
 
-async def test_job_lost_with_a_third_of_the_fleet_is_not_blamed(
+async def test_fleet_wide_failure_does_not_count_against_job(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, first = await begin(pool, workspace_id, settings, Shape())
+    driver, first = await create_run(pool, workspace_id, settings, RunShape())
     host, other, third = [await enroll(pool, workspace_id) for _ in range(3)]
     async with pool.acquire() as conn:
         await record_losses(conn, [other.worker_id, third.worker_id])
 
-    await lose_three_times(world, host, first)
+    await lose_three_times(driver, host, first)
 
     assert await pool.fetchval("SELECT status FROM jobs") == "pending"
 
 
-async def test_job_that_ends_one_worker_after_the_other_does_not_hide_behind_them(
+async def test_job_that_crashes_successive_workers_is_quarantined(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
+    driver, dispatch_id = await create_run(pool, workspace_id, settings, RunShape())
 
     for host in [await enroll(pool, workspace_id) for _ in range(3)]:
-        await world.lose(host, dispatch_id)
-        dispatch_id = next((each.dispatch_id for each in await world.next()), dispatch_id)
+        await driver.lose(host, dispatch_id)
+        dispatch_id = next((item.dispatch_id for item in await driver.dispatch_due()), dispatch_id)
 
     assert await pool.fetchval("SELECT reason FROM jobs") == "quarantined"
 
 
-async def test_job_lost_while_a_server_was_away_is_not_blamed(
+async def test_loss_during_outage_does_not_count_against_job(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, first = await begin(pool, workspace_id, settings, Shape())
+    driver, first = await create_run(pool, workspace_id, settings, RunShape())
     host = await enroll(pool, workspace_id)
     async with pool.acquire() as conn:
         await begin_outage(conn, "temporal", 5.0)
         await end_outages(conn, "temporal")
 
-    await lose_three_times(world, host, first)
+    await lose_three_times(driver, host, first)
 
     assert await pool.fetchval("SELECT status FROM jobs") == "pending"
 
 
-async def test_job_whose_attempts_keep_ending_without_its_fault_fails_as_infrastructure_and_says_so(
+async def test_repeatedly_released_job_fails_as_infrastructure_error(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world, dispatch_id = await begin(pool, workspace_id, settings, Shape())
+    driver, dispatch_id = await create_run(pool, workspace_id, settings, RunShape())
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE jobs SET free_attempts = 19")
 
-    await world.take(host, dispatch_id)
-    await world.settle([dispatch_id], BatchEnding.RELEASED)
+    await driver.claim(host, dispatch_id)
+    await driver.finalize([dispatch_id], BatchEnding.RELEASED)
 
     row = await pool.fetchrow("SELECT status, reason, failures, retryable, quarantined FROM jobs")
     assert row is not None

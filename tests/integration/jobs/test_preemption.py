@@ -1,7 +1,6 @@
-"""A blackout window that cancels, and a real scan worker: its process dies, its job runs again afterwards."""
+"""Preemption of a job on a real scan worker by a blackout window."""
 
 from datetime import UTC, datetime, timedelta
-from uuid import UUID
 
 import pytest
 
@@ -15,32 +14,31 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 
-async def test_job_that_a_window_gave_back_leaves_its_worker_and_runs_again_after_it(
+async def test_preempted_job_runs_again_after_window_is_deleted(
     full_deployment: WorkerHarness,
 ) -> None:
     async with full_deployment.scan_worker():
         run_id = await full_deployment.start_run(2, {"sleep_ms": 600_000})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 2))
-        await full_deployment.pool.execute(
-            "UPDATE run_steps SET config = '{}' WHERE run_id = $1", run_id
-        )  # the next attempt is short
+        # Make the next attempt short.
+        await full_deployment.pool.execute("UPDATE run_steps SET config = '{}' WHERE run_id = $1", run_id)
         target = await full_deployment.pool.fetchval("SELECT target_id FROM jobs ORDER BY id LIMIT 1")
         now = datetime.now(UTC)
         when = OneOffPeriod(now - timedelta(hours=1), now + timedelta(days=1))
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            wanted = NewWindow(full_deployment.workspace_id, when, target, policy=BlackoutPolicy.CANCEL)
-            window = await create_window(conn, wanted, AuditContext(name="me"))
+            request = NewWindow(full_deployment.workspace_id, when, target, policy=BlackoutPolicy.CANCEL)
+            window = await create_window(conn, request, AuditContext(name="me"))
 
-        given_back = await interrupt_all(full_deployment.pool)
-        # the other one goes on in its attempt until somebody ends it; the first is held meanwhile
+        released = await interrupt_all(full_deployment.pool)
+        # The covered job is deferred while the other one keeps running.
         held = await full_deployment.statuses(run_id)
         async with full_deployment.pool.acquire() as conn, conn.transaction():
-            await delete_window(conn, full_deployment.workspace_id, UUID(str(window["id"])), AuditContext())
+            await delete_window(conn, full_deployment.workspace_id, window.id, AuditContext())
         await until(lambda: full_deployment.has_status(run_id, "completed", 1))
         going_on = await full_deployment.statuses(run_id)
         attempts = await full_deployment.attempts(run_id)
 
-    assert given_back == 1
+    assert released == 1
     assert held == {"pending": 1, "in_progress": 1}
     assert going_on == {"completed": 1, "in_progress": 1}
     assert attempts == {"released": 1, "completed": 1, "open": 1}

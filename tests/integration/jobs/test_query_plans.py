@@ -1,4 +1,4 @@
-"""The hot statements use the indexes that they name, whatever the tables hold."""
+"""Hot-path statements use their intended indexes on large tables."""
 
 import re
 from datetime import UTC, datetime
@@ -17,12 +17,12 @@ from runlane.registry.runs import explain, queries
 from runlane.registry.targets import service as target_service
 from tests.support.query_plans import plan
 
-pytestmark = pytest.mark.breaks_invariants  # rows are written without their events
+pytestmark = pytest.mark.breaks_invariants  # Rows are inserted without events.
 
 
 @pytest.fixture
 async def many_finished(pool: Pool, workspace_id: UUID) -> UUID:
-    """A run with 20,000 finished jobs and 10,000 that wait."""
+    """A run with 20,000 finished and 10,000 pending jobs."""
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
     run_id: UUID = await pool.fetchval(
         "INSERT INTO job_histories (workspace_id, name, definition) VALUES ($1, 'n', $2) RETURNING id",
@@ -49,25 +49,21 @@ async def many_finished(pool: Pool, workspace_id: UUID) -> UUID:
     return run_id
 
 
-async def test_taking_due_jobs_reads_only_those_that_can_be_dispatched(
-    pool: Pool, many_finished: UUID
-) -> None:
-    found = await plan(pool, dispatch._SELECT_DUE, many_finished, "a", True, [], [], 100)
+async def test_due_job_selection_uses_dispatchable_index(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, dispatch._SELECT_DUE, many_finished, "a", True, [], [], 100)
 
-    assert "jobs_dispatchable" in found
-    assert "Seq Scan" not in found
+    assert "jobs_dispatchable" in query_plan
+    assert "Seq Scan" not in query_plan
 
 
 async def test_claim_reads_only_rows_of_its_dispatch(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, claims._CLAIM, uuid4(), uuid4(), uuid4(), 100, "key", None)
+    query_plan = await plan(pool, claims._CLAIM, uuid4(), uuid4(), uuid4(), 100, "key", None)
 
-    assert "jobs_dispatched" in found
-    assert "Seq Scan on jobs" not in found
+    assert "jobs_dispatched" in query_plan
+    assert "Seq Scan on jobs" not in query_plan
 
 
-async def test_what_has_waited_longest_is_looked_up_however_many_jobs_wait_or_have_ended(
-    pool: Pool, many_finished: UUID
-) -> None:
+async def test_backlog_query_reads_few_buffers_on_a_large_table(pool: Pool, many_finished: UUID) -> None:
     workspace_id = await pool.fetchval("SELECT workspace_id FROM jobs LIMIT 1")
     await pool.execute("ANALYZE")
 
@@ -75,23 +71,23 @@ async def test_what_has_waited_longest_is_looked_up_however_many_jobs_wait_or_ha
         rows = await conn.fetch(
             f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS, FORMAT JSON) {explain._BACKLOG}", workspace_id
         )
-        found = await explain.list_backlog(conn, workspace_id)
+        query_plan = await explain.list_backlog(conn, workspace_id)
 
     text = await plan(pool, explain._BACKLOG, workspace_id)
     assert "jobs_dispatchable" in text
     assert "Seq Scan on jobs" not in text
     assert rows[0][0][0]["Plan"]["Shared Hit Blocks"] < 500
-    assert [each.priority for each in found] == ["normal"]
+    assert [item.priority for item in query_plan] == ["normal"]
 
 
-async def test_looking_for_live_jobs_does_not_read_finished_ones(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, dispatch._HAS_LIVE_JOBS, many_finished, "a")
+async def test_live_job_check_skips_finished_jobs(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, dispatch._HAS_LIVE_JOBS, many_finished, "a")
 
-    assert "Seq Scan on jobs" not in found
-    assert re.search(r"jobs_(live|dispatchable)", found)
+    assert "Seq Scan on jobs" not in query_plan
+    assert re.search(r"jobs_(live|dispatchable)", query_plan)
 
 
-async def test_move_of_a_target_and_a_look_at_a_worker_read_no_finished_jobs(
+async def test_target_move_and_worker_job_count_skip_finished_jobs(
     pool: Pool, workspace_id: UUID, many_finished: UUID
 ) -> None:
     moved = await plan(pool, target_service._LOCK_LIVE_JOBS, [many_finished], uuid4())
@@ -102,51 +98,47 @@ async def test_move_of_a_target_and_a_look_at_a_worker_read_no_finished_jobs(
     assert "Seq Scan" not in moved + shown
 
 
-async def test_jobs_of_a_lost_worker_are_looked_for_among_those_that_are_out(
+async def test_lost_worker_recovery_uses_dispatched_index(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, routing._LOST, [uuid4()])
+
+    assert "jobs_dispatched" in query_plan
+    assert "Seq Scan on jobs" not in query_plan
+
+
+async def test_updates_by_id_use_primary_key_despite_stale_statistics(
     pool: Pool, many_finished: UUID
 ) -> None:
-    found = await plan(pool, routing._LOST, [uuid4()])
-
-    assert "jobs_dispatched" in found
-    assert "Seq Scan on jobs" not in found
-
-
-async def test_writes_by_id_go_by_the_primary_key_when_nothing_was_in_progress_at_the_last_analyze(
-    pool: Pool, many_finished: UUID
-) -> None:
-    """The planner then believes that live rows are few and likes any index that holds only those."""
-    verdicts = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
+    """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
+    decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
     stage = await plan(pool, staging._STAGE, uuid4(), uuid4(), uuid4(), None, *([] for _ in range(9)))
 
-    assert "jobs_pkey" in verdicts
+    assert "jobs_pkey" in decisions
     assert "jobs_pkey" in stage
-    assert "Seq Scan" not in verdicts + stage
+    assert "Seq Scan" not in decisions + stage
 
 
-async def test_suspects_are_looked_for_in_an_index_of_their_own(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, dispatch._IS_SUSPECT_DISPATCHED, uuid4(), "probe")
+async def test_suspect_check_uses_suspect_index(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, dispatch._IS_SUSPECT_DISPATCHED, uuid4(), "probe")
 
-    assert "jobs_suspect" in found
-
-
-async def test_use_of_a_shared_queue_is_read_from_its_open_batches(pool: Pool, many_finished: UUID) -> None:
-    found = await plan(pool, fair_share._USAGE, "scan.shared.probe", uuid4(), "probe", [])
-
-    assert "dispatches_queued" in found
-    assert "Seq Scan on jobs" not in found
+    assert "jobs_suspect" in query_plan
 
 
-async def test_claims_under_a_limit_look_jobs_up_by_id(pool: Pool, many_finished: UUID) -> None:
+async def test_shared_usage_reads_only_open_batches(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, fair_share._USAGE, "scan.shared.probe", uuid4(), "probe", [])
+
+    assert "dispatches_queued" in query_plan
+    assert "Seq Scan on jobs" not in query_plan
+
+
+async def test_limit_usage_reads_jobs_by_primary_key(pool: Pool, many_finished: UUID) -> None:
     used = await plan(pool, concurrency._USAGE, [uuid4()])
-    asking = await plan(pool, concurrency._UNCLAIMED, [uuid4()])
+    unclaimed = await plan(pool, concurrency._UNCLAIMED, [uuid4()])
 
     assert "jobs_pkey" in used
-    assert "Seq Scan on jobs" not in used + asking
+    assert "Seq Scan on jobs" not in used + unclaimed
 
 
-async def test_close_of_a_run_and_the_sweep_of_fires_read_what_waits_and_is_overdue_only(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_waiting_and_overdue_firings_are_found_by_index(pool: Pool, workspace_id: UUID) -> None:
     await pool.execute(
         """INSERT INTO schedules (workspace_id, name, run, spec, expected_at)
            SELECT $1, n::text, '{}', '{"catch_up_s": 60, "jitter_s": 0}', now() + interval '1 day'
@@ -170,21 +162,19 @@ async def test_close_of_a_run_and_the_sweep_of_fires_read_what_waits_and_is_over
     assert "Seq Scan" not in overdue
 
 
-async def test_blackout_windows_look_at_what_waits_in_a_step_and_at_what_is_in_flight(
-    pool: Pool, many_finished: UUID
-) -> None:
-    about = (None, uuid4(), None, None)
-    held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *about, many_finished, "a")
-    held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *about, many_finished, "a")
-    batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *about, uuid4())
-    running = await plan(pool, preemption._RUNNING, uuid4(), *about, 1_000)
+async def test_blackout_statements_avoid_sequential_scans(pool: Pool, many_finished: UUID) -> None:
+    scope = (None, uuid4(), None, None)
+    held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *scope, many_finished, "a")
+    held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *scope, many_finished, "a")
+    batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *scope, uuid4())
+    running = await plan(pool, preemption._RUNNING, uuid4(), *scope, 1_000)
 
     assert "jobs_dispatched" in batch
     assert "jobs_dispatched" in running
     assert "Seq Scan on jobs" not in held + batch + running
 
 
-async def test_relay_finds_gathered_targets_and_admit_unprepared_ones_without_reading_them_all(
+async def test_pending_triggers_and_unprepared_targets_are_found_by_index(
     pool: Pool, many_finished: UUID
 ) -> None:
     await pool.execute(
@@ -209,9 +199,9 @@ async def test_relay_finds_gathered_targets_and_admit_unprepared_ones_without_re
 
     called = await plan(pool, triggers._CREATE_COMMANDS)
     unprepared = await plan(pool, f"SELECT {admission.is_unprepared_sql('$1::uuid')}", many_finished)
-    taken = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000)
+    claimed_jobs = await plan(pool, admission._PREPARE_CHUNK, many_finished, 1_000)
 
     assert "pending_triggers_by_definition" in called
     assert "Seq Scan on pending_triggers" not in called
     assert "run_targets_new" in unprepared
-    assert "Seq Scan" not in unprepared + taken
+    assert "Seq Scan" not in unprepared + claimed_jobs

@@ -1,4 +1,4 @@
-"""Batches on a queue that nobody polls any more are dispatched where somebody does."""
+"""Rerouting of batches from queues that have no live worker."""
 
 import asyncio
 from uuid import UUID
@@ -13,9 +13,9 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.factories import insert_network
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.lost_jobs import LostJobs
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.lost_jobs import RunDriver
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll, serve
 from tests.support.waiting import WAIT_S
 
@@ -27,35 +27,35 @@ HOLD = "SELECT id FROM job_histories WHERE id = $1 FOR NO KEY UPDATE"
 ALLOW = "UPDATE workspaces SET allow_shared = true WHERE id = $1"
 
 
-async def vanish(run_harness: RunWorld, host: FakeScanWorker) -> None:
-    """The worker's control stream breaks and does not come back."""
+async def disconnect(run_harness: RunHarness, host: FakeScanWorker) -> None:
+    """Break the worker's control stream and take it offline."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("UPDATE workers SET stream_seen_at = NULL WHERE id = $1", host.worker_id)
         assert await disconnect_if_gone(conn, host.worker_id, host.incarnation)
     await run_harness.relay()
 
 
-async def come_back(run_harness: RunWorld, host: FakeScanWorker) -> None:
-    """The worker opens its control stream again."""
+async def reconnect(run_harness: RunHarness, host: FakeScanWorker) -> None:
+    """Reopen the worker's control stream."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         assert await open_stream(conn, host.worker_id, host.incarnation, "replica")
     await run_harness.relay()
 
 
-async def test_batch_that_waits_for_a_dead_worker_goes_to_a_shared_one_and_the_run_ends(
-    run_harness: RunWorld,
+async def test_batch_moves_from_dead_workspace_worker_to_shared_worker(
+    run_harness: RunHarness,
 ) -> None:
     await run_harness.pool.execute(ALLOW, run_harness.workspace_id)
-    own = await enroll(run_harness.pool, run_harness.workspace_id)  # on line, but never polls
+    own = await enroll(run_harness.pool, run_harness.workspace_id)  # Online, but never polls.
     shared = await enroll(run_harness.pool, run_harness.workspace_id, is_shared=True)
     run_id = await run_harness.start(graph(a=[]), count=3)
     await run_harness.until("SELECT count(*) > 0 FROM dispatches")
 
     async with serve(shared, run_harness.temporal, lambda _step, _job: FakeResult(), queue=SHARED):
-        await vanish(run_harness, own)
+        await disconnect(run_harness, own)
         await run_harness.until(DONE)
-        await run_harness.relay()  # the workflow asked itself to look at the batches that it took back
-        status = await run_harness.end_of(run_id)
+        await run_harness.relay()  # The workflow nudged itself about the emptied batches.
+        status = await run_harness.wait_for_result(run_id)
 
     assert status == "completed"
     queues = await run_harness.pool.fetch(
@@ -66,74 +66,72 @@ async def test_batch_that_waits_for_a_dead_worker_goes_to_a_shared_one_and_the_r
     assert await run_harness.value("SELECT count(*) FROM job_attempts") == 3
 
 
-async def test_batch_that_waits_for_a_dead_shared_worker_goes_to_an_own_one_that_appears(
-    run_harness: RunWorld,
+async def test_batch_moves_from_dead_shared_worker_to_workspace_worker(
+    run_harness: RunHarness,
 ) -> None:
     await run_harness.pool.execute(ALLOW, run_harness.workspace_id)
     shared = await enroll(run_harness.pool, run_harness.workspace_id, is_shared=True)
     own = await enroll(run_harness.pool, run_harness.workspace_id)
-    await vanish(run_harness, own)
+    await disconnect(run_harness, own)
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until("SELECT count(*) = 1 FROM dispatches WHERE task_queue = $1", SHARED)
 
-    await vanish(run_harness, shared)
+    await disconnect(run_harness, shared)
     await run_harness.until("SELECT blocked_reason LIKE 'no live worker%' FROM job_histories")
     async with serve(own, run_harness.temporal, lambda _step, _job: FakeResult()):
-        await come_back(run_harness, own)
+        await reconnect(run_harness, own)
         await run_harness.until(DONE)
         await run_harness.relay()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await run_harness.value("SELECT worker_id FROM job_attempts") == own.worker_id
 
 
-async def test_batch_is_never_moved_to_shared_workers_against_the_will_of_the_workspace(
+async def test_batch_is_not_moved_to_shared_workers_without_opt_in(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
-    run = await dispatched_run(pool, workspace_id, Shape(batches=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=2))
     storage = Storage(StorageConfig(**settings.bucket))
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
 
-    asked = await LostJobs(pool, storage, workspace_id, run.run_id).ask()
+    result = await RunDriver(pool, storage, workspace_id, run.run_id).request_batches()
 
-    assert asked.dispatches == []
+    assert result.dispatches == []
     assert await pool.fetchval("SELECT bool_and(dispatch_id IS NOT NULL) FROM jobs")
     assert await pool.fetchval("SELECT blocked_reason FROM job_histories") == (
         "no live worker for the tool set probe"
     )
 
 
-async def test_job_that_a_worker_has_claimed_just_now_is_not_moved_with_its_batch(
-    pool: Pool, workspace_id: UUID, settings: Settings
-) -> None:
+async def test_claimed_job_is_not_rerouted(pool: Pool, workspace_id: UUID, settings: Settings) -> None:
     await pool.execute(ALLOW, workspace_id)
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=3))
-    world = LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=3))
+    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
     await pool.execute("UPDATE dispatches SET workflow_id = $1", names.run_workflow_id(run.run_id))
     (claimed,) = (await own.claim(run.dispatches[0], "key", 1)).jobs
     await pool.execute("UPDATE jobs SET dispatch_id = $1", run.dispatches[0])
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
 
-    moved = (await world.ask(least=3)).dispatches
+    moved = (await driver.request_batches(min_size=3)).dispatches
 
-    assert [(each.task_queue, each.size) for each in moved] == [(SHARED, 2)]
+    assert [(item.task_queue, item.size) for item in moved] == [(SHARED, 2)]
     assert (
         await pool.fetchval("SELECT dispatch_id FROM jobs WHERE id = $1", claimed.job_id)
         == (run.dispatches[0])
     )
 
 
-async def test_jobs_of_a_network_that_nobody_serves_do_not_stand_before_others(
+async def test_jobs_of_unserved_network_do_not_block_others(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     network_id = await insert_network(pool, workspace_id, "lab")
     await enroll(pool, workspace_id)
-    run = await dispatched_run(pool, workspace_id, Shape(batches=4))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=4))
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     await pool.execute(
         """UPDATE jobs SET network_id = $1, priority = 0
@@ -141,11 +139,11 @@ async def test_jobs_of_a_network_that_nobody_serves_do_not_stand_before_others(
         network_id,
     )
     await pool.execute("UPDATE targets t SET network_id = j.network_id FROM jobs j WHERE j.target_id = t.id")
-    world = LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
 
-    asked = await world.ask(room=2)
+    result = await driver.request_batches(capacity=2)
 
-    assert len(asked.dispatches) == 2
+    assert len(result.dispatches) == 2
     assert await pool.fetchval(
         "SELECT count(*) = 2 FROM jobs WHERE network_id IS NULL AND dispatch_id IS NOT NULL"
     )
@@ -154,21 +152,21 @@ async def test_jobs_of_a_network_that_nobody_serves_do_not_stand_before_others(
     )
 
 
-async def test_re_route_waits_for_no_cancel_that_waits_for_its_jobs(
+async def test_reroute_does_not_deadlock_with_cancel(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await pool.execute(ALLOW, workspace_id)
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
-    run = await dispatched_run(pool, workspace_id, Shape(batches=2))
-    world = LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=2))
+    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
 
     async with pool.acquire() as conn, conn.transaction():
-        await conn.fetch(HOLD, run.run_id)  # where a cancel is before it locks the jobs
+        await conn.fetch(HOLD, run.run_id)  # Simulate a cancel that has not locked the jobs yet.
         async with asyncio.timeout(WAIT_S):
-            moved = (await world.ask()).dispatches
+            moved = (await driver.request_batches()).dispatches
         cancelled = await cancel_run(conn, workspace_id, run.run_id, AuditContext())
 
-    assert [each.task_queue for each in moved] == [SHARED, SHARED]
+    assert [item.task_queue for item in moved] == [SHARED, SHARED]
     assert cancelled.jobs == 2

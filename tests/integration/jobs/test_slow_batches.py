@@ -1,4 +1,4 @@
-"""A job that lasts for hours: what its batch has found otherwise does not wait for it."""
+"""A long-running job does not delay the other results of its batch."""
 
 from dataclasses import replace
 from uuid import UUID
@@ -7,8 +7,8 @@ import pytest
 
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.lifecycle.states import Outcome
-from tests.support.registry.run_harness import Gate, RunWorld, graph
-from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.run_harness import Gate, RunHarness, graph
+from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
@@ -23,8 +23,8 @@ AGE_STAGED = "UPDATE job_attempts SET staged_at = staged_at - interval '5 min' W
 
 
 @pytest.mark.parametrize(("limits", "jobs"), [(IN_ONE, 2), (IN_A_SHARD, 4)], ids=["run", "shard"])
-async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
-    sweeps: SweepWorld, idle_harness: RunWorld, limits: DispatchLimits, jobs: int
+async def test_staged_result_is_merged_while_sibling_still_runs(
+    sweeps: SweepHarness, idle_harness: RunHarness, limits: DispatchLimits, jobs: int
 ) -> None:
     gate = Gate()
     idle_harness = replace(idle_harness, limits=limits)
@@ -37,7 +37,7 @@ async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
         young = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await idle_harness.pool.execute(AGE_BATCHES)
         await idle_harness.pool.execute(AGE_STAGED)
-        asked = await sweeps.sweep(SweepPart.SLOW_BATCHES)
+        result = await sweeps.sweep(SweepPart.SLOW_BATCHES)
         await sweeps.relay()
         await idle_harness.until("SELECT count(*) = 1 FROM jobs WHERE status = 'completed'")
         counts = await idle_harness.count_jobs(run_id)
@@ -45,17 +45,17 @@ async def test_result_beside_a_job_that_lasts_is_merged_before_that_job_ends(
         is_open = await idle_harness.value("SELECT closed_at IS NULL FROM dispatches WHERE id = $1", batch)
 
         gate.open()
-        status = await idle_harness.end_of(run_id)
+        status = await idle_harness.wait_for_result(run_id)
 
-    assert (young, asked, again) == (SweepCounts(), SweepCounts(1, 1), SweepCounts())
+    assert (young, result, again) == (SweepCounts(), SweepCounts(1, 1), SweepCounts())
     assert counts == {"completed": 1, "in_progress": jobs - 1}
     assert is_open
     assert status == "completed"
     assert await idle_harness.row("SELECT count(*), max(attempt) FROM job_attempts") == (jobs, 1)
 
 
-async def test_job_that_failed_beside_one_that_lasts_is_tried_again_meanwhile(
-    sweeps: SweepWorld, idle_harness: RunWorld
+async def test_failed_job_is_retried_while_sibling_still_runs(
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     gate = Gate()
     idle_harness = replace(idle_harness, limits=IN_ONE)
@@ -75,7 +75,7 @@ async def test_job_that_failed_beside_one_that_lasts_is_tried_again_meanwhile(
         counts = await idle_harness.count_jobs(run_id)
 
         gate.open()
-        status = await idle_harness.end_of(run_id)
+        status = await idle_harness.wait_for_result(run_id)
 
     assert counts == {"completed": 1, "in_progress": 1}
     assert status == "completed"

@@ -1,4 +1,4 @@
-"""Finished rows cost the hot statements nothing: buffers that they touch, as the server counts them."""
+"""The buffer usage of hot-path statements does not grow with the number of finished jobs."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -15,33 +15,33 @@ from tests.support.databases import Database
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.integration,
-    pytest.mark.breaks_invariants,  # rows are written without their events
+    pytest.mark.breaks_invariants,  # Rows are inserted without events.
 ]
 
 
-async def test_claim_and_sweeps_touch_no_more_buffers_beside_100_000_finished_jobs(
+async def test_claim_and_sweep_cost_stays_bounded_with_100_000_finished_jobs(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    scene = await growth.make_scene(pool, database.owner, workspace_id, live=6_000)
-    without = await growth.buffers(pool, scene)
+    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=6_000)
+    without = await growth.buffers(pool, dataset)
 
-    await growth.add_finished(pool, scene, 100_000)
+    await growth.add_finished(pool, dataset, 100_000)
 
-    grown = growth.Growth(100_000, without, await growth.buffers(pool, scene))
+    grown = growth.Growth(100_000, without, await growth.buffers(pool, dataset))
     assert grown.claim <= growth.MOST, grown
     assert grown.sweeps <= growth.MOST, grown
 
 
-async def test_what_all_jobs_of_a_batch_have_in_common_is_read_once_a_claim(
+async def test_claim_evaluates_batch_wide_conditions_once(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    scene = await growth.make_scene(pool, database.owner, workspace_id, live=300)
-    whose = (scene.dispatch_id, scene.worker_id, scene.incarnation)
+    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=300)
+    claimant = (dataset.dispatch_id, dataset.worker_id, dataset.incarnation)
     async with pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
         (explained,) = await conn.fetchval(
-            f"EXPLAIN (ANALYZE, TIMING OFF, FORMAT JSON) {claims._CLAIM}", *whose, 100, str(uuid4()), None
+            f"EXPLAIN (ANALYZE, TIMING OFF, FORMAT JSON) {claims._CLAIM}", *claimant, 100, str(uuid4()), None
         )
         await transaction.rollback()
 
@@ -54,7 +54,7 @@ async def test_what_all_jobs_of_a_batch_have_in_common_is_read_once_a_claim(
 
 
 def nodes(node: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """A node of a plan and all below it."""
+    """Yield a plan node and its descendants."""
     yield node
     for below in node.get("Plans", ()):
         yield from nodes(below)

@@ -1,4 +1,4 @@
-"""Batches that come back without anybody having taken their jobs: they must not spin through the queue."""
+"""Batches that end without a claim must not be dispatched in a tight loop."""
 
 import asyncio
 from datetime import timedelta
@@ -13,20 +13,20 @@ from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 from runlane.tools.connectors import read_manifest
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.manifests import ECHO
 from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
-RESTS = """
+IS_DELAYED = """
 SELECT count(*) = 1 FROM jobs
 WHERE status = 'pending' AND dispatch_id IS NULL AND due_at > clock_timestamp() + interval '2 seconds'
 """
 
 
-async def test_job_of_a_host_that_only_answers_rests_before_it_is_dispatched_again(
-    run_harness: RunWorld,
+async def test_unclaimed_job_is_delayed_before_redispatch(
+    run_harness: RunHarness,
 ) -> None:
     host = await enroll(run_harness.pool, run_harness.workspace_id)
     answered = asyncio.Event()
@@ -44,12 +44,12 @@ async def test_job_of_a_host_that_only_answers_rests_before_it_is_dispatched_aga
     ):
         run_id = await run_harness.start(graph(a=[]))
         await answered.wait()
-        await run_harness.until(RESTS)
+        await run_harness.until(IS_DELAYED)
         await run_harness.cancel(run_id)
-        await run_harness.end_of(run_id)
+        await run_harness.wait_for_result(run_id)
 
 
-async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(run_harness: RunWorld) -> None:
+async def test_run_waits_until_its_connector_is_enabled(run_harness: RunHarness) -> None:
     pool, workspace_id = run_harness.pool, run_harness.workspace_id
     async with pool.acquire() as conn, conn.transaction():
         await save_connector(conn, NewConnector(workspace_id, read_manifest(ECHO)), AuditContext())
@@ -68,7 +68,7 @@ async def test_run_waits_while_its_connector_is_off_and_goes_on_when_it_is_on(ru
         async with pool.acquire() as conn, conn.transaction():
             await set_connector_enabled(conn, workspace_id, "echo", AuditContext(), enabled=True)
         await run_harness.relay()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert dispatched == 0
     assert status == "completed"

@@ -23,7 +23,7 @@ from runlane.maintenance.retention import build_prune_rules
 from runlane.settings import Settings
 from runlane.worker import RUNNER, keep_schedules
 from tests.support.cli import run_cli
-from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.waiting import until
 from workflows.sweep_schedules import (
     build_schedule,
@@ -40,9 +40,9 @@ RULES = build_prune_rules(Retention())
 
 
 @pytest_asyncio.fixture
-async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
+async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
     """Schedules are gone in the end: other tests share the server."""
-    async with sweep_world(settings, pool) as world:
+    async with open_sweep_harness(settings, pool) as world:
         yield world
         for sweep in SWEEPS.values():
             await world.temporal.get_schedule_handle(names.sweep_schedule_id(sweep.name)).delete()
@@ -61,7 +61,9 @@ async def are_there(client: Client) -> bool:
     return all([(await read_schedule(client, sweep)).exists for sweep in SWEEPS.values()])
 
 
-async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay(sweeps: SweepWorld) -> None:
+async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay(
+    sweeps: SweepHarness,
+) -> None:
     client = sweeps.temporal
     await ensure_schedules(client)
     await client.get_schedule_handle(names.sweep_schedule_id("jobs")).pause(note="maintenance")
@@ -74,7 +76,7 @@ async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay
 
 
 async def test_schedules_are_made_once_by_all_replicas_and_keep_an_operators_pause(
-    sweeps: SweepWorld, settings: Settings
+    sweeps: SweepHarness, settings: Settings
 ) -> None:
     client = sweeps.temporal
     missing = await check_sweeps(settings)
@@ -109,7 +111,7 @@ async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings: Settings) -> None:
+async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepHarness, settings: Settings) -> None:
     unknown, _ = await command(settings, "run", "floor")
     unmade, _ = await command(settings, "run", "rows")
     await ensure_schedules(sweeps.temporal)
@@ -133,7 +135,7 @@ async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepWorld, settings
 
 @pytest.mark.slow
 async def test_part_that_cannot_be_done_keeps_no_other_from_its_turn_and_fails_the_sweep(
-    sweeps: SweepWorld, settings: Settings
+    sweeps: SweepHarness, settings: Settings
 ) -> None:
     await ensure_schedules(sweeps.temporal)
     unknown = cast(SweepPart, "no_such_part")  # as of a version that is not there yet

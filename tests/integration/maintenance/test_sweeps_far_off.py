@@ -11,7 +11,7 @@ from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs
 from tests.support.registry.dispatched_run import dispatched_run
-from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -29,7 +29,7 @@ async def waiting(pool: Pool, workspace_id: UUID) -> UUID:
 
 
 async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due_and_its_run_looks(
-    sweeps: SweepWorld, workspace_id: UUID
+    sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
     """Nothing noticed it: it was pending, its run was open and had a live job."""
     await enroll(sweeps.pool, workspace_id)
@@ -44,7 +44,7 @@ async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due
 
 
 async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
-    sweeps: SweepWorld, workspace_id: UUID
+    sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
     pool, now = sweeps.pool, datetime.now(UTC)
     await enroll(pool, workspace_id)
@@ -71,7 +71,7 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
 
 
 async def test_command_that_was_put_off_for_a_year_is_told_and_a_delivery_of_tomorrow_is_not(
-    sweeps: SweepWorld, workspace_id: UUID
+    sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
     """A start that waits like this was none that is lost, so no run of it began."""
     await sweeps.pool.execute(

@@ -14,33 +14,33 @@ from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.rerun import remerge_job
 from runlane.registry.runs.service import close_run, close_step
-from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
-from tests.support.registry.run_harness import RunWorld
-from tests.support.registry.sweep_harness import SweepWorld
-from tests.support.registry.sweep_jobs import claimed, completed, events_of
+from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
+from tests.support.registry.run_harness import RunHarness
+from tests.support.registry.sweep_harness import SweepHarness
+from tests.support.registry.sweep_jobs import claim_all, completed, count_events
 from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
 
-async def merge_fails(sweeps: SweepWorld, idle_harness: RunWorld, hosts: int = 1) -> DispatchedRun:
+async def merge_fails(sweeps: SweepHarness, idle_harness: RunHarness, hosts: int = 1) -> DispatchedRun:
     """A run whose jobs have failed because their results could not be merged."""
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     run = await dispatched_run(
-        idle_harness.pool, idle_harness.workspace_id, Shape("dnsprobe", jobs_each=hosts)
+        idle_harness.pool, idle_harness.workspace_id, RunShape("dnsprobe", jobs_each=hosts)
     )
-    jobs = await claimed(host, run)
+    jobs = await claim_all(host, run)
     said = [(job, FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
     await host.stage(await host.delivery(run.dispatches[0], said))
     await idle_harness.pool.execute("UPDATE job_attempts SET merge_failures = $1", MAX_MERGE_FAILURES - 1)
     async with idle_harness.broken_merge():
         batch = FinalizeInput([EndedBatch(str(run.dispatches[0]), BatchEnding.ENDED)])
-        await sweeps.settle(batch)
+        await sweeps.finalize(batch)
     return run
 
 
 async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_charges(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
 
@@ -57,11 +57,11 @@ async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_cha
         (True, "failed", False, 0, 1, 0, False),
         (True, "pending", False, 1, 0, 1, True),
     ]
-    assert await events_of(idle_harness.pool, "job.reset_stuck") == 1
+    assert await count_events(idle_harness.pool, "job.reset_stuck") == 1
 
 
 async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two_sweeps_at_once(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness, hosts=3)
     async with idle_harness.pool.acquire() as conn, conn.transaction():
@@ -77,7 +77,7 @@ async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two
     ]
     async with idle_harness.workers(), idle_harness.host(completed):
         await sweeps.relay()
-        status = await idle_harness.end_of(new)
+        status = await idle_harness.wait_for_result(new)
 
     assert sum(report.changed for report in reports) == 3
     assert status == "completed"
@@ -90,7 +90,7 @@ async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two
 
 
 async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
     job_id: UUID = await idle_harness.pool.fetchval("SELECT id FROM jobs")
@@ -118,7 +118,7 @@ async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
 
 @pytest.mark.parametrize("step_id", [None, "only"], ids=["run", "step"])
 async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
-    sweeps: SweepWorld, idle_harness: RunWorld, step_id: str | None
+    sweeps: SweepHarness, idle_harness: RunHarness, step_id: str | None
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
     async with idle_harness.pool.acquire() as conn, conn.transaction():
@@ -144,7 +144,7 @@ async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
     ids=["budget spent", "no target", "target deleted", "not retryable"],
 )
 async def test_failed_job_without_budget_or_asset_is_left_alone_by_every_sweep(
-    sweeps: SweepWorld, idle_harness: RunWorld, why: str
+    sweeps: SweepHarness, idle_harness: RunHarness, why: str
 ) -> None:
     await merge_fails(sweeps, idle_harness)
     await idle_harness.pool.execute(why)

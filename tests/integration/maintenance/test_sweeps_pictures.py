@@ -11,8 +11,8 @@ from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance.model import SweepPart
 from runlane.tools import Category
-from tests.support.registry.merge_harness import World, screenshot
-from tests.support.registry.sweep_harness import SweepWorld
+from tests.support.registry.merge_harness import MergeHarness, screenshot
+from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_records import PORTS, URL
 
 pytestmark = pytest.mark.integration
@@ -27,9 +27,9 @@ def age_screenshot(stack: Stack, key: str, age: timedelta) -> None:
 
 
 async def test_screenshots_without_a_row_are_removed_but_young_ones_stay(
-    sweeps: SweepWorld, stack: Stack, pool: Pool
+    sweeps: SweepHarness, stack: Stack, pool: Pool
 ) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
     await world.merge(PORTS, world.job(PORTS, scan))
     taken = world.job(Category.SCREENSHOT, screenshot(URL))

@@ -20,8 +20,8 @@ from runlane.settings import Settings
 from runlane.storage import object_key
 from tests.support.api_harness import open_api
 from tests.support.databases import Database
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.sweep_harness import SweepWorld, sweep_world
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
@@ -86,7 +86,7 @@ def bucket(settings: Settings) -> Minio:
 
 @pytest.mark.breaks_invariants  # rows are written without their events
 async def test_old_jobs_go_with_what_is_theirs_and_their_run_leaves_the_list(
-    sweeps: SweepWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     gone, mixed, live = [
         await make_run(pool, workspace_id, name, is_closed=name != "live")
@@ -116,7 +116,7 @@ async def test_old_jobs_go_with_what_is_theirs_and_their_run_leaves_the_list(
 
 @pytest.mark.breaks_invariants  # rows are written without their events
 async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
-    sweeps: SweepWorld, database: Database, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
     run_id = await make_run(pool, workspace_id)
     jobs = [await make_job(pool, workspace_id, run_id, "completed", "-181 days") for _ in range(3)]
@@ -139,10 +139,10 @@ async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
 
 
 async def test_staged_results_that_nobody_needs_are_removed_after_thirty_days(
-    sweeps: SweepWorld, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID
 ) -> None:
     host = await enroll(pool, workspace_id, storage=sweeps.buckets.results)
-    run = await dispatched_run(pool, workspace_id, Shape("dnsprobe"))
+    run = await dispatched_run(pool, workspace_id, RunShape("dnsprobe"))
     jobs = (await host.claim(run.dispatches[0], "key", 1)).jobs
     await host.stage(
         await host.delivery(run.dispatches[0], [(jobs[0], FakeResult(records=[{"name": "a.test"}]))])
@@ -174,7 +174,7 @@ def age_object(stack: Stack, key: str, age: timedelta) -> None:
 
 
 async def test_objects_without_a_row_are_removed_but_those_of_others_and_young_ones_stay(
-    sweeps: SweepWorld, stack: Stack, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, stack: Stack, pool: Pool, workspace_id: UUID
 ) -> None:
     run_id = await make_run(pool, workspace_id, is_closed=False)
     orphan, young, referred = [object_key(workspace_id, uuid4()) for _ in range(3)]
@@ -203,7 +203,7 @@ FROM generate_series(1, 4) n
 
 
 async def test_old_audit_events_are_in_the_archive_before_they_leave_the_table(
-    sweeps: SweepWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     await pool.execute(AUDITED, workspace_id)
 
@@ -238,7 +238,7 @@ async def test_audit_events_stay_while_the_archive_cannot_be_written(
     await pool.execute(AUDITED, workspace_id)
     away = settings.model_copy(update={"s3_endpoint": "http://127.0.0.1:1"})
 
-    async with sweep_world(away, pool) as sweeps:
+    async with open_sweep_harness(away, pool) as sweeps:
         with pytest.raises(Exception, match="object storage"):
             await sweeps.sweep(SweepPart.AUDIT_EVENTS)
 
@@ -256,7 +256,7 @@ VALUES ($1, gen_random_uuid(), gen_random_uuid(), 'job.created', 'test', '{}', $
 
 
 async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
-    sweeps: SweepWorld, database: Database, pool: Pool
+    sweeps: SweepHarness, database: Database, pool: Pool
 ) -> None:
     owner = await asyncpg.connect(database.owner)
     await owner.execute(OLD_DAYS)
@@ -285,7 +285,7 @@ async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
 
 
 async def test_rows_that_only_served_what_is_over_go_by_their_rules(
-    sweeps: SweepWorld, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
     await pool.execute("UPDATE commands SET done_at = clock_timestamp() - interval '8 days'")

@@ -16,10 +16,10 @@ from runlane.maintenance.workers import record_replica_health
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
-from tests.support.registry.dispatched_run import DispatchedRun, Shape, dispatched_run
-from tests.support.registry.run_harness import Gate, RunWorld, graph
-from tests.support.registry.sweep_harness import SweepWorld
-from tests.support.registry.sweep_jobs import claimed, completed, events_of
+from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
+from tests.support.registry.run_harness import Gate, RunHarness, graph
+from tests.support.registry.sweep_harness import SweepHarness
+from tests.support.registry.sweep_jobs import claim_all, completed, count_events
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import WAIT_S, until
 from workflows.dispatcher import DispatchLimits
@@ -48,7 +48,7 @@ async def age(pool: Pool, run_id: UUID, by: timedelta) -> None:
     await pool.execute(AGE_RUN, run_id, by)
 
 
-async def several(idle_harness: RunWorld, count: int) -> list[UUID]:
+async def several(idle_harness: RunHarness, count: int) -> list[UUID]:
     """So many runs, each on a target of its own."""
     run_ids = []
     for _ in range(count):
@@ -58,7 +58,7 @@ async def several(idle_harness: RunWorld, count: int) -> list[UUID]:
 
 
 async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     gate = Gate()
     async with idle_harness.workers(), idle_harness.host(gate.tool, slots=1) as host:
@@ -71,18 +71,18 @@ async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
         again = await sweeps.sweep(SweepPart.SILENT_WORKERS)
         await sweeps.relay()
         async with idle_harness.host(completed):
-            status = await idle_harness.end_of(run_id)
+            status = await idle_harness.wait_for_result(run_id)
         gate.open()
 
     assert (report, again) == (SweepCounts(1, 1), SweepCounts())
     assert status == "completed"
-    assert await events_of(idle_harness.pool, "worker.timed_out") == 1
+    assert await count_events(idle_harness.pool, "worker.timed_out") == 1
     assert await idle_harness.row("SELECT attempt, failures, free_attempts FROM jobs") == (2, 0, 1)
 
 
 @pytest.mark.parametrize("steady_s", [None, 20.0], ids=["no replica", "replica just back"])
 async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_them(
-    sweeps: SweepWorld, idle_harness: RunWorld, steady_s: float | None
+    sweeps: SweepHarness, idle_harness: RunHarness, steady_s: float | None
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await silence(idle_harness.pool, host)
@@ -95,13 +95,15 @@ async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_th
     assert await idle_harness.value("SELECT status FROM workers") == "online"
 
 
-async def test_replica_of_the_api_says_that_it_hears_workers(sweeps: SweepWorld, settings: Settings) -> None:
+async def test_replica_of_the_api_says_that_it_hears_workers(
+    sweeps: SweepHarness, settings: Settings
+) -> None:
     async with open_api(settings, sweeps.pool):
         await until(lambda: sweeps.pool.fetchval("SELECT seen_at >= healthy_since FROM api_replicas"))
 
 
 async def test_open_run_whose_workflow_was_terminated_is_started_again(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     async with idle_harness.workers():
         lost, healthy, young = await several(idle_harness, 3)
@@ -115,8 +117,8 @@ async def test_open_run_whose_workflow_was_terminated_is_started_again(
         again = await sweeps.sweep(SweepPart.LOST_WORKFLOWS)
         relayed = await sweeps.relay()
         async with idle_harness.host(completed):
-            status = await idle_harness.end_of(lost)
-            await idle_harness.end_of(healthy)
+            status = await idle_harness.wait_for_result(lost)
+            await idle_harness.wait_for_result(healthy)
 
     assert (report, again) == (SweepCounts(2, 1), SweepCounts(1, 0))
     assert relayed == 1
@@ -125,7 +127,7 @@ async def test_open_run_whose_workflow_was_terminated_is_started_again(
 
 
 async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
     async with idle_harness.pool.acquire() as conn, conn.transaction():
@@ -145,11 +147,11 @@ async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
 
 
 async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_released(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
-    run = await dispatched_run(idle_harness.pool, idle_harness.workspace_id, Shape(batches=3, jobs_each=1))
-    first, *_ = await claimed(host, DispatchedRun(run.run_id, run.dispatches[:2]))
+    run = await dispatched_run(idle_harness.pool, idle_harness.workspace_id, RunShape(batches=3, jobs_each=1))
+    first, *_ = await claim_all(host, DispatchedRun(run.run_id, run.dispatches[:2]))
     await host.stage(await host.delivery(run.dispatches[0], [(first, FakeResult())]))
     await idle_harness.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() - interval '3 min'")
 
@@ -169,7 +171,7 @@ async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_rel
 
 
 async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_progress(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     small = replace(idle_harness, limits=DispatchLimits(window=1, budget=1, open_shards=1))
     taken: list[UUID] = []
@@ -193,7 +195,7 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
 
         report = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
         await small.relay()
-        status = await small.end_of(run_id)
+        status = await small.wait_for_result(run_id)
 
     assert (young, report) == (SweepCounts(), SweepCounts(1, 1))
     assert status == "completed"
@@ -202,10 +204,10 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
 
 
 async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
-    await claimed(host, await dispatched_run(idle_harness.pool, idle_harness.workspace_id))
+    await claim_all(host, await dispatched_run(idle_harness.pool, idle_harness.workspace_id))
     owned = await sweeps.sweep(SweepPart.ORPHANED_JOBS)
     await idle_harness.pool.execute("UPDATE workers SET status = 'offline'")
 
@@ -217,7 +219,7 @@ async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
 
 
 async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
-    sweeps: SweepWorld, idle_harness: RunWorld
+    sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     stalled, busy, fresh, ancient = await several(idle_harness, 4)
     for run_id in (stalled, fresh, ancient):
@@ -232,7 +234,7 @@ async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
     assert await idle_harness.value("SELECT id FROM job_histories WHERE nudged_at IS NOT NULL") == stalled
 
 
-async def test_stalled_sweep_takes_fifty_runs_at_most(sweeps: SweepWorld, idle_harness: RunWorld) -> None:
+async def test_stalled_sweep_takes_fifty_runs_at_most(sweeps: SweepHarness, idle_harness: RunHarness) -> None:
     await idle_harness.pool.execute(
         """INSERT INTO job_histories (workspace_id, name, definition, created_at)
            SELECT $1, 'r', '{}', clock_timestamp() - interval '1 h' FROM generate_series(1, 60)""",

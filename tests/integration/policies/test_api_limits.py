@@ -1,4 +1,4 @@
-"""Limits and shares over HTTP and on the command line: set once, audited, refused by a code."""
+"""Job limits and workspace quotas through the API and the CLI."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target
-from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.integration
 RUN = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}}
 
 
-async def claimed(pool: Pool, workspace_id: UUID, shape: Shape) -> None:
-    """A run of which everything that may be is in progress."""
+async def start_and_claim(pool: Pool, workspace_id: UUID, shape: RunShape) -> None:
+    """Start a run and claim as many of its jobs as the limits allow."""
     host = await enroll(pool, workspace_id)
     for dispatch_id in (await dispatched_run(pool, workspace_id, shape)).dispatches:
         async with pool.acquire() as conn, conn.transaction():
@@ -32,10 +32,8 @@ async def claimed(pool: Pool, workspace_id: UUID, shape: Shape) -> None:
             )
 
 
-async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(
-    caller: Caller, pool: Pool
-) -> None:
-    await claimed(pool, caller.workspace_id, Shape(batches=3))
+async def test_limit_changes_are_audited_once_and_listed_with_usage(caller: Caller, pool: Pool) -> None:
+    await start_and_claim(pool, caller.workspace_id, RunShape(batches=3))
     body = {"toolset": "probe", "max_in_progress": 5, "reason": "small network"}
 
     first = await caller.http.put("/v1/job-limits", json=body)
@@ -50,14 +48,14 @@ async def test_limit_is_set_once_audited_and_shown_with_what_is_used_of_it(
         ("probe", 3, 9)
     ]
     assert (await caller.http.get("/v1/job-limits")).json()["items"] == []
-    acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
-    assert [row["action"] for row in acts] == ["limit.set", "limit.set", "limit.remove"]
+    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert [row["action"] for row in actions] == ["limit.set", "limit.set", "limit.remove"]
 
 
-async def test_limit_that_says_nothing_or_belongs_to_others_is_refused(
+async def test_invalid_or_unauthorized_limit_changes_are_rejected(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    ours = (await caller.http.put("/v1/job-limits", json={"per_minute": 5})).json()
+    own_limit = (await caller.http.put("/v1/job-limits", json={"per_minute": 5})).json()
     everywhere = await pool.fetchval(
         "INSERT INTO limits (toolset, max_in_progress) VALUES ('probe', 7) RETURNING id"
     )
@@ -71,43 +69,41 @@ async def test_limit_that_says_nothing_or_belongs_to_others_is_refused(
         403,
         "key.scope",
     )
-    async with api.caller("theirs") as theirs:
-        assert_problem(await theirs.http.delete(f"/v1/job-limits/{ours['id']}"), 404, "limit.not_found")
-        seen = (await theirs.http.get("/v1/job-limits")).json()["items"]
+    async with api.caller("theirs") as other_tenant:
+        assert_problem(
+            await other_tenant.http.delete(f"/v1/job-limits/{own_limit['id']}"), 404, "limit.not_found"
+        )
+        seen = (await other_tenant.http.get("/v1/job-limits")).json()["items"]
     assert [row["id"] for row in seen] == [str(everywhere)]
 
 
-async def test_tool_set_is_limited_everywhere_by_a_platform_key(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_platform_limit_applies_to_all_workspaces(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
 
-    answer = await caller.http.put(
+    response = await caller.http.put(
         "/v1/platform/job-limits", json={"toolset": "probe", "max_in_progress": 2}, headers=headers
     )
-    await claimed(pool, caller.workspace_id, Shape(batches=3))
+    await start_and_claim(pool, caller.workspace_id, RunShape(batches=3))
 
-    assert answer.json()["workspace_id"] is None
+    assert response.json()["workspace_id"] is None
     listed = (await caller.http.get("/v1/job-limits")).json()["items"]
     assert [(row["in_progress"], row["max_in_progress"]) for row in listed] == [(2, 2)]
 
 
-async def test_run_too_many_is_refused_and_taken_once_another_has_ended(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_open_run_quota_rejects_runs_until_one_ends(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await pool.execute("UPDATE workspaces SET max_open_runs = 2 WHERE id = $1", caller.workspace_id)
     body = RUN | {"targets": [await api.add_target(caller)]}
 
-    answers = await asyncio.gather(*(caller.http.post("/v1/runs", json=body) for _ in range(5)))
-    taken = [answer.json() for answer in answers if answer.status_code == 202]
-    refused = [answer for answer in answers if answer.status_code != 202]
-    await caller.http.post(f"/v1/runs/{taken[0]['run_id']}/cancel")
+    responses = await asyncio.gather(*(caller.http.post("/v1/runs", json=body) for _ in range(5)))
+    accepted = [response.json() for response in responses if response.status_code == 202]
+    refused = [response for response in responses if response.status_code != 202]
+    await caller.http.post(f"/v1/runs/{accepted[0]['run_id']}/cancel")
     later = await caller.http.post("/v1/runs", json=body)
 
-    assert (len(taken), later.status_code) == (2, 202)
+    assert (len(accepted), later.status_code) == (2, 202)
     assert_problem(refused[0], 409, "run.too_many_open")
     assert "2 runs of the workspace are open" in refused[0].json()["detail"]
 
@@ -119,10 +115,10 @@ async def test_open_runs_of_other_workspaces_do_not_count(pool: Pool, workspace_
     )
     definition = parse_definition({"name": "test", "jobs": {"a": {"run": "noop"}}})
 
-    for each in (workspace_id, other_id):
+    for owner_id in (workspace_id, other_id):
         async with pool.acquire() as conn, conn.transaction():
-            target_id = await insert_target(conn, each, "domain", "a.test")
-            await start_run(conn, StartRun(each, definition, [target_id], "test"))
+            target_id = await insert_target(conn, owner_id, "domain", "a.test")
+            await start_run(conn, StartRun(owner_id, definition, [target_id], "test"))
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 2
 

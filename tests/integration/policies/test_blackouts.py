@@ -1,4 +1,4 @@
-"""Blackout windows: what they cover waits until they close, and says so; removed, it goes on at once."""
+"""Blackout windows: deferring, releasing and preempting jobs."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -17,7 +17,7 @@ from runlane.registry.policies.blackouts import NewWindow, create_window, defer_
 from runlane.registry.runs.explain import explain_job
 from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
 from tests.support.api_harness import ApiWorld, assert_problem
-from tests.support.registry.dispatched_run import OWNER, DispatchedRun, Shape, dispatched_run
+from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, enroll
 from tests.support.waiting import until
 
@@ -27,18 +27,18 @@ NOW = datetime.now(UTC)
 OPEN = OneOffPeriod(NOW - timedelta(hours=1), NOW.replace(microsecond=0) + timedelta(days=2))
 
 
-async def add(
+async def add_window(
     pool: Pool, workspace_id: UUID, target_id: UUID | None = None, when: OneOffPeriod = OPEN
 ) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
         row = await create_window(
             conn, NewWindow(workspace_id, when, target_id), AuditContext(name="me", reason="sale")
         )
-    return UUID(str(row["id"]))
+    return row.id
 
 
-async def look(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) -> DispatchResult:
-    """The run's workflow asks for batches."""
+async def request_batches(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) -> DispatchResult:
+    """Request batches, as the run's workflow would."""
     call = DispatchRequest(
         run_id=run.run_id,
         workspace_id=workspace_id,
@@ -52,16 +52,16 @@ async def look(pool: Pool, workspace_id: UUID, run: DispatchedRun, number: int) 
         return await next_batches(conn, call)
 
 
-async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, workspace_id: UUID) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+async def test_window_defers_dispatched_jobs_until_deleted(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
-    window_id = await add(pool, workspace_id)
+    window_id = await add_window(pool, workspace_id)
 
     assert (await host.claim(run.dispatches[0], "key", 10)).jobs == ()
-    held = await look(pool, workspace_id, run, 1_000_001)
+    held = await request_batches(pool, workspace_id, run, 1_000_001)
     reason = await pool.fetchval("SELECT blocked_reason FROM job_histories")
     async with pool.acquire() as conn:
-        why = await explain_job(
+        explanation = await explain_job(
             conn, workspace_id, await pool.fetchval("SELECT min(id::text)::uuid FROM jobs")
         )
 
@@ -69,67 +69,63 @@ async def test_window_holds_what_was_dispatched_until_it_is_removed(pool: Pool, 
     assert held.steps[0].is_live
     assert (held.steps[0].next_due_s or 0) > timedelta(days=1).total_seconds()
     text = f"blackout until {OPEN.ends_at:%Y-%m-%d %H:%M:%S} UTC: sale"
-    assert (reason, why.text) == (text, text)
+    assert (reason, explanation.text) == (text, text)
 
     async with pool.acquire() as conn, conn.transaction():
         await delete_window(conn, workspace_id, window_id, AuditContext())
-    again = await look(pool, workspace_id, run, 1_000_002)
+    again = await request_batches(pool, workspace_id, run, 1_000_002)
 
     assert sum(batch.size for batch in again.dispatches) == 2
     assert await pool.fetchval("SELECT blocked_reason FROM job_histories") is None
     assert len((await host.claim(again.dispatches[0].dispatch_id, "other", 10)).jobs) > 0
 
 
-async def test_window_of_one_target_or_of_another_time_lets_others_go_on(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+async def test_window_does_not_affect_other_targets_or_times(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
-    await add(pool, workspace_id, await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'"))
-    await add(pool, workspace_id, when=OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
+    await add_window(pool, workspace_id, await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'"))
+    await add_window(pool, workspace_id, when=OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1)))
 
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
 
-    assert [job.spec["host"] for job in answer.jobs] == ["b.test"]
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
     assert await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL") == OPEN.ends_at
 
 
-@pytest.mark.parametrize("about", ["group", "rule", "tag"])
-async def test_window_of_a_group_or_tag_holds_what_is_in_it_and_frees_it(
-    pool: Pool, workspace_id: UUID, about: str
+@pytest.mark.parametrize("scope", ["group", "rule", "tag"])
+async def test_group_or_tag_window_defers_matching_jobs_until_deleted(
+    pool: Pool, workspace_id: UUID, scope: str
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE targets SET tags = '{shop,eu}' WHERE value = 'a.test'")
     async with pool.acquire() as conn, conn.transaction():
-        tags = ["shop", "eu"] if about == "rule" else []
+        tags = ["shop", "eu"] if scope == "rule" else []
         group = await create_group(conn, workspace_id, "shops", tags)
-        if about == "group":
+        if scope == "group":
             members = MemberSelection(values=["a.test"])
             await add_members(conn, workspace_id, UUID(str(group["id"])), members)
-        wanted = NewWindow(
+        request = NewWindow(
             workspace_id,
             OPEN,
-            group=None if about == "tag" else "shops",
-            tag="shop" if about == "tag" else None,
+            group=None if scope == "tag" else "shops",
+            tag="shop" if scope == "tag" else None,
         )
-        row = await create_window(conn, wanted, AuditContext(name="me"))
+        row = await create_window(conn, request, AuditContext(name="me"))
 
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
     held = await pool.fetchval("SELECT due_at FROM jobs WHERE dispatch_id IS NULL")
     async with pool.acquire() as conn, conn.transaction():
-        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
-    again = await look(pool, workspace_id, run, 1_000_001)
+        await delete_window(conn, workspace_id, row.id, AuditContext())
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
 
-    assert [job.spec["host"] for job in answer.jobs] == ["b.test"]
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
     assert held == OPEN.ends_at
     assert sum(batch.size for batch in again.dispatches) == 1
 
 
-async def test_window_of_an_internal_network_holds_what_is_in_it_and_frees_it(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+async def test_network_window_defers_its_jobs_until_deleted(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     await pool.execute(
         """WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'site') RETURNING id),
                 t AS (UPDATE targets SET network_id = n.id FROM n WHERE value = 'a.test' RETURNING targets.id)
@@ -141,18 +137,16 @@ async def test_window_of_an_internal_network_holds_what_is_in_it_and_frees_it(
         await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
     held = await pool.fetch("SELECT network_id IS NOT NULL FROM jobs WHERE due_at = $1", OPEN.ends_at)
     async with pool.acquire() as conn, conn.transaction():
-        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
+        await delete_window(conn, workspace_id, row.id, AuditContext())
 
-    assert [tuple(each) for each in held] == [(True,)]
+    assert [tuple(item) for item in held] == [(True,)]
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE due_at > clock_timestamp()") == 0
 
 
-async def test_job_that_is_put_off_while_its_window_is_removed_is_due_at_once(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    """A job waited for a window that was gone: who removed it did not see what was just being put off."""
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
-    window_id = await add(pool, workspace_id)
+async def test_job_deferred_during_window_deletion_is_released(pool: Pool, workspace_id: UUID) -> None:
+    """The deletion must wait for the uncommitted deferral, or it would miss the job."""
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    window_id = await add_window(pool, workspace_id)
 
     async def remove() -> None:
         async with pool.acquire() as conn, conn.transaction():
@@ -161,15 +155,15 @@ async def test_job_that_is_put_off_while_its_window_is_removed_is_due_at_once(
     async with pool.acquire() as conn, conn.transaction():
         await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
         removing = asyncio.create_task(remove())
-        await until(lambda: removing.done() or is_waited_for(pool))
+        await until(lambda: removing.done() or has_lock_waiter(pool))
     await removing
-    again = await look(pool, workspace_id, run, 1_000_001)
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
 
     assert sum(batch.size for batch in again.dispatches) == 2
 
 
-async def is_waited_for(pool: Pool) -> bool:
-    """Whether somebody waits for a row that somebody else holds."""
+async def has_lock_waiter(pool: Pool) -> bool:
+    """Return whether any session is waiting for a lock."""
     return bool(
         await pool.fetchval(
             "SELECT count(*) FROM pg_stat_activity"
@@ -181,8 +175,7 @@ async def is_waited_for(pool: Pool) -> bool:
 async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    """It waited for the end of a window that was gone."""
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     members = MemberSelection(values=["a.test", "b.test"])
     async with pool.acquire() as conn, conn.transaction():
         group_id = UUID(str((await create_group(conn, workspace_id, "shops", []))["id"]))
@@ -192,30 +185,30 @@ async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed
 
     async with pool.acquire() as conn, conn.transaction():
         await remove_members(conn, workspace_id, group_id, members)
-        await delete_window(conn, workspace_id, UUID(str(row["id"])), AuditContext())
-    again = await look(pool, workspace_id, run, 1_000_001)
+        await delete_window(conn, workspace_id, row.id, AuditContext())
+    again = await request_batches(pool, workspace_id, run, 1_000_001)
 
     assert sum(batch.size for batch in again.dispatches) == 2
 
 
 @pytest.mark.parametrize("shape", ["stream", "many"])
-async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_closes(
+async def test_cancel_window_releases_running_jobs_uncharged(
     pool: Pool, workspace_id: UUID, shape: str
 ) -> None:
     await pool.execute("UPDATE tools SET shape = $1 WHERE id = 'noop'", shape)
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=3))
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=3))
     host = await enroll(pool, workspace_id)
     jobs = {str(job.spec["host"]): job for job in (await host.claim(run.dispatches[0], "key", 10)).jobs}
     await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], FakeResult())]))
     await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
     async with pool.acquire() as conn, conn.transaction():
-        wanted = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
-        await create_window(conn, wanted, AuditContext(name="me"))
+        request = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
+        await create_window(conn, request, AuditContext(name="me"))
 
     given_back = [await interrupt_all(pool), await interrupt_all(pool)]
     late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], FakeResult())]))
 
-    # one program for all would go on with all: what it does for others is given back too, and is due at once
+    # If one process runs the whole batch, its other jobs are released too and are due immediately.
     assert given_back == [1 if shape == "stream" else 2, 0]
     assert late.accepted == []
     row = await pool.fetchrow("SELECT * FROM jobs WHERE id = $1", jobs["a.test"].job_id)
@@ -227,7 +220,7 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
     attempt = await pool.fetchrow("SELECT * FROM job_attempts WHERE job_id = $1", jobs["a.test"].job_id)
     assert attempt is not None
     assert (attempt["outcome"], attempt["charged"]) == ("released", False)
-    statuses = {each["id"]: each["status"] for each in await pool.fetch("SELECT id, status FROM jobs")}
+    statuses = {item["id"]: item["status"] for item in await pool.fetch("SELECT id, status FROM jobs")}
     assert statuses[jobs["c.test"].job_id] == "in_progress"
     assert statuses[jobs["b.test"].job_id] == ("in_progress" if shape == "stream" else "pending")
     is_due = "SELECT due_at <= clock_timestamp() FROM jobs WHERE id = $1"
@@ -237,12 +230,12 @@ async def test_window_that_cancels_gives_back_what_runs_uncharged_until_it_close
     assert released["attributes"]["cause"] == "blackout"
 
 
-async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_chunk(
+async def test_preemption_handles_second_window_after_oversized_chunk(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preemption, "CHUNK_SIZE", 1)
     await pool.execute("UPDATE tools SET shape = 'many' WHERE id = 'noop'")
-    run = await dispatched_run(pool, workspace_id, Shape(batches=2, jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=2))
     host = await enroll(pool, workspace_id)
     for dispatch in run.dispatches:
         await host.claim(dispatch, f"key-{dispatch}", 10)
@@ -252,13 +245,13 @@ async def test_second_window_does_not_fail_when_the_first_gave_back_more_than_a_
             conn, NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL), AuditContext()
         )
 
-    # a batch that one program does is given back as a whole, so that a chunk may be larger than was asked for
+    # A single-process batch is released as a whole, so a chunk can exceed its size.
     assert await interrupt_all(pool) == 4
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 4
 
 
 @pytest.mark.parametrize("policy", [BlackoutPolicy.FINISH, BlackoutPolicy.CANCEL])
-async def test_only_an_open_window_that_cancels_interrupts(
+async def test_only_open_cancel_window_preempts(
     pool: Pool, workspace_id: UUID, policy: BlackoutPolicy
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
@@ -273,37 +266,37 @@ async def test_only_an_open_window_that_cancels_interrupts(
     assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
 
 
-async def test_windows_over_http(api: ApiWorld, pool: Pool) -> None:
+async def test_windows_are_managed_through_the_api(api: ApiWorld, pool: Pool) -> None:
     weekly = {"weekdays": [1, 5], "begins": "22:00", "ends": "06:00", "time_zone": "Europe/Berlin"}
-    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
-        made = await ours.http.post("/v1/blackouts", json={"weekly": weekly, "reason": "night"})
+    async with api.caller("ours") as owner, api.caller("theirs") as other_tenant:
+        created = await owner.http.post("/v1/blackouts", json={"weekly": weekly, "reason": "night"})
         once = {
             name: (NOW + timedelta(days=day)).isoformat() for name, day in (("starts_at", 1), ("ends_at", 2))
         }
-        refused = await ours.http.post("/v1/blackouts", json=once | {"weekly": weekly})
-        listed = (await ours.http.get("/v1/blackouts")).json()["items"]
-        others = (await theirs.http.get("/v1/blackouts")).json()["items"]
-        path = f"/v1/blackouts/{made.json()['id']}"
-        foreign = await theirs.http.delete(path)
-        removed = await ours.http.delete(path)
-        target = await api.add_target(ours)
-        two = await ours.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
-        unknown = await ours.http.post("/v1/blackouts", json=once | {"group": "nobody"})
-        tag = (await ours.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
+        refused = await owner.http.post("/v1/blackouts", json=once | {"weekly": weekly})
+        listed = (await owner.http.get("/v1/blackouts")).json()["items"]
+        others = (await other_tenant.http.get("/v1/blackouts")).json()["items"]
+        path = f"/v1/blackouts/{created.json()['id']}"
+        cross_tenant = await other_tenant.http.delete(path)
+        removed = await owner.http.delete(path)
+        target = await api.add_target(owner)
+        two = await owner.http.post("/v1/blackouts", json=once | {"target_id": target, "tag": "shop"})
+        unknown = await owner.http.post("/v1/blackouts", json=once | {"group": "nobody"})
+        tag = (await owner.http.post("/v1/blackouts", json=once | {"tag": "x", "policy": "cancel"})).json()
 
     assert_problem(two, 422, "blackout.scope")
     assert_problem(unknown, 404, "group.not_found")
-    assert (tag["tag"], tag["policy"], made.json()["policy"]) == ("x", "cancel", "finish")
-    assert made.status_code == 201
-    assert (made.json()["weekdays"], made.json()["begins"], made.json()["reason"]) == (
+    assert (tag["tag"], tag["policy"], created.json()["policy"]) == ("x", "cancel", "finish")
+    assert created.status_code == 201
+    assert (created.json()["weekdays"], created.json()["begins"], created.json()["reason"]) == (
         [1, 5],
         "22:00:00",
         "night",
     )
-    assert [row["id"] for row in listed] == [made.json()["id"]]
+    assert [row["id"] for row in listed] == [created.json()["id"]]
     assert others == []
     assert_problem(refused, 422, "blackout.period")
-    assert_problem(foreign, 404, "blackout.not_found")
+    assert_problem(cross_tenant, 404, "blackout.not_found")
     assert removed.status_code == 200
-    acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
-    assert sorted(row["action"] for row in acts) == ["blackout.remove", "blackout.set", "blackout.set"]
+    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert sorted(row["action"] for row in actions) == ["blackout.remove", "blackout.set", "blackout.set"]

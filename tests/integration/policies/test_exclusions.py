@@ -1,4 +1,4 @@
-"""Exclusions: what they cover is admitted as skipped, never claimed, and given to the tools."""
+"""Exclusions skip matching jobs at admission and claiming, and are passed on to tools."""
 
 import random
 from pathlib import Path
@@ -16,7 +16,7 @@ from runlane.tools.exclusions import ExclusionKind, parse_denied, parse_exclusio
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
-from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -25,10 +25,10 @@ STATES = "SELECT spec ->> 'host' AS host, status, reason FROM jobs ORDER BY 1"
 EVENTS = "SELECT type FROM outbox WHERE type LIKE 'job.%' ORDER BY 1"
 
 
-async def exclude(pool: Pool, wanted: NewExclusion) -> int:
-    """Adds an exclusion and says how many jobs it ended."""
+async def exclude(pool: Pool, request: NewExclusion) -> int:
+    """Create an exclusion and return how many jobs it ended."""
     async with pool.acquire() as conn, conn.transaction():
-        row = await create_exclusion(conn, wanted, AuditContext(name="me", reason="production"))
+        row = await create_exclusion(conn, request, AuditContext(name="me", reason="production"))
     return int(str(row["jobs"]))
 
 
@@ -40,7 +40,7 @@ async def test_excluded_targets_are_skipped_as_they_are_admitted(pool: Pool, wor
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.HOST, "A.test."))
     await exclude(pool, NewExclusion(None, ExclusionKind.DOMAIN, "b.test"))
 
-    run = await dispatched_run(pool, workspace_id, Shape(batches=1, jobs_each=3))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=1, jobs_each=3))
 
     assert await states(pool) == [
         ("a.test", "skipped", "out_of_scope"),
@@ -51,18 +51,16 @@ async def test_excluded_targets_are_skipped_as_they_are_admitted(pool: Pool, wor
     assert [row["type"] for row in await pool.fetch(EVENTS)] == ["job.created"] * 3 + ["job.skipped"] * 2
 
 
-async def test_exclusion_that_comes_after_the_dispatch_wins_over_the_claim(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+async def test_exclusion_created_after_dispatch_applies_at_claim(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
-    await pool.execute(  # as one that was committed while the jobs were being admitted
+    await pool.execute(  # Simulate an exclusion committed during admission.
         "INSERT INTO exclusions (workspace_id, kind, value) VALUES ($1, 'domain', 'a.test')", workspace_id
     )
 
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
 
-    assert [job.spec["host"] for job in answer.jobs] == ["b.test"]
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
     assert await states(pool) == [
         ("a.test", "skipped", "out_of_scope"),
         ("b.test", "in_progress", None),
@@ -70,8 +68,8 @@ async def test_exclusion_that_comes_after_the_dispatch_wins_over_the_claim(
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'job.skipped'") == 1
 
 
-async def test_new_exclusion_ends_what_waits_and_what_runs(pool: Pool, workspace_id: UUID) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(batches=3))
+async def test_new_exclusion_skips_pending_and_cancels_running_jobs(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=3))
     host = await enroll(pool, workspace_id)
     running = (await host.claim(run.dispatches[0], "key", 10)).jobs[0].spec["host"]
 
@@ -85,26 +83,25 @@ async def test_new_exclusion_ends_what_waits_and_what_runs(pool: Pool, workspace
     assert (await host.claim(run.dispatches[1], "other", 10)).jobs == ()
 
 
-async def test_exclusions_of_one_target_reach_its_jobs_only(pool: Pool, workspace_id: UUID) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+async def test_target_exclusion_is_passed_only_to_its_jobs(pool: Pool, workspace_id: UUID) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     host = await enroll(pool, workspace_id)
     target_id = await pool.fetchval("SELECT id FROM targets WHERE value = 'a.test'")
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "22", target_id))
     await exclude(pool, NewExclusion(None, ExclusionKind.NETWORK, "192.0.2.0/24"))
 
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
 
-    assert answer.options["deny"] == ["192.0.2.0/24"]
-    assert {job.spec["host"]: job.spec.get("deny") for job in answer.jobs} == {
+    assert response.options["deny"] == ["192.0.2.0/24"]
+    assert {job.spec["host"]: job.spec.get("deny") for job in response.jobs} == {
         "a.test": [":22"],
         "b.test": None,
     }
 
 
-async def test_exclusion_of_one_network_leaves_the_same_address_in_another_one_alone(
+async def test_network_exclusion_ignores_same_address_in_other_network(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    """It was excluded at every site, since no exclusion knew of networks."""
     sites: dict[str, UUID] = {}
     for name in ("here", "there"):
         sites[name] = await pool.fetchval(
@@ -113,11 +110,11 @@ async def test_exclusion_of_one_network_leaves_the_same_address_in_another_one_a
             workspace_id,
             name,
         )
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     for table in ("targets", "jobs"):
         await pool.execute(
             f"""UPDATE {table} SET network_id = CASE id WHEN (SELECT min(id::text)::uuid FROM {table})
-                                                     THEN $1::uuid ELSE $2::uuid END""",  # noqa: S608  # ours
+                                                     THEN $1::uuid ELSE $2::uuid END""",  # noqa: S608
             sites["here"],
             sites["there"],
         )
@@ -128,10 +125,10 @@ async def test_exclusion_of_one_network_leaves_the_same_address_in_another_one_a
     await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "23"))
 
     ended = await exclude(pool, NewExclusion(workspace_id, ExclusionKind.HOST, "10.1.2.3", network="here"))
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
 
-    assert ended == len(answer.jobs) == 1
-    assert answer.options["deny"] == [":22", ":23"]
+    assert ended == len(response.jobs) == 1
+    assert response.options["deny"] == [":22", ":23"]
     found = await pool.fetch("SELECT network_id, status FROM jobs")
     assert {row["network_id"]: row["status"] for row in found} == {
         sites["here"]: "skipped",
@@ -139,11 +136,11 @@ async def test_exclusion_of_one_network_leaves_the_same_address_in_another_one_a
     }
 
 
-async def test_database_and_tools_judge_alike(pool: Pool, workspace_id: UUID) -> None:
-    chance = random.Random(7)
+async def test_sql_and_python_matching_agree(pool: Pool, workspace_id: UUID) -> None:
+    rng = random.Random(7)
     wrapped = ["::ffff:{}", "64:ff9b::{}"]
-    v4 = [f"192.0.{chance.randrange(4)}.{chance.randrange(8)}" for _ in range(20)]
-    places = [
+    v4 = [f"192.0.{rng.randrange(4)}.{rng.randrange(8)}" for _ in range(20)]
+    hosts = [
         *(name for name in ("a.test", "b.a.test", "xa.test", "test", "a.test.b")),
         *v4,
         *(form.format(address) for address in v4[:6] for form in wrapped),
@@ -165,17 +162,17 @@ FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS ne
              $3::text AS kind, $4::text AS value) x
 """  # noqa: S608
 
-    for place in places:
-        for each in exclusions:
-            found = await pool.fetchval(sql, workspace_id, place, each.kind, each.value)
-            assert found == parse_denied((each.text,)).covers(place), (place, each)
+    for host in hosts:
+        for item in exclusions:
+            found = await pool.fetchval(sql, workspace_id, host, item.kind, item.value)
+            assert found == parse_denied((item.text,)).covers(host), (host, item)
 
 
 async def test_exclusions_over_http_and_on_the_command_line(
     api: ApiWorld, pool: Pool, tmp_path: Path
 ) -> None:
-    async with api.caller("ours") as ours, api.caller("theirs") as theirs, served(api.app) as url:
-        terminal = Terminal(url, ours.key, tmp_path, api.settings)
+    async with api.caller("ours") as owner, api.caller("theirs") as other_tenant, served(api.app) as url:
+        terminal = Terminal(url, owner.key, tmp_path, api.settings)
         added = await terminal.run(
             "exclusion", "create", "--domain", "pay.example.com", "--reason", "fragile", "--json"
         )
@@ -183,12 +180,12 @@ async def test_exclusions_over_http_and_on_the_command_line(
         listed = await terminal.run("exclusion", "list", "--json")
         row = added.json
 
-        bad = await ours.http.post("/v1/exclusions", json={"kind": "network", "value": "10.0.0.1/8"})
-        foreign = await theirs.http.delete(f"/v1/exclusions/{row['id']}")
-        no_target = await ours.http.post(
+        bad = await owner.http.post("/v1/exclusions", json={"kind": "network", "value": "10.0.0.1/8"})
+        cross_tenant = await other_tenant.http.delete(f"/v1/exclusions/{row['id']}")
+        no_target = await owner.http.post(
             "/v1/exclusions", json={"kind": "port", "value": "22", "target_id": row["id"]}
         )
-        refused = await ours.http.post("/v1/platform/exclusions", json={"kind": "port", "value": "22"})
+        refused = await owner.http.post("/v1/platform/exclusions", json={"kind": "port", "value": "22"})
         removed = await terminal.run("exclusion", "delete", str(row["id"]), "--json")
 
     assert (row["kind"], row["value"], row["reason"], row["jobs"]) == (
@@ -199,36 +196,34 @@ async def test_exclusions_over_http_and_on_the_command_line(
     )
     assert row["created_by"]
     assert both.code == 2
-    assert [each["id"] for each in get_field(listed.json, "items", list[Json])] == [row["id"]]
+    assert [item["id"] for item in get_field(listed.json, "items", list[Json])] == [row["id"]]
     assert_problem(bad, 422, "exclusion.network")
-    assert_problem(foreign, 404, "exclusion.not_found")
+    assert_problem(cross_tenant, 404, "exclusion.not_found")
     assert_problem(no_target, 404, "target.not_found")
     assert_problem(refused, 403, "key.scope")
     assert removed.json["id"] == row["id"]
-    acts = await pool.fetch(
+    actions = await pool.fetch(
         "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
     )
-    assert sorted(each["action"] for each in acts) == ["exclusion.remove", "exclusion.set"]
+    assert sorted(item["action"] for item in actions) == ["exclusion.remove", "exclusion.set"]
 
 
-async def test_platform_exclusion_counts_everywhere_and_workspaces_cannot_lift_it(
-    api: ApiWorld, pool: Pool
-) -> None:
+async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiWorld, pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
-    async with api.caller("ours") as ours:
+    async with api.caller("ours") as owner:
         body = {"kind": "domain", "value": "*.mil", "reason": "law"}
-        made = (await ours.http.post("/v1/platform/exclusions", json=body, headers=headers)).json()
-        seen = (await ours.http.get("/v1/exclusions")).json()["items"]
-        lifted = await ours.http.delete(f"/v1/exclusions/{made['id']}")
-        target = (await ours.http.post("/v1/targets", json={"value": "base.mil"})).json()["id"]
+        created = (await owner.http.post("/v1/platform/exclusions", json=body, headers=headers)).json()
+        seen = (await owner.http.get("/v1/exclusions")).json()["items"]
+        lifted = await owner.http.delete(f"/v1/exclusions/{created['id']}")
+        target = (await owner.http.post("/v1/targets", json={"value": "base.mil"})).json()["id"]
         run = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}, "targets": [target]}
-        plan = (await ours.http.post("/v1/runs?plan=true", json=run)).json()
+        plan = (await owner.http.post("/v1/runs?plan=true", json=run)).json()
 
-    assert (made["workspace_id"], made["value"]) == (None, "mil")
-    assert [each["id"] for each in seen] == [made["id"]]
+    assert (created["workspace_id"], created["value"]) == (None, "mil")
+    assert [item["id"] for item in seen] == [created["id"]]
     assert_problem(lifted, 404, "exclusion.not_found")
     assert [(step["jobs"], step["skipped"]) for step in plan["steps"]] == [(0, {"out_of_scope": 1})]
 

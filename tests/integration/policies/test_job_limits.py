@@ -1,4 +1,4 @@
-"""Limits on jobs in progress and on claims a minute, at dispatch and at claim."""
+"""Enforcement of concurrency and per-minute job limits during dispatch and claiming."""
 
 import asyncio
 from dataclasses import dataclass
@@ -15,8 +15,8 @@ from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.factories import insert_workspace
-from tests.support.registry.dispatched_run import Shape, dispatched_run
-from tests.support.registry.lost_jobs import LostJobs
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
+from tests.support.registry.lost_jobs import RunDriver
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A limit of a workspace, of a tool set, or of both."""
+    """A job limit for a workspace, a toolset or both."""
 
     workspace_id: UUID | None = None
     toolset: str | None = None
@@ -32,7 +32,6 @@ class Limit:
     rate: int | None = None
 
     async def set(self, pool: Pool) -> None:
-        """Writes it."""
         await pool.execute(
             "INSERT INTO limits (workspace_id, toolset, max_in_progress, per_minute) VALUES ($1, $2, $3, $4)",
             self.workspace_id,
@@ -42,14 +41,13 @@ class Limit:
         )
 
 
-async def begin(pool: Pool, workspace_id: UUID, settings: Settings, shape: Shape) -> LostJobs:
-    """A run that is dispatched as far as its limits allow."""
+async def create_run(pool: Pool, workspace_id: UUID, settings: Settings, shape: RunShape) -> RunDriver:
+    """Start a run and dispatch as many jobs as its limits allow."""
     run = await dispatched_run(pool, workspace_id, shape)
-    return LostJobs(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    return RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
 
 
-async def out(pool: Pool) -> list[UUID]:
-    """Batches with jobs that wait for a claim."""
+async def list_unclaimed_batches(pool: Pool) -> list[UUID]:
     rows = await pool.fetch(
         "SELECT DISTINCT dispatch_id FROM jobs WHERE status = 'pending' AND dispatch_id IS NOT NULL"
     )
@@ -61,56 +59,54 @@ async def out(pool: Pool) -> list[UUID]:
     [(True, None), (True, "probe"), (False, "probe")],
     ids=["ws", "both", "tools"],
 )
-async def test_no_more_jobs_are_dispatched_than_a_cap_has_room_for_and_the_next_follow(
+async def test_dispatch_stops_at_cap_until_capacity_is_freed(
     pool: Pool, workspace_id: UUID, settings: Settings, *, of_workspace: bool, toolset: str | None
 ) -> None:
     await Limit(workspace_id if of_workspace else None, toolset, cap=3).set(pool)
     host = await enroll(pool, workspace_id)
-    world = await begin(pool, workspace_id, settings, Shape(batches=10))
+    driver = await create_run(pool, workspace_id, settings, RunShape(batches=10))
 
-    first = await out(pool)
-    taken = [job for dispatch_id in first for job in await world.take(host, dispatch_id)]
-    more = await world.ask()
+    first = await list_unclaimed_batches(pool)
+    claimed_jobs = [job for dispatch_id in first for job in await driver.claim(host, dispatch_id)]
+    more = await driver.request_batches()
     await host.stage(await host.delivery(first[0], []))
-    await world.settle(first[:1], BatchEnding.RELEASED)
-    after = await world.next()
+    await driver.finalize(first[:1], BatchEnding.RELEASED)
+    after = await driver.dispatch_due()
 
-    assert len(first) == len(taken) == 3
+    assert len(first) == len(claimed_jobs) == 3
     assert more.dispatches == []
     assert more.steps[0].has_more is False
     assert more.steps[0].next_due_s is not None
     assert len(after) == 1
 
 
-async def test_two_claims_at_once_never_take_more_than_the_cap_between_them(
-    pool: Pool, workspace_id: UUID, settings: Settings
-) -> None:
+async def test_concurrent_claims_never_exceed_cap(pool: Pool, workspace_id: UUID, settings: Settings) -> None:
     hosts = [await enroll(pool, workspace_id) for _ in range(6)]
-    world = await begin(pool, workspace_id, settings, Shape(batches=6, jobs_each=4))
-    await Limit(workspace_id, cap=5).set(pool)  # once all of them are out already
+    driver = await create_run(pool, workspace_id, settings, RunShape(batches=6, jobs_each=4))
+    await Limit(workspace_id, cap=5).set(pool)  # All batches are already dispatched.
 
-    answers = await asyncio.gather(
-        *(world.take(host, i) for host, i in zip(hosts, await out(pool), strict=True))
+    responses = await asyncio.gather(
+        *(driver.claim(host, i) for host, i in zip(hosts, await list_unclaimed_batches(pool), strict=True))
     )
 
-    assert sum(len(jobs) for jobs in answers) == 5
+    assert sum(len(jobs) for jobs in responses) == 5
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'in_progress'") == 5
     assert await pool.fetchval("SELECT max(free_attempts) + max(failures) FROM jobs") == 0
 
 
-async def test_claims_of_the_last_minute_count_against_a_rate_even_when_they_have_ended(
+async def test_finished_jobs_count_against_per_minute_limit(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, rate=4).set(pool)
     host = await enroll(pool, workspace_id)
-    world = await begin(pool, workspace_id, settings, Shape(batches=8))
-    first = await out(pool)
+    driver = await create_run(pool, workspace_id, settings, RunShape(batches=8))
+    first = await list_unclaimed_batches(pool)
     for dispatch_id in first:
-        await world.complete(host, dispatch_id)
+        await driver.complete(host, dispatch_id)
 
-    held = await world.ask()
+    held = await driver.request_batches()
     await pool.execute("UPDATE limit_claims SET claimed_at = claimed_at - interval '61 seconds'")
-    later = await world.ask()
+    later = await driver.request_batches()
 
     assert len(first) == 4
     assert held.dispatches == []
@@ -118,13 +114,11 @@ async def test_claims_of_the_last_minute_count_against_a_rate_even_when_they_hav
     assert len(later.dispatches) == 4
 
 
-async def test_claim_that_is_repeated_is_counted_and_answered_once(
-    pool: Pool, workspace_id: UUID, settings: Settings
-) -> None:
+async def test_repeated_claim_is_counted_once(pool: Pool, workspace_id: UUID, settings: Settings) -> None:
     await Limit(workspace_id, cap=4).set(pool)
     host = await enroll(pool, workspace_id)
-    await begin(pool, workspace_id, settings, Shape(jobs_each=2))
-    dispatch_id = (await out(pool))[0]
+    await create_run(pool, workspace_id, settings, RunShape(jobs_each=2))
+    dispatch_id = (await list_unclaimed_batches(pool))[0]
     key = str(uuid4())
 
     first, again = await asyncio.gather(*(host.claim(dispatch_id, key, 10) for _ in range(2)))
@@ -133,103 +127,103 @@ async def test_claim_that_is_repeated_is_counted_and_answered_once(
     assert len(first.jobs) == await pool.fetchval("SELECT count(*) FROM limit_claims")
 
 
-async def test_jobs_on_a_queue_that_nobody_serves_keep_no_room_from_others(
+async def test_jobs_on_unserved_queue_reserve_no_capacity(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
-    world = await begin(pool, workspace_id, settings, Shape(batches=2))  # out, and nobody there
+    driver = await create_run(pool, workspace_id, settings, RunShape(batches=2))  # It has no worker.
     await Limit(toolset="probe", cap=2).set(pool)
     other_id = await insert_workspace(pool, "other")
     await enroll(pool, other_id)
 
-    other = await dispatched_run(pool, other_id, Shape(batches=2))
+    other = await dispatched_run(pool, other_id, RunShape(batches=2))
 
-    assert world.run_id != other.run_id
+    assert driver.run_id != other.run_id
     assert len(other.dispatches) == 2
 
 
-async def test_run_that_waits_under_a_limit_has_its_turn_before_the_one_that_held_the_room(
+async def test_waiting_run_gets_freed_capacity_before_previous_holder(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=1).set(pool)
     host = await enroll(pool, workspace_id)
-    greedy = await begin(pool, workspace_id, settings, Shape(batches=5))
-    (held,) = await out(pool)
+    greedy = await create_run(pool, workspace_id, settings, RunShape(batches=5))
+    (held,) = await list_unclaimed_batches(pool)
     await pool.execute("UPDATE targets SET value = 'x' || value")
-    waiting = await begin(pool, workspace_id, settings, Shape(batches=5))
+    waiting = await create_run(pool, workspace_id, settings, RunShape(batches=5))
 
-    none = await waiting.ask()
+    none = await waiting.request_batches()
     text = await pool.fetchval("SELECT blocked_reason FROM job_histories WHERE id = $1", waiting.run_id)
     await greedy.complete(host, held)
-    yielded = await greedy.ask()
-    called = await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'nudge'")
-    taken = await waiting.ask()
+    yielded = await greedy.request_batches()
+    nudged = await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'nudge'")
+    claimed_jobs = await waiting.request_batches()
 
     assert none.dispatches == yielded.dispatches == []
     assert text == "1 of 1 in progress for the workspace"
-    assert called == 1
-    assert len(taken.dispatches) == 1
+    assert nudged == 1
+    assert len(claimed_jobs.dispatches) == 1
 
 
-async def test_run_that_waits_under_a_limit_is_called_when_the_one_that_held_the_room_is_cancelled(
+async def test_waiting_run_is_nudged_when_holder_is_cancelled(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=1).set(pool)
     host = await enroll(pool, workspace_id)
-    greedy = await begin(pool, workspace_id, settings, Shape())
-    (held,) = await out(pool)
-    await greedy.take(host, held)
+    greedy = await create_run(pool, workspace_id, settings, RunShape())
+    (held,) = await list_unclaimed_batches(pool)
+    await greedy.claim(host, held)
     await pool.execute("UPDATE targets SET value = 'x' || value")
-    waiting = await begin(pool, workspace_id, settings, Shape())
-    await waiting.ask()
+    waiting = await create_run(pool, workspace_id, settings, RunShape())
+    await waiting.request_batches()
 
     async with pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
-    await greedy.settle([held], BatchEnding.CANCELLED)
+    await greedy.finalize([held], BatchEnding.CANCELLED)
 
-    called = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
-    assert await pool.fetchval(called, waiting.run_id)
-    assert len((await waiting.ask()).dispatches) == 1
+    nudged = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
+    assert await pool.fetchval(nudged, waiting.run_id)
+    assert len((await waiting.request_batches()).dispatches) == 1
 
 
-async def test_run_that_waits_under_a_limit_is_called_when_a_cancel_has_yet_to_reach_what_held_the_room(
+async def test_waiting_run_is_nudged_when_holder_is_partly_cancelled(
     pool: Pool, workspace_id: UUID, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 1)
     await Limit(workspace_id, cap=2).set(pool)
     host = await enroll(pool, workspace_id)
-    greedy = await begin(pool, workspace_id, settings, Shape(batches=2))
-    held = await out(pool)
+    greedy = await create_run(pool, workspace_id, settings, RunShape(batches=2))
+    held = await list_unclaimed_batches(pool)
     for dispatch_id in held:
-        await greedy.take(host, dispatch_id)
+        await greedy.claim(host, dispatch_id)
     await pool.execute("UPDATE targets SET value = 'x' || value")
-    waiting = await begin(pool, workspace_id, settings, Shape())
-    await waiting.ask()
+    waiting = await create_run(pool, workspace_id, settings, RunShape())
+    await waiting.request_batches()
 
     async with pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, workspace_id, greedy.run_id, AuditContext())
-    await greedy.settle(held, BatchEnding.CANCELLED)
+    await greedy.finalize(held, BatchEnding.CANCELLED)
 
     assert await pool.fetchval(
         "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1", waiting.run_id
     )
 
 
-async def test_use_of_limits_is_told_in_the_words_of_why(
+async def test_usage_is_reported_for_each_applicable_limit(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     await Limit(workspace_id, cap=3, rate=9).set(pool)
     await Limit(workspace_id, "probe", cap=2).set(pool)
     await Limit(workspace_id, "nmap", cap=1).set(pool)
     host = await enroll(pool, workspace_id)
-    world = await begin(pool, workspace_id, settings, Shape(batches=3))
-    for dispatch_id in await out(pool):
-        await world.take(host, dispatch_id)
+    driver = await create_run(pool, workspace_id, settings, RunShape(batches=3))
+    for dispatch_id in await list_unclaimed_batches(pool):
+        await driver.claim(host, dispatch_id)
 
     async with pool.acquire() as conn:
         uses = await get_limit_usage(conn, workspace_id, "probe")
 
     assert [(use.scope, use.used, use.maximum) for use in uses.in_progress] == [
         ("the workspace", 2, 3),
-        ("the tool set probe", 2, 2),
+        ("the toolset probe", 2, 2),
     ]
     assert [(use.used, use.maximum) for use in uses.per_minute] == [(2, 9)]

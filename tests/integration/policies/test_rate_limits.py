@@ -1,4 +1,4 @@
-"""Rates across workers and jobs: shares at the claim, held back at dispatch, free again when attempts end."""
+"""Rate limits across workers: granting, withholding and releasing shares."""
 
 import asyncio
 from pathlib import Path
@@ -19,14 +19,14 @@ from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
-from tests.support.registry.rate_limits import ask, dispatched, set_rate, take
+from tests.support.registry.rate_limits import claim_shares, create_batches, request_batches, set_rate
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
 
-async def running(pool: Pool) -> UUID:
-    """The one run, which a workflow has taken up that does not know of the batches made before."""
+async def adopt_run(pool: Pool) -> UUID:
+    """Mark the only run as adopted by a new workflow that has no open batches."""
     await pool.execute("UPDATE dispatches SET closed_at = clock_timestamp(), workflow_id = 'other'")
     run_id: UUID = await pool.fetchval(
         "UPDATE job_histories SET status = 'running', owner = 'w' RETURNING id"
@@ -35,10 +35,8 @@ async def running(pool: Pool) -> UUID:
 
 
 @pytest.mark.parametrize("scope", ["target", "workspace", "platform"])
-async def test_jobs_on_many_workers_are_never_given_more_than_the_rate_together(
-    pool: Pool, workspace_id: UUID, scope: str
-) -> None:
-    batches = await dispatched(pool, workspace_id, jobs=6)
+async def test_concurrent_claims_never_exceed_rate_limit(pool: Pool, workspace_id: UUID, scope: str) -> None:
+    batches = await create_batches(pool, workspace_id, jobs=6)
     target_id = await pool.fetchval("SELECT DISTINCT target_id FROM jobs")
     await set_rate(
         pool,
@@ -50,51 +48,49 @@ async def test_jobs_on_many_workers_are_never_given_more_than_the_rate_together(
 
     shares = [
         share
-        for found in await asyncio.gather(*(take(host, i) for host, i in zip(hosts, batches, strict=True)))
+        for found in await asyncio.gather(
+            *(claim_shares(host, i) for host, i in zip(hosts, batches, strict=True))
+        )
         for share in found
     ]
 
-    assert sorted(shares) == [20, 50, 50]  # type: ignore[type-var]  # numbers, or this fails
+    assert sorted(shares) == [20, 50, 50]  # type: ignore[type-var]
     assert await pool.fetchval("SELECT sum(per_second) FROM rate_shares") == 120
     waiting = await pool.fetch("SELECT dispatch_id, attempt FROM jobs WHERE status = 'pending'")
     assert {tuple(row) for row in waiting} == {(None, 0)}
 
 
-async def test_lowest_of_the_rates_that_cover_a_job_counts_and_the_platforms_is_not_lifted(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    (first, second) = await dispatched(pool, workspace_id, jobs=2)
+async def test_lowest_applicable_rate_limit_wins(pool: Pool, workspace_id: UUID) -> None:
+    (first, second) = await create_batches(pool, workspace_id, jobs=2)
     target_id = await pool.fetchval("SELECT DISTINCT target_id FROM jobs")
     await set_rate(pool, None, 7)
     await set_rate(pool, workspace_id, 1_000)
     await set_rate(pool, workspace_id, 500, target_id)
     host = await enroll(pool, workspace_id)
 
-    assert await take(host, first) == [7]
-    assert await take(host, first) == [7]  # the same task asks again
-    assert await take(host, second) == []
+    assert await claim_shares(host, first) == [7]
+    assert await claim_shares(host, first) == [7]  # A retry of the same claim.
+    assert await claim_shares(host, second) == []
 
 
-async def test_share_lets_a_job_end_within_its_limit_and_what_is_left_is_not_dispatched_again_and_again(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    batches = await dispatched(pool, workspace_id, jobs=4, ports="1-65535")
+async def test_remainder_too_small_for_job_timeout_is_not_dispatched(pool: Pool, workspace_id: UUID) -> None:
+    batches = await create_batches(pool, workspace_id, jobs=4, ports="1-65535")
     await set_rate(pool, workspace_id, 1_000)
     host = await enroll(pool, workspace_id)
 
-    shares = [await take(host, batch) for batch in batches]
-    run_id = await running(pool)
-    again = await ask(pool, run_id, 101)
+    shares = [await claim_shares(host, batch) for batch in batches]
+    run_id = await adopt_run(pool)
+    again = await request_batches(pool, run_id, 101)
 
-    assert shares == [[274], [274], [274], []]  # 65,535 packets in 240 of 300 s
+    assert shares == [[274], [274], [274], []]  # 65,535 packets in 240 s of the 300 s timeout.
     assert again.dispatches == []
 
 
 @pytest.mark.parametrize("scope", ["target", "workspace", "platform"])
-async def test_run_whose_jobs_cannot_end_at_their_rate_is_refused_and_says_what_would_do(
+async def test_run_is_rejected_with_required_rate_when_limit_is_too_low(
     pool: Pool, workspace_id: UUID, scope: str
 ) -> None:
-    await dispatched(pool, workspace_id)  # few ports: no rate is too low for them
+    await create_batches(pool, workspace_id)  # With few ports, any rate is sufficient.
     target_id = await pool.fetchval("SELECT id FROM targets")
     await set_rate(
         pool, None if scope == "platform" else workspace_id, 10, target_id if scope == "target" else None
@@ -109,33 +105,32 @@ async def test_run_whose_jobs_cannot_end_at_their_rate_is_refused_and_says_what_
     await pool.execute("UPDATE rates SET per_second = 274")
     async with pool.acquire() as conn, conn.transaction():
         await start_run(conn, request)
-    if scope == "target":  # the rate of one target is no other's
+    if scope == "target":  # A target's limit does not affect other targets.
         await pool.execute("UPDATE rates SET per_second = 10")
-        await dispatched(pool, workspace_id, ports="1-65535")
+        await create_batches(pool, workspace_id, ports="1-65535")
 
     assert refused.value.code == "rate.too_low"
-    (told,) = refused.value.fields.items()
-    assert told == (
+    (field_error,) = refused.value.fields.items()
+    assert field_error == (
         "jobs.all",
-        "65535 packets at 10 a second take 6553 s, and a job may take 300 s: fewer ports, or a rate of 274",
+        "65535 packets at 10 per second take 6553 s, but the job timeout is 300 s. Scan fewer ports, or "
+        "raise the rate limit to 274.",
     )
 
 
-@pytest.mark.breaks_invariants  # attempts are ended without their jobs
-async def test_share_is_free_when_its_attempt_has_ended_and_a_lost_hosts_a_moment_later(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    first, second, third, *_ = await dispatched(pool, workspace_id)
+@pytest.mark.breaks_invariants  # Attempts are ended without updating their jobs.
+async def test_share_of_lost_attempt_is_freed_after_a_delay(pool: Pool, workspace_id: UUID) -> None:
+    first, second, third, *_ = await create_batches(pool, workspace_id)
     await set_rate(pool, workspace_id, 5)
     host = await enroll(pool, workspace_id)
-    await take(host, first)
+    await claim_shares(host, first)
 
     async def left() -> int:
         async with pool.acquire() as conn:
-            room = await rate_limits.get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
-            return room.rates[workspace_id].remaining
+            capacity = await rate_limits.get_capacity(conn, workspace_id, "portprobe", count_unclaimed=False)
+            return capacity.rates[workspace_id].remaining
 
-    held = await take(host, second)
+    held = await claim_shares(host, second)
     during = await left()
     await pool.execute(
         """UPDATE job_attempts SET ended_at = clock_timestamp(), outcome = 'lost'
@@ -145,19 +140,19 @@ async def test_share_is_free_when_its_attempt_has_ended_and_a_lost_hosts_a_momen
     await pool.execute("UPDATE job_attempts SET ended_at = ended_at - interval '31 seconds'")
 
     assert (held, during, lingering, await left()) == ([], 0, 0, 5)
-    assert await take(host, third) == [5]
-    assert await pool.fetchval("SELECT count(*) FROM rate_shares") == 1  # what no longer counts was pruned
+    assert await claim_shares(host, third) == [5]
+    assert await pool.fetchval("SELECT count(*) FROM rate_shares") == 1  # The expired share was pruned.
 
 
-@pytest.mark.breaks_invariants  # an attempt is ended without its job
-async def test_shares_of_what_has_ended_go_after_the_last_rate_was_removed(
+@pytest.mark.breaks_invariants  # An attempt is ended without updating its job.
+async def test_retention_prunes_ended_shares_after_last_limit_is_deleted(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    first, second, *_ = await dispatched(pool, workspace_id)
+    first, second, *_ = await create_batches(pool, workspace_id)
     await set_rate(pool, workspace_id, 100)
     host = await enroll(pool, workspace_id)
     for dispatch_id in (first, second):
-        await take(host, dispatch_id)
+        await claim_shares(host, dispatch_id)
     await pool.execute("DELETE FROM rates")
     await pool.execute(
         """UPDATE job_attempts SET ended_at = clock_timestamp() - interval '2 days', outcome = 'completed'
@@ -173,16 +168,16 @@ async def test_shares_of_what_has_ended_go_after_the_last_rate_was_removed(
     left = await pool.fetchval(
         "SELECT dispatch_id FROM rate_shares s JOIN job_attempts USING (job_id, attempt)"
     )
-    assert left == second  # it is in progress, and counts if there is a rate again
+    assert left == second  # Still running, so it would count against a new limit.
 
 
-async def test_what_waits_for_a_rate_says_so(pool: Pool, workspace_id: UUID) -> None:
-    batches = await dispatched(pool, workspace_id)
+async def test_pending_reason_names_exhausted_rate_limit(pool: Pool, workspace_id: UUID) -> None:
+    batches = await create_batches(pool, workspace_id)
     await pool.execute("UPDATE job_histories SET status = 'running'")
     await set_rate(pool, workspace_id, 5)
     host = await enroll(pool, workspace_id)
     for dispatch_id in batches:
-        await take(host, dispatch_id)
+        await claim_shares(host, dispatch_id)
 
     async with pool.acquire() as conn:
         run_id = await conn.fetchval("SELECT id FROM job_histories")
@@ -193,40 +188,36 @@ async def test_what_waits_for_a_rate_says_so(pool: Pool, workspace_id: UUID) -> 
     assert "5 of 5 a second given out for the workspace" in group.explanation.text
 
 
-async def test_tool_that_cannot_keep_to_a_rate_is_skipped_for_what_has_one_only(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    (rated,) = await dispatched(pool, workspace_id, "screenshot", 1)
-    (free,) = await dispatched(pool, workspace_id, "screenshot", 1)
+async def test_unthrottled_tool_is_skipped_only_for_limited_targets(pool: Pool, workspace_id: UUID) -> None:
+    (rated,) = await create_batches(pool, workspace_id, "screenshot", 1)
+    (free,) = await create_batches(pool, workspace_id, "screenshot", 1)
     target_id = await pool.fetchval("SELECT target_id FROM jobs WHERE dispatch_id = $1", rated)
     await set_rate(pool, workspace_id, 5, target_id)
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE workers SET toolsets = '{browser}', slots = '{\"browser\": 1}'")
 
-    refused, taken = await take(host, rated), await take(host, free)
+    refused, claimed_jobs = await claim_shares(host, rated), await claim_shares(host, free)
 
-    assert (refused, taken) == ([], [None])
+    assert (refused, claimed_jobs) == ([], [None])
     jobs = await pool.fetch("SELECT status, reason FROM jobs ORDER BY created_at, id")
     assert [tuple(row) for row in jobs] == [("skipped", rate_limits.RATE_UNSUPPORTED), ("in_progress", None)]
 
 
-async def test_tools_that_send_nothing_and_workspaces_without_rates_pay_nothing(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_passive_tools_and_unlimited_workspaces_get_no_shares(pool: Pool, workspace_id: UUID) -> None:
     other = await insert_workspace(pool, "other")
     await set_rate(pool, other, 1)
-    (free,) = await dispatched(pool, workspace_id, jobs=1)
-    (silent,) = await dispatched(pool, workspace_id, "noop", 1)
+    (free,) = await create_batches(pool, workspace_id, jobs=1)
+    (silent,) = await create_batches(pool, workspace_id, "noop", 1)
     host = await enroll(pool, workspace_id)
 
-    taken = await take(host, free)
+    claimed_jobs = await claim_shares(host, free)
     await set_rate(pool, workspace_id, 1)
 
-    assert (taken, await take(host, silent)) == ([None], [None])
+    assert (claimed_jobs, await claim_shares(host, silent)) == ([None], [None])
     assert await pool.fetchval("SELECT count(*) FROM rate_shares") == 0
 
 
-async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
+async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     target = await api.add_target(caller)
@@ -240,9 +231,9 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     platform = await caller.http.put("/v1/platform/rate-limits", json={"per_second": 9}, headers=headers)
-    async with api.caller("theirs") as theirs:
-        foreign = await theirs.http.delete(f"/v1/rate-limits/{first.json()['id']}")
-        seen = (await theirs.http.get("/v1/rate-limits")).json()["items"]
+    async with api.caller("theirs") as other_tenant:
+        cross_tenant = await other_tenant.http.delete(f"/v1/rate-limits/{first.json()['id']}")
+        seen = (await other_tenant.http.get("/v1/rate-limits")).json()["items"]
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed = await terminal.run("rate", "list", "--json")
@@ -251,25 +242,24 @@ async def test_rate_is_set_once_audited_and_belongs_to_its_workspace(
     assert first.json() == again.json()
     assert_problem(both, 422, "request.invalid")
     assert_problem(missing, 404, "target.not_found")
-    assert_problem(foreign, 404, "rate.not_found")
+    assert_problem(cross_tenant, 404, "rate.not_found")
     assert_problem(
         await caller.http.delete(f"/v1/rate-limits/{platform.json()['id']}"), 404, "rate.not_found"
     )
     assert [row["id"] for row in seen] == [platform.json()["id"]]
-    assert len(listed.json["items"]) == 2  # type: ignore[arg-type]  # a list
+    assert len(listed.json["items"]) == 2  # type: ignore[arg-type]
     assert removed.json["id"] == first.json()["id"]
-    acts = await pool.fetch(
+    actions = await pool.fetch(
         """SELECT DISTINCT data ->> 'action' AS action FROM outbox
            WHERE data ? 'action' AND workspace_id = $1""",
         caller.workspace_id,
     )
-    assert {row["action"] for row in acts} == {"rate.set", "rate.remove"}
+    assert {row["action"] for row in actions} == {"rate.set", "rate.remove"}
 
 
-async def test_last_rate_that_there_may_be_is_changed_and_no_other_is_set(
+async def test_existing_rate_limit_can_be_updated_at_quota(
     api: ApiWorld, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A workspace with as many rates as it may have could change none of them."""
     monkeypatch.setattr(rate_limits, "MAX_RATES", 1)
     of_target = {"target_id": await api.add_target(caller)}
     await caller.http.put("/v1/rate-limits", json=of_target | {"per_second": 5})
@@ -281,45 +271,44 @@ async def test_last_rate_that_there_may_be_is_changed_and_no_other_is_set(
     assert_problem(more, 409, "rate.too_many")
 
 
-@pytest.mark.breaks_invariants  # attempts are ended without their jobs
-async def test_no_more_is_dispatched_than_there_are_shares_and_the_next_follow(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    await dispatched(pool, workspace_id, jobs=8)
+@pytest.mark.breaks_invariants  # Attempts are ended without updating their jobs.
+async def test_dispatch_stops_until_shares_are_freed(pool: Pool, workspace_id: UUID) -> None:
+    await create_batches(pool, workspace_id, jobs=8)
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
-    run_id = await running(pool)
+    run_id = await adopt_run(pool)
     await set_rate(pool, workspace_id, 110)
     host = await enroll(pool, workspace_id)
 
-    first = await ask(pool, run_id, 101)
-    asked = await ask(pool, run_id, 102)
+    first = await request_batches(pool, run_id, 101)
+    unclaimed = await request_batches(pool, run_id, 102)
     for dispatch in first.dispatches:
-        await take(host, dispatch.dispatch_id)
-    claimed = await ask(pool, run_id, 103)
+        await claim_shares(host, dispatch.dispatch_id)
+    claimed = await request_batches(pool, run_id, 103)
     await pool.execute("UPDATE dispatches SET closed_at = clock_timestamp()")
-    blocked = (await ask(pool, run_id, 104), await pool.fetchval("SELECT blocked_reason FROM job_histories"))
+    blocked = (
+        await request_batches(pool, run_id, 104),
+        await pool.fetchval("SELECT blocked_reason FROM job_histories"),
+    )
     await pool.execute("UPDATE job_attempts SET ended_at = clock_timestamp(), outcome = 'completed'")
-    after = await ask(pool, run_id, 105)
+    after = await request_batches(pool, run_id, 105)
 
-    assert sum(dispatch.size for dispatch in first.dispatches) == 3  # 50, 50 and 10 a second
-    assert asked.dispatches == claimed.dispatches == blocked[0].dispatches == []
-    assert [step.next_due_s for each in (asked, claimed) for step in each.steps] == [
+    assert sum(dispatch.size for dispatch in first.dispatches) == 3  # 50, 50 and 10 per second.
+    assert unclaimed.dispatches == claimed.dispatches == blocked[0].dispatches == []
+    assert [step.next_due_s for item in (unclaimed, claimed) for step in item.steps] == [
         rate_limits.RECHECK_S
     ] * 2
     assert "110 of 110 a second given out for the workspace" in blocked[1]
     assert sum(dispatch.size for dispatch in after.dispatches) == 3
 
 
-async def test_jobs_of_a_program_that_takes_one_list_go_alone_under_a_rate(
-    pool: Pool, workspace_id: UUID
-) -> None:
-    """They follow each other in a batch, and its last ones ran into its limit."""
-    await dispatched(pool, workspace_id, tool="naabu", jobs=40)
+async def test_rate_limited_jobs_of_list_based_tool_are_not_batched(pool: Pool, workspace_id: UUID) -> None:
+    """They would run sequentially within a batch, and the last ones would time out."""
+    await create_batches(pool, workspace_id, tool="naabu", jobs=40)
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
-    run_id = await running(pool)
+    run_id = await adopt_run(pool)
     await set_rate(pool, workspace_id, 1_000)
     await enroll(pool, workspace_id, toolset="naabu")
 
-    found = await ask(pool, run_id, 101)
+    found = await request_batches(pool, run_id, 101)
 
     assert {dispatch.size for dispatch in found.dispatches} == {1}

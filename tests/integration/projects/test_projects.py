@@ -20,7 +20,7 @@ from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START
-from tests.support.registry.triggers import end_runs, hops_of, relay, save
+from tests.support.registry.triggers import end_runs, list_run_hops, relay, save
 
 pytestmark = pytest.mark.integration
 
@@ -248,7 +248,7 @@ async def test_run_that_adds_assets_to_its_own_project_starts_itself_three_times
         newest = await pool.fetchval("SELECT id FROM job_histories ORDER BY hops DESC LIMIT 1")
         run_id = newest
 
-    assert sorted(await hops_of(api)) == [1, 2, 3]
+    assert sorted(await list_run_hops(api)) == [1, 2, 3]
     stopped = await pool.fetchval("SELECT data FROM outbox WHERE type = 'workflow.trigger.stopped' LIMIT 1")
     assert (stopped["cause"], stopped["reason"]) == ("project.assets.added", "hop_limit")
 

@@ -11,7 +11,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
-from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows ar
 
 async def _staged(host: FakeScanWorker, pool: Pool) -> list[UUID]:
     """Two jobs of one batch, claimed and staged in one delivery; their ids."""
-    run = await dispatched_run(pool, host.workspace_id, Shape(batches=1, jobs_each=2))
+    run = await dispatched_run(pool, host.workspace_id, RunShape(batches=1, jobs_each=2))
     answer = await host.claim(run.dispatches[0], "key", 10)
     said = [(job, FakeResult(records=[{"of": str(job.job_id)}])) for job in answer.jobs]
     await host.stage(await host.delivery(run.dispatches[0], said))
@@ -95,7 +95,7 @@ async def test_argument_lists_of_several_members_do_not_fall_into_one_another(
     caller: Caller, pool: Pool
 ) -> None:
     host = await enroll(pool, caller.workspace_id)
-    run = await dispatched_run(pool, caller.workspace_id, Shape(batches=1, jobs_each=3))
+    run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=3))
     answer = await host.claim(run.dispatches[0], "key", 10)
     lists = (["a", "b"], ["c", "d"], None)
     members = [

@@ -10,7 +10,7 @@ from runlane.db.connection import Pool
 from runlane.registry.runs import explain
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
-from tests.support.registry.dispatched_run import Shape, dispatched_run
+from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
@@ -32,7 +32,7 @@ async def _why(caller: Caller, job_id: object) -> tuple[str | None, str]:
 
 async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
-    run = await dispatched_run(pool, workspace_id, Shape(batches=1, jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at, id LIMIT 1")
     last_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at DESC, id DESC LIMIT 1")
     queue = names.scan_queue(workspace_id, "probe")
@@ -79,7 +79,7 @@ async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: C
 
 async def test_limit_that_is_used_up_is_the_reason(caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
-    run = await dispatched_run(pool, workspace_id, Shape(batches=2, jobs_each=1))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=1))
     host = await enroll(pool, workspace_id)
     limit_id = await pool.fetchval(
         "INSERT INTO limits (workspace_id, max_in_progress) VALUES ($1, 1) RETURNING id", workspace_id
@@ -153,7 +153,7 @@ async def test_job_and_run_of_others_are_404(api: ApiWorld, caller: Caller) -> N
 async def test_why_reads_a_job_by_its_id_and_those_of_a_run_by_live_rows(
     caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    run = await dispatched_run(pool, caller.workspace_id, Shape(batches=1, jobs_each=2))
+    run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs LIMIT 1")
     await pool.execute(
         """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec,
@@ -185,7 +185,7 @@ async def test_why_reads_a_job_by_its_id_and_those_of_a_run_by_live_rows(
 async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_waited(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    run = await dispatched_run(pool, caller.workspace_id, Shape(batches=1, jobs_each=4))
+    run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=4))
     ids = [
         row["id"] for row in await pool.fetch("SELECT id FROM jobs WHERE run_id = $1 ORDER BY id", run.run_id)
     ]

@@ -25,8 +25,8 @@ from runlane.registry.runs.bulk import abort, advance
 from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
 from runlane.registry.runs.explain import explain_job
 from tests.support.factories import run_of
-from tests.support.registry.dispatched_run import OWNER, Shape, dispatched_run
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -110,7 +110,7 @@ async def test_run_of_few_jobs_is_cancelled_in_one_transaction(pool: Pool, works
 async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs_is_ended_first(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(batches=3, jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=3, jobs_each=2))
     host = await enroll(pool, workspace_id)
     last = run.dispatches[-1]
     assert (await host.claim(last, "key", 1)).jobs
@@ -133,7 +133,7 @@ async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs
 async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(batches=3, jobs_each=2))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=3, jobs_each=2))
     host = await enroll(pool, workspace_id)
     await pool.execute("UPDATE jobs SET dispatch_id = NULL WHERE dispatch_id = $1", run.dispatches[0])
 
@@ -157,7 +157,7 @@ async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
 async def test_job_that_was_claimed_between_two_portions_is_cancelled_by_a_later_one(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(batches=4))
+    run = await dispatched_run(pool, workspace_id, RunShape(batches=4))
     host = await enroll(pool, workspace_id)
 
     async with pool.acquire() as conn, conn.transaction(isolation="repeatable_read"):
@@ -181,7 +181,7 @@ async def test_job_that_was_claimed_between_two_portions_is_cancelled_by_a_later
 async def test_cancel_of_many_waits_for_no_merge_and_the_outcome_that_it_brings_stays(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    run = await dispatched_run(pool, workspace_id, Shape(jobs_each=4))
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=4))
     host = await enroll(pool, workspace_id)
     await host.claim(run.dispatches[0], "key", 4)
 
@@ -213,7 +213,7 @@ async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID)
     assert await states(pool) == {"cancelled": 5}
 
 
-async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harness: RunWorld) -> None:
+async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harness: RunHarness) -> None:
     run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
     await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # nobody serves it
     async with run_harness.pool.acquire() as conn, conn.transaction():
@@ -226,5 +226,5 @@ async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harne
     await run_harness.relay()
 
     assert (done.jobs, is_open, portions) == (7, True, 3)
-    assert await run_harness.end_of(run_id) == "failed"
+    assert await run_harness.wait_for_result(run_id) == "failed"
     assert await run_harness.count_jobs(run_id) == {"cancelled": 7}

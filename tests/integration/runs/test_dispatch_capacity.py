@@ -9,7 +9,7 @@ import pytest
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.start import StartRun, start_run
-from tests.support.registry.run_harness import RunWorld
+from tests.support.registry.run_harness import RunHarness
 from tests.support.scanner.scan_host import FakeResult
 from workflows.dispatcher import DispatchLimits
 
@@ -32,11 +32,11 @@ MANY_DONE = "SELECT bool_and(status = 'completed') FROM jobs WHERE step_id = 'ma
 
 
 @pytest.fixture
-def run_harness(run_harness: RunWorld) -> RunWorld:
+def run_harness(run_harness: RunHarness) -> RunHarness:
     return replace(run_harness, limits=DispatchLimits(window=4, budget=13, open_shards=1))
 
 
-async def start(run_harness: RunWorld, assets: int) -> UUID:
+async def start(run_harness: RunHarness, assets: int) -> UUID:
     """Starts a run of one job in the step `long` and one for each asset in the step `many`."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         target_id = await conn.fetchval(ASSETS, run_harness.workspace_id, assets)
@@ -46,7 +46,9 @@ async def start(run_harness: RunWorld, assets: int) -> UUID:
     return started.run_id
 
 
-async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(run_harness: RunWorld) -> None:
+async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(
+    run_harness: RunHarness,
+) -> None:
     over = asyncio.Event()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -59,7 +61,7 @@ async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(ru
         await run_harness.until(MANY_DONE)
         long_job = await run_harness.row("SELECT status, attempt FROM jobs WHERE step_id = 'long'")
         over.set()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert long_job == ("in_progress", 1)
     assert status == "completed"

@@ -21,7 +21,7 @@ from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 from workflows.dispatcher import DispatchLimits
 
@@ -45,13 +45,13 @@ LASTING: Final = f"h{JOBS // 2}.lab.test"
 
 
 @pytest_asyncio.fixture
-async def run_harness(idle_harness: RunWorld) -> AsyncIterator[RunWorld]:
+async def run_harness(idle_harness: RunHarness) -> AsyncIterator[RunHarness]:
     async with idle_harness.workers(heartbeat_s=300):
         yield replace(idle_harness, limits=LIMITS)
 
 
 async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_other(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     ended = asyncio.Event()
 
@@ -65,7 +65,7 @@ async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_
         await run_harness.until(OTHERS_DONE, LASTING, JOBS)
         lasting = await run_harness.value("SELECT status FROM jobs WHERE spec ->> 'host' = $1", LASTING)
         ended.set()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
     assert (lasting, status) == ("in_progress", "completed")
@@ -75,7 +75,7 @@ async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_
     assert max(each.events for each in histories) <= MOST_EVENTS / SHARE, histories
 
 
-async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run_harness: RunWorld) -> None:
+async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run_harness: RunHarness) -> None:
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult()
 
@@ -83,7 +83,7 @@ async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
         await run_harness.until("SELECT count(*) >= $1 FROM jobs WHERE status = 'completed'", JOBS // 2)
         cancelled = await run_harness.cancel(run_id)
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
     assert status == "cancelled"

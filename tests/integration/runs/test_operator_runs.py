@@ -17,7 +17,7 @@ from runlane.registry.runs import priority
 from runlane.registry.runs.bulk import CancelFilter, begin_cancel
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
-from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 from workflows.dispatcher import DispatchLimits
 
@@ -32,7 +32,7 @@ def completed(step_id: str, job: ClaimedJob) -> FakeResult:
 
 
 async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without_a_worker(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     """What was withdrawn leaves nothing to go on from: the steps behind it do not begin."""
     run_id = await run_harness.start(graph(a=[], b=["a"], side=[]))
@@ -45,7 +45,7 @@ async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without
         assert await cancel_job(conn, run_harness.workspace_id, job_id, ACT)
     await run_harness.relay()
 
-    assert await run_harness.end_of(run_id) == "failed"
+    assert await run_harness.wait_for_result(run_id) == "failed"
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2}
     steps = await run_harness.pool.fetch("SELECT step_id, status FROM run_steps ORDER BY step_id")
     assert [tuple(row) for row in steps] == [("a", "cancelled"), ("b", "skipped"), ("side", "cancelled")]
@@ -54,7 +54,7 @@ async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without
 
 
 async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_on(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     gate = Gate()
     async with run_harness.host(gate.tool):
@@ -65,13 +65,15 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
         await run_harness.relay()
         await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
         gate.open()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert (done.jobs, status) == (2, "failed")
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2, "completed": 2}
 
 
-async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(run_harness: RunWorld) -> None:
+async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(
+    run_harness: RunHarness,
+) -> None:
     full = replace(run_harness, limits=DispatchLimits(window=1))
     enrolled = await enroll(
         run_harness.pool, run_harness.workspace_id, slots=1
@@ -89,11 +91,11 @@ async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(ru
     await run_harness.until("SELECT closed_at IS NOT NULL FROM dispatches WHERE id = $1", before)
     await run_harness.pool.execute("UPDATE workers SET deleted_at = now() WHERE id = $1", enrolled.worker_id)
     async with run_harness.host(completed):
-        assert await run_harness.end_of(run_id) == "completed"
+        assert await run_harness.wait_for_result(run_id) == "completed"
     assert await run_harness.value("SELECT bool_and(attempt = 1) FROM jobs")
 
 
-async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harness: RunWorld) -> None:
+async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harness: RunHarness) -> None:
     gate = Gate()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -112,17 +114,17 @@ async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harn
         await run_harness.relay()
         await run_harness.until("SELECT status = 'completed' FROM jobs WHERE id = $1", again.job_id)
         gate.open()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert (again.run_id, status) == (run_id, "completed")
     row = await run_harness.row("SELECT jobs_total, jobs_failed FROM run_steps WHERE step_id = 'a'")
     assert row == (2, 0)
 
 
-async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_harness: RunWorld) -> None:
+async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_harness: RunHarness) -> None:
     async with run_harness.host(completed):
         run_id = await run_harness.start(graph(a=[], b=["a"], c=["b"]), count=2)
-        assert await run_harness.end_of(run_id) == "completed"
+        assert await run_harness.wait_for_result(run_id) == "completed"
         late = "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'late.test')"
         await run_harness.pool.execute(late, run_harness.workspace_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
@@ -130,13 +132,13 @@ async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_h
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         await run_harness.relay()
 
-        assert await run_harness.end_of(again.run_id) == "completed"
+        assert await run_harness.wait_for_result(again.run_id) == "completed"
     assert await run_harness.count_jobs(again.run_id) == {"completed": 4}
     assert await run_harness.value("SELECT rerun_of FROM job_histories WHERE id = $1", again.run_id) == run_id
 
 
 async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_until_it_is_resumed(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     """Look-ins once a minute would fill the history of a run that is paused for weeks."""
     run_id = await run_harness.start(graph(a=[]), count=2)
@@ -152,7 +154,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
         async with run_harness.pool.acquire() as conn, conn.transaction():
             await pauses.end_pause(conn, run_harness.workspace_id, paused.row.id, ACT)
         await run_harness.relay()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await run_harness.value("SELECT bool_and(attempt = 1 AND free_attempts = 0) FROM jobs")
@@ -167,7 +169,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
 
 
 @pytest.mark.parametrize("what", ["toolset", "workspace", "platform"])
-async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunWorld, what: str) -> None:
+async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunHarness, what: str) -> None:
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until(DISPATCHED, run_id, 1)
     host = await enroll(run_harness.pool, run_harness.workspace_id)
@@ -186,4 +188,4 @@ async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunWorld, 
     concerned = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = 'run/' || $1::uuid"
     assert await run_harness.value(concerned, run_id) == 1
     await run_harness.cancel(run_id)
-    assert await asyncio.wait_for(run_harness.end_of(run_id), 60) == "cancelled"
+    assert await asyncio.wait_for(run_harness.wait_for_result(run_id), 60) == "cancelled"

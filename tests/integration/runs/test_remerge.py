@@ -10,7 +10,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.rerun import RerunResult, remerge_job
 from tests.support.factories import insert_workspace
-from tests.support.registry.run_harness import Gate, RunWorld, graph
+from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -19,7 +19,7 @@ ACT = AuditContext(name="ops", reason="the constraint is gone")
 FAILED = "SELECT id FROM jobs WHERE status = 'failed' AND reason = 'merge' ORDER BY id LIMIT 1"
 
 
-async def remerge(run_harness: RunWorld, job_id: UUID, workspace_id: UUID | None = None) -> RerunResult:
+async def remerge(run_harness: RunHarness, job_id: UUID, workspace_id: UUID | None = None) -> RerunResult:
     """Asks for the merge, and tells Temporal."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         made = await remerge_job(conn, workspace_id or run_harness.workspace_id, job_id, ACT)
@@ -34,15 +34,15 @@ def found(_step: str, job: ClaimedJob) -> FakeResult:
 
 @pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "bucket"])
 async def test_kept_result_is_merged_in_a_new_run_without_a_worker(
-    run_harness: RunWorld, *, in_bucket: bool
+    run_harness: RunHarness, *, in_bucket: bool
 ) -> None:
     async with run_harness.broken_merge(), run_harness.host(found, in_bucket=in_bucket):
         failed_run = await run_harness.start(graph("dnsprobe", a=[]))
-        await run_harness.end_of(failed_run)
+        await run_harness.wait_for_result(failed_run)
     job_id = await run_harness.pool.fetchval(FAILED)
 
     made = await remerge(run_harness, job_id)
-    status = await run_harness.end_of(made.run_id)
+    status = await run_harness.wait_for_result(made.run_id)
 
     assert status == "completed"
     assert made.run_id != failed_run
@@ -63,7 +63,7 @@ async def test_kept_result_is_merged_in_a_new_run_without_a_worker(
     assert refused.value.code == "job.result_gone"
 
 
-async def test_kept_result_is_merged_in_its_run_while_the_step_is_open(run_harness: RunWorld) -> None:
+async def test_kept_result_is_merged_in_its_run_while_the_step_is_open(run_harness: RunHarness) -> None:
     gate = Gate()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -76,23 +76,23 @@ async def test_kept_result_is_merged_in_its_run_while_the_step_is_open(run_harne
         made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
         await run_harness.until("SELECT status = 'completed' FROM jobs WHERE id = $1", made.job_id)
         gate.open()
-        status = await run_harness.end_of(run_id)
+        status = await run_harness.wait_for_result(run_id)
 
     assert made.run_id == run_id
     assert status == "completed"
     assert "bad.h1.lab.test" in await run_harness.assets()
 
 
-async def test_merge_that_fails_again_keeps_the_result_for_another_try(run_harness: RunWorld) -> None:
+async def test_merge_that_fails_again_keeps_the_result_for_another_try(run_harness: RunHarness) -> None:
     async with run_harness.host(found):
         async with run_harness.broken_merge():
-            await run_harness.end_of(await run_harness.start(graph("dnsprobe", a=[])))
+            await run_harness.wait_for_result(await run_harness.start(graph("dnsprobe", a=[])))
             again = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
-            await run_harness.end_of(again.run_id)
+            await run_harness.wait_for_result(again.run_id)
         with pytest.raises(Conflict) as refused:
             await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
         last = await remerge(run_harness, again.job_id) if again.job_id else again
-        status = await run_harness.end_of(last.run_id)
+        status = await run_harness.wait_for_result(last.run_id)
 
     assert refused.value.code == "job.remerged"
     assert status == "completed"
@@ -100,16 +100,16 @@ async def test_merge_that_fails_again_keeps_the_result_for_another_try(run_harne
 
 
 async def test_kept_result_is_merged_whatever_the_rates_say_and_wherever_its_target_is_now(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     full = {"name": "t", "jobs": {"a": {"run": "portprobe", "config": {"ports": "1-65535"}}}}
     port = {"port": 22, "protocol": "tcp", "address": "127.7.0.4", "banner": None, "tls": False}
     async with run_harness.host(lambda _step, _job: FakeResult(records=[port])):
-        await run_harness.change(
+        await run_harness.alter_schema(
             "ALTER TABLE port_observations ADD CONSTRAINT no_more CHECK (false) NOT VALID"
         )
-        await run_harness.end_of(await run_harness.start(parse_definition(full)))
-        await run_harness.change("ALTER TABLE port_observations DROP CONSTRAINT no_more")
+        await run_harness.wait_for_result(await run_harness.start(parse_definition(full)))
+        await run_harness.alter_schema("ALTER TABLE port_observations DROP CONSTRAINT no_more")
     await run_harness.pool.execute(
         """WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'site') RETURNING id)
            UPDATE targets SET network_id = n.id FROM n""",
@@ -119,12 +119,12 @@ async def test_kept_result_is_merged_whatever_the_rates_say_and_wherever_its_tar
 
     made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
 
-    assert await run_harness.end_of(made.run_id) == "completed"
+    assert await run_harness.wait_for_result(made.run_id) == "completed"
     assert await run_harness.value("SELECT count(*) FROM port_observations") == 1
 
 
 async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_more(
-    run_harness: RunWorld,
+    run_harness: RunHarness,
 ) -> None:
     """The workspace has as many open runs as it may, and a secret of the step is gone: nothing is scanned."""
     await run_harness.pool.execute(
@@ -135,7 +135,7 @@ async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_mo
     config = {"providers": {"shodan": {"secret_ref": "provider"}}}
     asks = {"name": "t", "jobs": {"a": {"run": "subfinder", "config": config}}}
     async with run_harness.broken_merge(), run_harness.host(found, toolset="subfinder"):
-        await run_harness.end_of(await run_harness.start(parse_definition(asks)))
+        await run_harness.wait_for_result(await run_harness.start(parse_definition(asks)))
     await run_harness.pool.execute("DELETE FROM secrets")
     await run_harness.pool.execute("UPDATE workspaces SET max_open_runs = 1")
     await run_harness.pool.execute(
@@ -146,13 +146,13 @@ async def test_kept_result_is_merged_though_no_run_of_it_could_be_started_any_mo
 
     made = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
 
-    assert await run_harness.end_of(made.run_id) == "completed"
+    assert await run_harness.wait_for_result(made.run_id) == "completed"
     assert "bad.h1.lab.test" in await run_harness.assets()
 
 
-async def test_remerge_is_refused_where_it_makes_no_sense(run_harness: RunWorld) -> None:
+async def test_remerge_is_refused_where_it_makes_no_sense(run_harness: RunHarness) -> None:
     async with run_harness.host(lambda _step, _job: FakeResult()):
-        await run_harness.end_of(await run_harness.start(graph(a=[])))
+        await run_harness.wait_for_result(await run_harness.start(graph(a=[])))
     job_id = await run_harness.pool.fetchval("SELECT id FROM jobs")
     other = await insert_workspace(run_harness.pool, "other")
 

@@ -15,7 +15,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.replay.scenarios import SHAPES, Shape
 from tests.support.databases import Database
-from tests.support.registry.run_harness import RunWorld
+from tests.support.registry.run_harness import RunHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -26,7 +26,7 @@ async def test_run_ends_the_same_when_every_task_replays(
 ) -> None:
     client = await Client.connect(stack.urls.temporal_address)
     storage = Storage(StorageConfig(**settings.bucket))
-    world = RunWorld(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
+    world = RunHarness(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
 
     played = await shape.play(world)
 

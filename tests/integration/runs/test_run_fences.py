@@ -20,7 +20,7 @@ from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_step
 from runlane.registry.runs.priority import set_step_priority
 from runlane.registry.runs.service import RunOwner, adopt_run
-from tests.support.registry.run_harness import RunWorld, graph
+from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import until
 
@@ -31,14 +31,20 @@ FIRST = RunOwner("first", NOW)
 SECOND = RunOwner("second", NOW + timedelta(seconds=1))
 
 
-async def adopt(idle_harness: RunWorld, run_id: UUID, owner: RunOwner) -> list[UUID]:
+async def adopt(idle_harness: RunHarness, run_id: UUID, owner: RunOwner) -> list[UUID]:
     """Begins to drive a run; answers the batches that are to be settled first."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         return (await adopt_run(conn, run_id, owner)).orphans
 
 
 def call_of(
-    idle_harness: RunWorld, run_id: UUID, owner: RunOwner, number: int = 1, *, room: int = 10, least: int = 1
+    idle_harness: RunHarness,
+    run_id: UUID,
+    owner: RunOwner,
+    number: int = 1,
+    *,
+    room: int = 10,
+    least: int = 1,
 ) -> DispatchRequest:
     """A call for batches of the step `a`."""
     return DispatchRequest(
@@ -53,13 +59,13 @@ def call_of(
     )
 
 
-async def ask(idle_harness: RunWorld, call: DispatchRequest) -> DispatchResult:
+async def ask(idle_harness: RunHarness, call: DispatchRequest) -> DispatchResult:
     """Makes one call in a transaction of its own."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
 
 
-async def claimed_pair(idle_harness: RunWorld) -> tuple[FakeScanWorker, UUID]:
+async def claimed_pair(idle_harness: RunHarness) -> tuple[FakeScanWorker, UUID]:
     """A host with one batch of two jobs in progress, and the batch's dispatch."""
     run_id = await idle_harness.begin(graph("dnsprobe", a=[]), count=2)
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
@@ -70,7 +76,7 @@ async def claimed_pair(idle_harness: RunWorld) -> tuple[FakeScanWorker, UUID]:
     return host, dispatch.dispatch_id
 
 
-async def is_waiting_for_a_lock(idle_harness: RunWorld) -> bool:
+async def is_waiting_for_a_lock(idle_harness: RunHarness) -> bool:
     """Whether a connection to this database waits for another one."""
     waiting: bool = await idle_harness.pool.fetchval(
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()"
@@ -79,7 +85,7 @@ async def is_waiting_for_a_lock(idle_harness: RunWorld) -> bool:
     return waiting
 
 
-async def test_late_call_of_a_superseded_workflow_takes_no_rows(idle_harness: RunWorld) -> None:
+async def test_late_call_of_a_superseded_workflow_takes_no_rows(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
     await adopt(idle_harness, run_id, SECOND)
@@ -93,7 +99,9 @@ async def test_late_call_of_a_superseded_workflow_takes_no_rows(idle_harness: Ru
 
 
 @pytest.mark.parametrize("losses", [0, 2], ids=["any", "suspect"])
-async def test_job_that_rests_is_not_dispatched_before_it_is_due(idle_harness: RunWorld, losses: int) -> None:
+async def test_job_that_rests_is_not_dispatched_before_it_is_due(
+    idle_harness: RunHarness, losses: int
+) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
     await idle_harness.pool.execute(
         "UPDATE jobs SET losses = $1, due_at = clock_timestamp() + interval '1 hour'", losses
@@ -108,7 +116,7 @@ async def test_job_that_rests_is_not_dispatched_before_it_is_due(idle_harness: R
     assert early.steps[0].next_due_s is not None
 
 
-async def test_dispatch_does_not_wait_for_an_act_that_may_wait_for_its_jobs(idle_harness: RunWorld) -> None:
+async def test_dispatch_does_not_wait_for_an_act_that_may_wait_for_its_jobs(idle_harness: RunHarness) -> None:
     """A cancel holds the run and wants its jobs; dispatch holds jobs and wants to say why the run waits."""
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
@@ -124,7 +132,7 @@ async def test_dispatch_does_not_wait_for_an_act_that_may_wait_for_its_jobs(idle
     assert await idle_harness.value(reason) is not None
 
 
-async def test_workflow_that_began_earlier_cannot_adopt_the_run_back(idle_harness: RunWorld) -> None:
+async def test_workflow_that_began_earlier_cannot_adopt_the_run_back(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
     await adopt(idle_harness, run_id, SECOND)
 
@@ -136,7 +144,7 @@ async def test_workflow_that_began_earlier_cannot_adopt_the_run_back(idle_harnes
 
 
 async def test_adoption_waits_for_a_call_of_the_earlier_workflow_and_frees_what_it_took(
-    idle_harness: RunWorld,
+    idle_harness: RunHarness,
 ) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
@@ -154,7 +162,7 @@ async def test_adoption_waits_for_a_call_of_the_earlier_workflow_and_frees_what_
     assert await idle_harness.value("SELECT bool_and(dispatch_id IS NULL) FROM jobs")
 
 
-async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_harness: RunWorld) -> None:
+async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[], b=["a"]), count=2)
     async with idle_harness.pool.acquire() as merging, merging.transaction():
         for table in ("job_histories", "run_steps"):  # held by rows that refer to them
@@ -171,7 +179,7 @@ async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_h
     assert (prioritised.jobs, cancelled.jobs) == (2, 2)
 
 
-async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_harness: RunWorld) -> None:
+async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=5)
     await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
@@ -186,7 +194,7 @@ async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_h
     assert await idle_harness.value("SELECT count(*) FROM jobs WHERE dispatch_id IS NULL") == 1
 
 
-async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunWorld) -> None:
+async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=40)
     await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
@@ -203,7 +211,7 @@ async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunWorld) 
     )
 
 
-async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: RunWorld) -> None:
+async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: RunHarness) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
     reborn = replace(host, incarnation=uuid4())
     said = [(job, FakeResult(records=[{"name": "ghost.h1.lab.test"}])) for job in host.jobs]
@@ -214,7 +222,7 @@ async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: Run
     assert await idle_harness.value("SELECT count(*) FROM job_results") == 0
 
 
-async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness: RunWorld) -> None:
+async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness: RunHarness) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
     delivery = await host.delivery(dispatch_id, [(job, FakeResult(records=[{}])) for job in host.jobs])
 
@@ -226,7 +234,7 @@ async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness
 
 
 async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again(
-    idle_harness: RunWorld,
+    idle_harness: RunHarness,
 ) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
     staged, silent = host.jobs
@@ -253,14 +261,14 @@ async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again
 
 
 async def test_run_cancelled_in_temporal_before_its_first_read_is_cancelled(
-    idle_harness: RunWorld,
+    idle_harness: RunHarness,
 ) -> None:
     run_id = await idle_harness.start(graph(a=[]), count=2)
     await idle_harness.handle(run_id).cancel()
 
     async with idle_harness.workers():
         with pytest.raises(WorkflowFailureError):
-            await idle_harness.end_of(run_id)
+            await idle_harness.wait_for_result(run_id)
 
     assert await idle_harness.value("SELECT status FROM job_histories") == "cancelled"
     assert await idle_harness.count_jobs(run_id) == {"cancelled": 2}

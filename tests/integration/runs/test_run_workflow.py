@@ -10,7 +10,7 @@ from runlane.core import names
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.staging import StagingResult
 from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
-from tests.support.registry.run_harness import BEGUN_ANEW, DISCONNECTED, Gate, RunWorld, graph
+from tests.support.registry.run_harness import DISCONNECTED, RESTARTED, Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 from workflows.dispatcher import DispatchLimits
@@ -31,24 +31,24 @@ def app_found(step_id: str, job: ClaimedJob) -> FakeResult:
     return APP
 
 
-async def test_run_completes_when_every_job_does(deployed_harness: RunWorld) -> None:
+async def test_run_completes_when_every_job_does(deployed_harness: RunHarness) -> None:
     async with deployed_harness.host(always_completed):
         run_id = await deployed_harness.start(graph(a=[], b=["a"], c=["a"]), count=3)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.count_jobs(run_id) == {"completed": 9}
 
 
 async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish(
-    deployed_harness: RunWorld,
+    deployed_harness: RunHarness,
 ) -> None:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with deployed_harness.host(tool):
         run_id = await deployed_harness.start(graph(a=[], b=["a"], c=["b"], side=[]), count=3)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "failed"
     steps = await deployed_harness.pool.fetch(
@@ -58,13 +58,13 @@ async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish
     assert await deployed_harness.value("SELECT count(*) FROM job_error_logs") == 3
 
 
-async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: RunWorld) -> None:
+async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: RunHarness) -> None:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(None) if job.attempt == 1 else FakeResult()
 
     async with deployed_harness.host(tool):
         run_id = await deployed_harness.start(graph(a=[]), count=3)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     rows = await deployed_harness.pool.fetch(
@@ -74,23 +74,23 @@ async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: R
     assert await deployed_harness.value("SELECT bool_and(isolated) FROM jobs")
 
 
-async def test_run_cancelled_while_its_jobs_wait_for_a_worker(deployed_harness: RunWorld) -> None:
+async def test_run_cancelled_while_its_jobs_wait_for_a_worker(deployed_harness: RunHarness) -> None:
     run_id = await deployed_harness.start(graph(a=[], b=["a"]), count=3)
 
     cancelled = await deployed_harness.cancel(run_id)
-    status = await deployed_harness.end_of(run_id)
+    status = await deployed_harness.wait_for_result(run_id)
 
     assert cancelled.jobs == 3
     assert status == "cancelled"
     assert await deployed_harness.count_jobs(run_id) == {"cancelled": 3}
 
 
-async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunWorld) -> None:
+async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunHarness) -> None:
     small = replace(deployed_harness, limits=DispatchLimits(budget=4, window=2, open_shards=2))
 
     async with deployed_harness.host(always_completed):
         run_id = await small.start(graph(a=[]), count=30)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.count_jobs(run_id) == {"completed": 30}
@@ -99,20 +99,20 @@ async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunWor
     assert shards >= 6
 
 
-async def test_terminated_workflow_is_resumed_from_rows(deployed_harness: RunWorld) -> None:
+async def test_terminated_workflow_is_resumed_from_rows(deployed_harness: RunHarness) -> None:
     run_id = await deployed_harness.start(graph(a=[], b=["a"]), count=3)
     await deployed_harness.handle(run_id).terminate("test")
     await deployed_harness.start_again(run_id)
 
     async with deployed_harness.host(always_completed):
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.count_jobs(run_id) == {"completed": 6}
 
 
 async def test_workflow_reset_in_temporal_drives_the_run_again_from_its_rows(
-    deployed_harness: RunWorld,
+    deployed_harness: RunHarness,
 ) -> None:
     gate = Gate()
     run_id = await deployed_harness.start(graph(a=[], b=["a"]), count=3)
@@ -122,14 +122,14 @@ async def test_workflow_reset_in_temporal_drives_the_run_again_from_its_rows(
         await deployed_harness.reset(run_id)
         await deployed_harness.until("SELECT EXISTS (SELECT FROM job_attempts WHERE outcome = 'released')")
         gate.open()
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.count_jobs(run_id) == {"completed": 6}
     assert len((await deployed_harness.handle(run_id).fetch_history()).events) < 200
 
 
-async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harness: RunWorld) -> None:
+async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harness: RunHarness) -> None:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, [{"seen": job.attempt}], error="exit status 1")
 
@@ -140,7 +140,7 @@ async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harnes
                 "SELECT failures = $1 AND due_at > now() + '5 s' FROM jobs", failures
             )
             await deployed_harness.end_back_off(run_id)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "failed"
     job = await deployed_harness.row("SELECT status, reason, failures, retryable FROM jobs")
@@ -154,10 +154,10 @@ async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harnes
 
 
 @BOTH_FORMS
-async def test_staged_result_is_merged_and_discarded(deployed_harness: RunWorld, in_bucket: bool) -> None:
+async def test_staged_result_is_merged_and_discarded(deployed_harness: RunHarness, in_bucket: bool) -> None:
     async with deployed_harness.host(app_found, in_bucket=in_bucket):
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     assert await deployed_harness.assets() == ["app.h1.lab.test", "h1.lab.test"]
@@ -166,7 +166,7 @@ async def test_staged_result_is_merged_and_discarded(deployed_harness: RunWorld,
 
 @BOTH_FORMS
 async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
-    deployed_harness: RunWorld, in_bucket: bool
+    deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
     together = replace(deployed_harness, limits=DispatchLimits(min_batch_size=3))
 
@@ -178,7 +178,7 @@ async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
         run_id = await together.start(graph("dnsprobe", a=[]), count=3)
         await deployed_harness.until("SELECT count(*) = 2 FROM jobs WHERE status = 'completed'")
         is_decided = await deployed_harness.value("SELECT max(merge_failures) = 3 FROM job_attempts")
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert not is_decided
     assert status == "failed"
@@ -197,7 +197,7 @@ async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
 
 
 @BOTH_FORMS
-async def test_late_result_after_cancel_is_discarded(deployed_harness: RunWorld, in_bucket: bool) -> None:
+async def test_late_result_after_cancel_is_discarded(deployed_harness: RunHarness, in_bucket: bool) -> None:
     gate = Gate()
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
@@ -205,7 +205,7 @@ async def test_late_result_after_cancel_is_discarded(deployed_harness: RunWorld,
         late = await host.first_delivery(APP)
         await deployed_harness.cancel(run_id)
         staged = await host.stage(late)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "cancelled"
     assert staged == StagingResult([], [host.jobs[0].job_id])
@@ -216,7 +216,7 @@ async def test_late_result_after_cancel_is_discarded(deployed_harness: RunWorld,
 
 @BOTH_FORMS
 async def test_result_staged_just_before_cancel_is_discarded(
-    deployed_harness: RunWorld, in_bucket: bool
+    deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
     gate = Gate()
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
@@ -224,7 +224,7 @@ async def test_result_staged_just_before_cancel_is_discarded(
         await gate.entered()
         await host.stage(await host.first_delivery(APP))
         await deployed_harness.cancel(run_id)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "cancelled"
     assert await deployed_harness.assets() == ["h1.lab.test"]
@@ -233,7 +233,7 @@ async def test_result_staged_just_before_cancel_is_discarded(
 
 @BOTH_FORMS
 async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
-    deployed_harness: RunWorld, in_bucket: bool
+    deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
     small = replace(deployed_harness, limits=DispatchLimits(budget=1, window=1, open_shards=1))
     gate = Gate()
@@ -249,7 +249,7 @@ async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
         claimed = next(job for job in host.jobs if job.job_id == shard_job)
         await host.stage(await host.delivery(UUID(str(shard_batch)), [(claimed, APP)]))
         await deployed_harness.cancel(run_id)
-        status = await deployed_harness.end_of(run_id)
+        status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "cancelled"
     shard = await deployed_harness.temporal.get_workflow_handle(
@@ -259,9 +259,9 @@ async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
     assert await deployed_harness.staged() == (0, 0)
 
 
-@pytest.mark.parametrize("change", [DISCONNECTED, BEGUN_ANEW], ids=["disconnected", "begun_anew"])
+@pytest.mark.parametrize("change", [DISCONNECTED, RESTARTED], ids=["disconnected", "begun_anew"])
 async def test_job_of_a_lost_worker_is_done_elsewhere_before_its_activity_ends(
-    deployed_harness: RunWorld, change: str
+    deployed_harness: RunHarness, change: str
 ) -> None:
     gate = Gate()
     async with deployed_harness.host(gate.tool, slots=1) as lost:
@@ -269,7 +269,7 @@ async def test_job_of_a_lost_worker_is_done_elsewhere_before_its_activity_ends(
         await gate.entered()
         await deployed_harness.lose(lost, change)
         async with deployed_harness.host(gate.tool) as other:
-            status = await deployed_harness.end_of(run_id)
+            status = await deployed_harness.wait_for_result(run_id)
 
     assert status == "completed"
     attempts = await deployed_harness.pool.fetch(
@@ -281,7 +281,7 @@ async def test_job_of_a_lost_worker_is_done_elsewhere_before_its_activity_ends(
     ]
 
 
-async def test_result_of_a_lost_worker_is_refused_after_the_release(deployed_harness: RunWorld) -> None:
+async def test_result_of_a_lost_worker_is_refused_after_the_release(deployed_harness: RunHarness) -> None:
     gate = Gate()
     async with deployed_harness.host(gate.tool, slots=1) as lost:
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
@@ -291,7 +291,7 @@ async def test_result_of_a_lost_worker_is_refused_after_the_release(deployed_har
         stale = await lost.first_delivery(FakeResult(records=[{"name": "ghost.h1.lab.test"}]))
         staged = await lost.stage(stale)
         async with deployed_harness.host(app_found):
-            status = await deployed_harness.end_of(run_id)
+            status = await deployed_harness.wait_for_result(run_id)
 
     assert staged == StagingResult([], [lost.jobs[0].job_id])
     assert status == "completed"

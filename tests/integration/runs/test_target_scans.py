@@ -12,7 +12,7 @@ from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import close_run
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.factories import insert_run_target
-from tests.support.registry.merge_harness import World
+from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
 
@@ -22,7 +22,7 @@ FROM outbox WHERE type LIKE 'target.scan.%' ORDER BY id
 """
 
 
-async def scanned(world: World, jobs: Mapping[str, list[tuple[str, str | None]]]) -> dict[str, UUID]:
+async def scanned(world: MergeHarness, jobs: Mapping[str, list[tuple[str, str | None]]]) -> dict[str, UUID]:
     """A target for each entry, with jobs of these statuses and causes in the world's run."""
     await world.pool.execute(
         "UPDATE job_histories SET status = 'running', started_at = now() WHERE id = $1", world.run_id
@@ -53,13 +53,13 @@ async def scanned(world: World, jobs: Mapping[str, list[tuple[str, str | None]]]
     return made
 
 
-async def close(world: World, verb: RunVerb = RunVerb.COMPLETE) -> None:
+async def close(world: MergeHarness, verb: RunVerb = RunVerb.COMPLETE) -> None:
     async with world.pool.acquire() as conn, conn.transaction():
         await close_run(conn, world.run_id, verb)
 
 
 async def test_each_target_of_a_closed_run_is_told_once_by_how_its_own_jobs_ended(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     done, failed = ("completed", None), ("failed", None)
     targets = await scanned(
         world,
@@ -93,7 +93,7 @@ async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", 2)
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await scanned(world, {f"t{number}.test": [("completed", None)] for number in range(5)})
     await close(world)
 
@@ -114,7 +114,7 @@ async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_
 
 
 async def test_two_instances_tell_of_no_run_together(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await scanned(world, {"a.test": [("completed", None)]})
     await close(world)
 
@@ -140,7 +140,7 @@ async def test_new_settings_of_a_workspace_are_told_and_the_same_ones_are_not(
 
 
 async def test_out_of_scope_job_does_not_fail_the_target_scan(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await scanned(world, {"a.test": [("completed", None), ("skipped", None)]})
     await pool.execute("UPDATE jobs SET reason = 'out_of_scope' WHERE status = 'skipped'")
 

@@ -29,7 +29,7 @@ from tests.support.bus.event_bus import cancelled, created, lane, produce, relay
 from tests.support.bus.inboxes import failed
 from tests.support.bus.projections import hand, settle
 from tests.support.factories import insert_run_target, insert_workspace
-from tests.support.registry.merge_harness import World
+from tests.support.registry.merge_harness import MergeHarness
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -82,7 +82,7 @@ def completed(workspace_id: UUID) -> Envelope:
     )
 
 
-def run_event(world: World, what: str) -> Envelope:
+def run_event(world: MergeHarness, what: str) -> Envelope:
     leaf = EVENT_CATALOG.workflow.run.completed if what == "completed" else EVENT_CATALOG.workflow.run.started
     payload = automation.RunPayload(run_id=world.run_id, name="r", kind="workflow", reason=None)
     subject = names.run_subject(world.run_id)
@@ -128,7 +128,7 @@ async def test_statistics_equal_what_happened_though_the_lane_fails_dies_and_los
 async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_however_often_they_come(
     pool: Pool,
 ) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
     told = await scans(world)
     random = Random(7)
@@ -165,7 +165,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(statistics_summaries, "TARGETS_PER_RUN", 20)
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     other = await world.add_run()
     await pool.execute(
         """WITH made AS (
@@ -192,7 +192,7 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
 
 
 async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
     await hand(pool, await scans(world))
     await settle(pool)
@@ -208,7 +208,7 @@ async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(po
     assert await pool.fetchval(kept) == before
 
 
-async def scans(world: World) -> list[Envelope]:
+async def scans(world: MergeHarness) -> list[Envelope]:
     """Things are found, vanish, and some come back; the events of all that."""
     told = [run_event(world, "started"), run_event(world, "completed")]
     await world.pool.execute(
@@ -242,7 +242,7 @@ async def scans(world: World) -> list[Envelope]:
 
 
 async def test_what_changes_while_a_summary_is_counted_leaves_it_stale(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
         world.workspace_id,
@@ -262,7 +262,7 @@ async def test_what_changes_while_a_summary_is_counted_leaves_it_stale(pool: Poo
 
 
 async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
         world.workspace_id,
@@ -276,7 +276,7 @@ async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> 
 
 
 async def test_a_snapshot_is_taken_once_a_day_of_each_workspace_and_told(pool: Pool) -> None:
-    world = await World.make(pool)
+    world = await MergeHarness.create(pool)
     empty: UUID = await insert_workspace(pool, "e")
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",

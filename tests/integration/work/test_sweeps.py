@@ -8,7 +8,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
-from tests.support.registry.sweep_harness import sweep_world
+from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.work.work_queue_harness import Queue, another_workspace, ids_of, item
 
 pytestmark = pytest.mark.integration
@@ -31,7 +31,7 @@ async def sweep_after(passed: timedelta, part: SweepPart, settings: Settings, qu
              ended_at = ended_at - $1::interval""",
         passed,
     )
-    async with sweep_world(settings, queue.pool) as world:
+    async with open_sweep_harness(settings, queue.pool) as world:
         return await world.sweep(part)
 
 

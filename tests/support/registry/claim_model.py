@@ -1,4 +1,4 @@
-"""Workspaces, workers, jobs and limits in any mix, and a plain model of what may be given out."""
+"""Hypothesis strategies for claim scenarios, and a reference model of claiming."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -18,9 +18,9 @@ STATES = st.sampled_from(["online", "online", "online", "draining", "offline"])
 
 @dataclass(frozen=True, slots=True)
 class WorkerPlan:
-    """A worker. `home`: its workspace; None: a shared one."""
+    """A worker. `tenant` is the index of its workspace, or None for a shared worker."""
 
-    home: int | None
+    tenant: int | None
     in_network: bool
     is_probe: bool
     status: str
@@ -31,7 +31,7 @@ class WorkerPlan:
 class JobPlan:
     """A job of one of the workspaces."""
 
-    home: int
+    tenant: int
     priority: int
     in_network: bool
     has_target: bool
@@ -39,17 +39,17 @@ class JobPlan:
 
 @dataclass(frozen=True, slots=True)
 class LimitPlan:
-    """A limit. `home` None: of the tool set everywhere."""
+    """A job limit. If `tenant` is None, it is a platform limit."""
 
-    home: int | None
+    tenant: int | None
     of_toolset: bool
     cap: int | None
     rate: int | None
 
 
 @dataclass(frozen=True, slots=True)
-class ScenePlan:
-    """Two workspaces and all that is in them."""
+class Scenario:
+    """Two workspaces with their workers, jobs and limits."""
 
     allow_shared: tuple[bool, bool]
     share: float
@@ -59,10 +59,10 @@ class ScenePlan:
     limits: list[LimitPlan]
 
 
-HOMES = st.integers(0, 1)
+TENANTS = st.integers(0, 1)
 WORKERS = st.builds(
     WorkerPlan,
-    home=st.one_of(st.none(), HOMES),
+    home=st.one_of(st.none(), TENANTS),
     in_network=st.booleans(),
     is_probe=st.sampled_from([True, True, True, False]),
     status=STATES,
@@ -70,26 +70,26 @@ WORKERS = st.builds(
 )
 JOBS = st.builds(
     JobPlan,
-    home=HOMES,
+    home=TENANTS,
     priority=PRIORITIES,
     in_network=st.sampled_from([False, False, True]),
     has_target=st.sampled_from([True, True, True, False]),
 )
 LIMITS = st.builds(
     LimitPlan,
-    home=st.one_of(st.none(), HOMES),
+    home=st.one_of(st.none(), TENANTS),
     of_toolset=st.booleans(),
     cap=st.one_of(st.none(), st.integers(1, 6)),
     rate=st.one_of(st.none(), st.integers(1, 8)),
-).filter(lambda plan: (plan.cap or plan.rate) is not None and (plan.home is not None or plan.of_toolset))
-SCENES = st.builds(
-    ScenePlan,
+).filter(lambda plan: (plan.cap or plan.rate) is not None and (plan.tenant is not None or plan.of_toolset))
+SCENARIOS = st.builds(
+    Scenario,
     allow_shared=st.tuples(st.booleans(), st.booleans()),
     share=st.sampled_from([0.25, 0.5, 1.0]),
     is_paused=st.tuples(*[st.sampled_from([False, False, False, True])] * 2),
     workers=st.lists(WORKERS, min_size=1, max_size=5),
     jobs=st.lists(JOBS, min_size=1, max_size=14),
-    limits=st.lists(LIMITS, max_size=2, unique_by=lambda plan: (plan.home, plan.of_toolset)),
+    limits=st.lists(LIMITS, max_size=2, unique_by=lambda plan: (plan.tenant, plan.of_toolset)),
 )
 
 
@@ -98,38 +98,37 @@ class Job:
     """A pending job of a dispatch, as the model sees it."""
 
     job_id: UUID
-    home: int
+    tenant: int
     in_network: bool
     has_target: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Raced:
-    """Bounds of what a claim may be given that races with another: some of `eligible`, in its order."""
+class ClaimBounds:
+    """The bounds on a concurrent claim, which must return a subsequence of `eligible`."""
 
     eligible: list[UUID]
-    most: int
+    max_jobs: int
 
     def allows(self, got: list[UUID]) -> bool:
-        """Whether an answer keeps within them."""
-        return len(got) <= self.most and got == [job_id for job_id in self.eligible if job_id in got]
+        return len(got) <= self.max_jobs and got == [job_id for job_id in self.eligible if job_id in got]
 
 
 @dataclass(slots=True)
-class Scene:
-    """A scene in the database."""
+class ClaimModel:
+    """A scenario stored in the database, with predictions for its claims."""
 
     pool: Pool
-    plan: ScenePlan
+    plan: Scenario
     workspaces: list[UUID] = field(default_factory=list)
     networks: list[UUID] = field(default_factory=list)
     runs: list[UUID] = field(default_factory=list)
     workers: list[tuple[UUID, UUID]] = field(default_factory=list)
     claims: list[int] = field(default_factory=lambda: [0, 0])
-    """Claims that each workspace was given since the scene began."""
+    """The number of jobs that each workspace has claimed."""
 
     async def set_up(self) -> None:
-        """Writes the scene; what an earlier one left is out of play."""
+        """Insert the scenario, after deactivating the rows of earlier examples."""
         await self.pool.execute("DELETE FROM limits")
         await self.pool.execute("UPDATE workers SET status = 'offline'")
         await self.pool.execute("UPDATE dispatches SET closed_at = clock_timestamp() WHERE closed_at IS NULL")
@@ -143,7 +142,7 @@ class Scene:
             await self.pool.execute(
                 """INSERT INTO limits (workspace_id, toolset, max_in_progress, per_minute)
                    VALUES ($1, $2, $3, $4)""",
-                None if limit.home is None else self.workspaces[limit.home],
+                None if limit.tenant is None else self.workspaces[limit.tenant],
                 "probe" if limit.of_toolset else None,
                 limit.cap,
                 limit.rate,
@@ -178,15 +177,15 @@ class Scene:
 
     async def _add_worker(self, plan: WorkerPlan) -> None:
         incarnation = uuid4()
-        home = None if plan.home is None else self.workspaces[plan.home]
-        network = self.networks[plan.home] if plan.home is not None and plan.in_network else None
+        tenant = None if plan.tenant is None else self.workspaces[plan.tenant]
+        network = self.networks[plan.tenant] if plan.tenant is not None and plan.in_network else None
         toolset = "probe" if plan.is_probe else "browser"
         worker_id = await self.pool.fetchval(
             """INSERT INTO workers (scope, workspace_id, network_id, name, token_digest, incarnation, status,
                                     toolsets, slots)
                VALUES ($1, $2, $3, 'w', $4, $5, $6, $7, $8) RETURNING id""",
-            "shared" if home is None else "workspace",
-            home,
+            "shared" if tenant is None else "workspace",
+            tenant,
             network,
             uuid4().bytes * 2,
             incarnation,
@@ -197,8 +196,8 @@ class Scene:
         self.workers.append((worker_id, incarnation))
 
     async def _add_job(self, number: int, plan: JobPlan) -> None:
-        workspace_id = self.workspaces[plan.home]
-        network = self.networks[plan.home] if plan.in_network else None
+        workspace_id = self.workspaces[plan.tenant]
+        network = self.networks[plan.tenant] if plan.in_network else None
         target_id = None
         if plan.has_target:
             target_id = await self.pool.fetchval(
@@ -213,16 +212,16 @@ class Scene:
                                  target_id, network_id, subject_id, spec)
                VALUES ($1, $2, 'a', 'noop', 'probe', 'bench', $3, $4, $5, gen_random_uuid(), '{}')""",
             workspace_id,
-            self.runs[plan.home],
+            self.runs[plan.tenant],
             plan.priority,
             target_id,
             network,
         )
 
     async def dispatch_all(self, size: int) -> list[UUID]:
-        """Puts every job into some batch of its workspace, whoever may take it; half of them are shared."""
-        made: list[UUID] = []
-        for home, run_id in enumerate(self.runs):
+        """Batch all jobs regardless of eligibility, sending every second batch to the shared queue."""
+        created: list[UUID] = []
+        for tenant, run_id in enumerate(self.runs):
             rows = await self.pool.fetch(
                 "SELECT id FROM jobs WHERE run_id = $1 AND dispatch_id IS NULL ORDER BY created_at, id",
                 run_id,
@@ -233,13 +232,13 @@ class Scene:
                 queue = (
                     names.shared_scan_queue("probe")
                     if shared
-                    else names.scan_queue(self.workspaces[home], "probe")
+                    else names.scan_queue(self.workspaces[tenant], "probe")
                 )
                 dispatch_id = await self.pool.fetchval(
                     """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
                                                call_number, task_queue, priority, size)
                        VALUES ($1, $2, 'a', 'w', 'w', 1, $3, 2, $4) RETURNING id""",
-                    self.workspaces[home],
+                    self.workspaces[tenant],
                     run_id,
                     queue,
                     len(ids[start : start + size]),
@@ -249,31 +248,30 @@ class Scene:
                     dispatch_id,
                     ids[start : start + size],
                 )
-                made.append(dispatch_id)
-        return made
+                created.append(dispatch_id)
+        return created
 
     async def claim(self, worker: int, dispatch_id: UUID, slots: int, key: str) -> ClaimResult:
-        """Claims as a worker."""
         worker_id, incarnation = self.workers[worker]
         async with self.pool.acquire() as conn, conn.transaction():
             return await claim_jobs(conn, ClaimRequest(dispatch_id, key, worker_id, incarnation, slots))
 
     async def expected(self, worker: int, dispatch_id: UUID, slots: int) -> list[UUID]:
-        """What the model says that a claim is answered now."""
+        """Predict the jobs that a claim would return now."""
         eligible = await self._eligible(worker, dispatch_id)
-        if not eligible or not await self._has_share(dispatch_id, eligible[0].home):
+        if not eligible or not await self._has_share(dispatch_id, eligible[0].tenant):
             return []
-        room = await self.room(eligible[0].home)
-        return [job.job_id for job in eligible[: max(0, min(slots, room))]]
+        capacity = await self.get_capacity(eligible[0].tenant)
+        return [job.job_id for job in eligible[: max(0, min(slots, capacity))]]
 
-    async def raced(self, worker: int, dispatch_id: UUID, slots: int) -> Raced:
-        """What the model says of a claim beside another one, whose rows it steps over."""
+    async def get_race_bounds(self, worker: int, dispatch_id: UUID, slots: int) -> ClaimBounds:
+        """Predict the bounds of a claim that may skip rows locked by a concurrent one."""
         expected = await self.expected(worker, dispatch_id, slots)
         eligible = [job.job_id for job in await self._eligible(worker, dispatch_id)]
-        return Raced(eligible, len(expected))
+        return ClaimBounds(eligible, len(expected))
 
     async def _eligible(self, worker: int, dispatch_id: UUID) -> list[Job]:
-        return [job for job in await self._pending(dispatch_id) if self._may(worker, job)]
+        return [job for job in await self._pending(dispatch_id) if self._is_eligible(worker, job)]
 
     async def _pending(self, dispatch_id: UUID) -> list[Job]:
         rows = await self.pool.fetch(
@@ -291,20 +289,22 @@ class Scene:
             for row in rows
         ]
 
-    def _may(self, worker: int, job: Job) -> bool:
+    def _is_eligible(self, worker: int, job: Job) -> bool:
         plan = self.plan.workers[worker]
-        is_home = plan.home == job.home or (plan.home is None and self.plan.allow_shared[job.home])
-        in_network = plan.in_network and plan.home is not None
+        serves_tenant = plan.tenant == job.tenant or (
+            plan.tenant is None and self.plan.allow_shared[job.tenant]
+        )
+        in_network = plan.in_network and plan.tenant is not None
         return (
             plan.status == "online"
             and plan.is_probe
-            and is_home
+            and serves_tenant
             and in_network == job.in_network
             and job.has_target
-            and not self.plan.is_paused[job.home]
+            and not self.plan.is_paused[job.tenant]
         )
 
-    async def _has_share(self, dispatch_id: UUID, home: int) -> bool:
+    async def _has_share(self, dispatch_id: UUID, tenant: int) -> bool:
         queue = await self.pool.fetchval("SELECT task_queue FROM dispatches WHERE id = $1", dispatch_id)
         if queue != names.shared_scan_queue("probe"):
             return True
@@ -317,75 +317,76 @@ class Scene:
             queue,
             dispatch_id,
         )
-        ours = self.workspaces[home]
+        workspace_id = self.workspaces[tenant]
         slots = sum(
             plan.slots
             for plan in self.plan.workers
-            if plan.home is None and plan.is_probe and plan.status == "online"
+            if plan.tenant is None and plan.is_probe and plan.status == "online"
         )
-        others_wait = any(row["waits"] for row in rows if row["workspace_id"] != ours)
-        running = sum(bool(row["runs"]) for row in rows if row["workspace_id"] == ours)
+        others_wait = any(row["waits"] for row in rows if row["workspace_id"] != workspace_id)
+        running = sum(bool(row["runs"]) for row in rows if row["workspace_id"] == workspace_id)
         return not others_wait or running < max(1, floor(slots * self.plan.share))
 
-    async def room(self, home: int) -> int:
-        """What limits leave a workspace."""
+    async def get_capacity(self, tenant: int) -> int:
+        """Return a workspace's remaining capacity under its job limits."""
         rows = await self.pool.fetch(
             """SELECT workspace_id, count(*)::int AS jobs FROM jobs
                WHERE status = 'in_progress' AND workspace_id = ANY($1::uuid[]) GROUP BY 1""",
             self.workspaces,
         )
         running = {row["workspace_id"]: row["jobs"] for row in rows}
-        rooms = [100]
+        capacities = [100]
         for limit in self.plan.limits:
-            if limit.home not in (None, home):
+            if limit.tenant not in (None, tenant):
                 continue
-            homes = range(2) if limit.home is None else [limit.home]
+            tenants = range(2) if limit.tenant is None else [limit.tenant]
             if limit.cap is not None:
-                rooms.append(limit.cap - sum(running.get(self.workspaces[each], 0) for each in homes))
+                capacities.append(
+                    limit.cap - sum(running.get(self.workspaces[index], 0) for index in tenants)
+                )
             if limit.rate is not None:
-                rooms.append(limit.rate - sum(self.claims[each] for each in homes))
-        return min(rooms)
+                capacities.append(limit.rate - sum(self.claims[index] for index in tenants))
+        return min(capacities)
 
-    def count(self, home: int, answers: Sequence[ClaimResult]) -> None:
-        """Notes what was given."""
-        self.claims[home] += sum(len(answer.jobs) for answer in answers)
+    def count(self, tenant: int, responses: Sequence[ClaimResult]) -> None:
+        self.claims[tenant] += sum(len(response.jobs) for response in responses)
 
 
-async def live_networks(scene: Scene, home: int) -> set[UUID | None]:
-    """Networks of a workspace, None for ordinary targets, whose jobs a live worker may take."""
+async def live_networks(model: ClaimModel, tenant: int) -> set[UUID | None]:
+    """Return the workspace's networks that have a live worker. None stands for public targets."""
     live: set[UUID | None] = set()
-    for plan in scene.plan.workers:
+    for plan in model.plan.workers:
         if plan.status != "online" or not plan.is_probe:
             continue
-        if plan.home == home:
-            live.add(scene.networks[home] if plan.in_network else None)
-        elif plan.home is None and scene.plan.allow_shared[home]:
+        if plan.tenant == tenant:
+            live.add(model.networks[tenant] if plan.in_network else None)
+        elif plan.tenant is None and model.plan.allow_shared[tenant]:
             live.add(None)
     return live
 
 
-async def limit_room(scene: Scene, home: int) -> int:
-    """What limits leave while nothing is in progress, less what the workspace before has out."""
-    rooms = [100]
-    for limit in scene.plan.limits:
-        if limit.home not in (None, home):
+async def get_dispatch_capacity(model: ClaimModel, tenant: int) -> int:
+    """Return the capacity before any claim, minus the jobs dispatched by the preceding workspace."""
+    capacities = [100]
+    for limit in model.plan.limits:
+        if limit.tenant not in (None, tenant):
             continue
         used = 0
-        if limit.home is None and home == 1 and await live_networks(scene, 0):
-            used = await scene.pool.fetchval(
-                "SELECT count(*) FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL", scene.runs[0]
+        if limit.tenant is None and tenant == 1 and await live_networks(model, 0):
+            used = await model.pool.fetchval(
+                "SELECT count(*) FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL", model.runs[0]
             )
-        rooms += [number - used for number in (limit.cap, limit.rate) if number is not None]
-    return min(rooms)
+        capacities += [number - used for number in (limit.cap, limit.rate) if number is not None]
+    return min(capacities)
 
 
-async def shared_room(scene: Scene, home: int) -> bool:
-    """Whether nobody else waits for shared workers: then the share is no bound."""
-    waiting: int = await scene.pool.fetchval(
+async def is_share_uncapped(model: ClaimModel, tenant: int) -> bool:
+    """Return True if no other workspace is waiting for shared workers."""
+    waiting: int = await model.pool.fetchval(
         """SELECT count(*) FROM jobs j JOIN dispatches d ON d.id = j.dispatch_id
            WHERE d.task_queue = $1 AND j.run_id = ANY($2::uuid[]) AND j.run_id <> $3""",
         names.shared_scan_queue("probe"),
-        scene.runs,
-        scene.runs[home],
+        model.runs,
+        model.runs[tenant],
     )
     return waiting == 0

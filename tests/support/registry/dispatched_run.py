@@ -1,4 +1,4 @@
-"""A run of one step that was begun and dispatched by the statements alone, without a workflow."""
+"""A factory for a one-step run that is started and dispatched without a workflow."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -15,14 +15,14 @@ from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 
 _CALLS = count(1)
-"""Every run has the same owner here, and no two of its calls the same number."""
+"""All runs here share an owner, so their call numbers must be unique."""
 
 OWNER = RunOwner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
-    """What the run does, and how its jobs are cut into batches."""
+class RunShape:
+    """A run's tool and the number and size of its batches."""
 
     tool: str = "noop"
     config: Mapping[str, object] = field(default_factory=dict)
@@ -32,15 +32,15 @@ class Shape:
 
 @dataclass(frozen=True, slots=True)
 class DispatchedRun:
-    """The run and its batches, which nobody has claimed yet."""
+    """A run and its unclaimed batches."""
 
     run_id: UUID
     dispatches: list[UUID]
 
 
-async def dispatched_run(pool: Pool, workspace_id: UUID, shape: Shape | None = None) -> DispatchedRun:
-    """Writes a run over the targets `a.test`, `b.test`, … and dispatches all its jobs."""
-    shape = shape or Shape()
+async def dispatched_run(pool: Pool, workspace_id: UUID, shape: RunShape | None = None) -> DispatchedRun:
+    """Create a run over the targets `a.test`, `b.test` and so on, and dispatch its jobs."""
+    shape = shape or RunShape()
     step = {"run": shape.tool, "config": dict(shape.config)}
     hosts = [f"{letter}.test" for letter in ascii_lowercase[: shape.batches * shape.jobs_each]]
     async with pool.acquire() as conn, conn.transaction():
@@ -65,4 +65,4 @@ async def dispatched_run(pool: Pool, workspace_id: UUID, shape: Shape | None = N
             min_batch_size=shape.jobs_each,
         )
         found = await next_batches(conn, call)
-    return DispatchedRun(started.run_id, [each.dispatch_id for each in found.dispatches])
+    return DispatchedRun(started.run_id, [item.dispatch_id for item in found.dispatches])

@@ -1,4 +1,4 @@
-"""A run whose batches are dispatched, claimed and lost by statements alone, with or without their worker."""
+"""Dispatch, claim, lose and finalize a run's batches without a workflow."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -22,16 +22,15 @@ _DUE = "UPDATE jobs SET due_at = clock_timestamp() WHERE run_id = $1 AND status 
 
 
 @dataclass(frozen=True, slots=True)
-class LostJobs:
-    """A run of one step `only` that was begun by `dispatched_run`."""
+class RunDriver:
+    """A stand-in for the workflow of a run created by `dispatched_run`."""
 
     pool: Pool
     storage: Storage
     workspace_id: UUID
     run_id: UUID
 
-    async def ask(self, room: int = 10, least: int = 1) -> DispatchResult:
-        """The answer to one more call for batches."""
+    async def request_batches(self, capacity: int = 10, min_size: int = 1) -> DispatchResult:
         call = DispatchRequest(
             run_id=self.run_id,
             workspace_id=self.workspace_id,
@@ -39,35 +38,34 @@ class LostJobs:
             workflow_run_id=OWNER.workflow_run_id,
             owner=OWNER.workflow_run_id,
             call_number=next(_CALLS),
-            max_batches={"only": room},
-            min_batch_size=least,
+            max_batches={"only": capacity},
+            min_batch_size=min_size,
         )
         async with self.pool.acquire() as conn, conn.transaction():
             return await next_batches(conn, call)
 
-    async def next(self, room: int = 10) -> list[Dispatch]:
-        """The next batches, every back-off being over."""
+    async def dispatch_due(self, capacity: int = 10) -> list[Dispatch]:
+        """End all back-offs and return the next batches."""
         await self.pool.execute(_DUE, self.run_id)
-        return (await self.ask(room)).dispatches
+        return (await self.request_batches(capacity)).dispatches
 
-    async def take(self, host: FakeScanWorker, dispatch_id: UUID) -> Sequence[ClaimedJob]:
-        """Claims a batch."""
+    async def claim(self, host: FakeScanWorker, dispatch_id: UUID) -> Sequence[ClaimedJob]:
         return (await host.claim(dispatch_id, str(uuid4()), 100)).jobs
 
     async def complete(self, host: FakeScanWorker, dispatch_id: UUID) -> None:
-        """Claims a batch, and completes all of it."""
-        said = [(job, FakeResult()) for job in await self.take(host, dispatch_id)]
-        await host.stage(await host.delivery(dispatch_id, said))
-        await self.settle([dispatch_id], BatchEnding.ENDED)
+        """Claim a batch and complete all of its jobs."""
+        outcomes = [(job, FakeResult()) for job in await self.claim(host, dispatch_id)]
+        await host.stage(await host.delivery(dispatch_id, outcomes))
+        await self.finalize([dispatch_id], BatchEnding.ENDED)
 
     async def lose(self, host: FakeScanWorker, dispatch_id: UUID) -> FakeScanWorker:
-        """Claims a batch and loses it with the worker, which then begins a new life."""
-        await self.take(host, dispatch_id)
-        await self.settle([dispatch_id], BatchEnding.LOST)
-        return await self.reborn(host)
+        """Claim a batch and lose it in a worker crash. Return the restarted host."""
+        await self.claim(host, dispatch_id)
+        await self.finalize([dispatch_id], BatchEnding.LOST)
+        return await self.restart(host)
 
-    async def reborn(self, host: FakeScanWorker) -> FakeScanWorker:
-        """The host in a new life."""
+    async def restart(self, host: FakeScanWorker) -> FakeScanWorker:
+        """Return the host with a new incarnation."""
         incarnation = uuid4()
         await self.pool.execute(
             "UPDATE workers SET incarnation = $2, status = 'online' WHERE id = $1",
@@ -76,8 +74,7 @@ class LostJobs:
         )
         return replace(host, incarnation=incarnation)
 
-    async def settle(self, dispatches: Sequence[UUID], ending: BatchEnding) -> None:
-        """Settles batches that have ended so."""
+    async def finalize(self, dispatches: Sequence[UUID], ending: BatchEnding) -> None:
         results = ResultActivities(self.pool, self.storage)
         batches = [EndedBatch(str(dispatch_id), ending) for dispatch_id in dispatches]
         await ActivityEnvironment().run(results.finalize_batches, FinalizeInput(batches))

@@ -1,4 +1,4 @@
-"""Rows that merge tests start from, and short ways to say what a job saw and when."""
+"""A harness and record builders for inventory merge tests."""
 
 import base64
 import struct
@@ -16,7 +16,7 @@ from runlane.tools import Record as ToolRecord
 from tests.support.factories import insert_target, insert_workspace
 
 START = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
-TOOL_OF = {
+TOOL_BY_CATEGORY = {
     Category.SUBDOMAINS: "dnsprobe",
     Category.PORTS_SCANNER: "portprobe",
     Category.HTTP_PROBE: "webprobe",
@@ -27,25 +27,25 @@ TOOL_OF = {
 
 
 def at(minute: float) -> datetime:
-    """A moment, in minutes after the start of the scene."""
+    """Return the time this many minutes after `START`."""
     return START + timedelta(minutes=minute)
 
 
 @dataclass(frozen=True, slots=True)
-class Merged:
-    """Outcome of a merge: a summary for each job, and the events of what is new."""
+class MergeResult:
+    """A merge's summary for each job, and the events that it published."""
 
     summaries: dict[UUID, MergeSummary]
     envelopes: list[Envelope]
 
 
-async def untold(envelopes: Sequence[Envelope]) -> None:
-    """Announces nothing."""
+async def discard_events(envelopes: Sequence[Envelope]) -> None:
+    """Discard the events of a merge."""
 
 
 @dataclass(slots=True)
-class World:
-    """One workspace with one run, one target and one asset of it."""
+class MergeHarness:
+    """A workspace with one run, one target and one asset."""
 
     pool: Pool
     workspace_id: UUID
@@ -55,17 +55,16 @@ class World:
     number: int = field(default=0)
 
     @classmethod
-    async def make(cls, pool: Pool, domain: str = "lab.test", host: str = "app.lab.test") -> "World":
-        """Writes a new workspace; `host` has the address 127.7.0.3."""
+    async def create(cls, pool: Pool, domain: str = "lab.test", host: str = "app.lab.test") -> "MergeHarness":
+        """Create the workspace. `host` has the address 127.7.0.3."""
         workspace_id = await insert_workspace(pool, "w")
-        world = cls(pool, workspace_id, uuid4(), uuid4(), uuid4())
-        world.run_id = await world.add_run()
-        world.target_id = await world.add_target("domain", domain)
-        world.asset_id = await world.add_asset(host, "127.7.0.3")
-        return world
+        harness = cls(pool, workspace_id, uuid4(), uuid4(), uuid4())
+        harness.run_id = await harness.add_run()
+        harness.target_id = await harness.add_target("domain", domain)
+        harness.asset_id = await harness.add_asset(host, "127.7.0.3")
+        return harness
 
     async def add_run(self) -> UUID:
-        """One more run."""
         run_id: UUID = await self.pool.fetchval(
             "INSERT INTO job_histories (workspace_id, name, definition) VALUES ($1, 'r', '{}') RETURNING id",
             self.workspace_id,
@@ -73,11 +72,10 @@ class World:
         return run_id
 
     async def add_target(self, kind: str, value: str) -> UUID:
-        """One more target."""
         return await insert_target(self.pool, self.workspace_id, kind, value)
 
     async def add_asset(self, value: str, *addresses: str) -> UUID:
-        """One more asset of the target, seen at the start of the scene."""
+        """Add an asset to the target, first seen at `START`."""
         asset_id: UUID = await self.pool.fetchval(
             """
             INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
@@ -99,12 +97,12 @@ class World:
         coverage: Mapping[str, object] | None = None,
         **changes: object,
     ) -> MergeJob:
-        """A job of the world's run, target and asset, complete and reachable; `changes` are its fields."""
+        """Build a complete, reachable job from raw records. `changes` overrides its fields."""
         parsed = parse_records(category, raws)
         assert not parsed.quarantined, parsed.sample
-        return self.job_of(category, parsed.records, minute=minute, coverage=coverage, **changes)
+        return self.job_from_records(category, parsed.records, minute=minute, coverage=coverage, **changes)
 
-    def job_of(
+    def job_from_records(
         self,
         category: Category,
         records: Collection[ToolRecord],
@@ -113,7 +111,7 @@ class World:
         coverage: Mapping[str, object] | None = None,
         **changes: object,
     ) -> MergeJob:
-        """As `job`, from records that are read already."""
+        """Like `job`, but with parsed records."""
         self.number += 1
         values: dict[str, object] = {
             "job_id": UUID(int=self.number),
@@ -123,47 +121,47 @@ class World:
             "target_id": self.target_id,
             "asset_id": None if category is Category.SUBDOMAINS else self.asset_id,
             "service_id": None,
-            "tool_id": TOOL_OF[category],
+            "tool_id": TOOL_BY_CATEGORY[category],
             "observed_at": at(minute),
             "complete": True,
             "reachable": True,
             "coverage": coverage or {},
             "records": records,
         }
-        return MergeJob(**(values | changes))  # type: ignore[arg-type]  # checked by every test that reads it
+        return MergeJob(**(values | changes))  # type: ignore[arg-type]
 
-    async def merge(self, category: Category, *jobs: MergeJob) -> Merged:
-        """Merges in a transaction of its own."""
+    async def merge(self, category: Category, *jobs: MergeJob) -> MergeResult:
+        """Merge jobs in a new transaction."""
         envelopes: list[Envelope] = []
 
-        async def announce(told: Sequence[Envelope]) -> None:
-            envelopes.extend(told)
+        async def announce(events: Sequence[Envelope]) -> None:
+            envelopes.extend(events)
 
         async with self.pool.acquire() as conn, conn.transaction():
             summaries = await merge(conn, category, jobs, announce)
-        return Merged(summaries, envelopes)
+        return MergeResult(summaries, envelopes)
 
     async def row(self, sql: str, *arguments: object) -> Record:
-        """The one row of a query; `$1` is the workspace."""
+        """Return the only row of a query in which `$1` is the workspace id."""
         rows = await self.rows(sql, *arguments)
         assert len(rows) == 1, rows
         return rows[0]
 
     async def rows(self, sql: str, *arguments: object) -> list[Record]:
-        """The rows of a query; `$1` is the workspace."""
+        """Return the rows of a query in which `$1` is the workspace id."""
         return await self.pool.fetch(sql, self.workspace_id, *arguments)
 
 
-def types(merged: Merged) -> list[str]:
-    """Names of the events, sorted."""
-    return sorted(each.type for each in merged.envelopes)
+def types(merged: MergeResult) -> list[str]:
+    """Return the sorted event types."""
+    return sorted(item.type for item in merged.envelopes)
 
 
 def png(filling: bytes = b"") -> bytes:
-    """As much of a PNG of 1280 × 800 as anybody reads, and more if it is to differ from others."""
+    """Build the header of a 1280 × 800 PNG, followed by optional bytes that make it unique."""
     return b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + filling
 
 
 def screenshot(url: str, filling: bytes = b"") -> dict[str, object]:
-    """The record of a screenshot of a page."""
+    """Build a raw screenshot record."""
     return {"url": url, "png": base64.b64encode(png(filling)).decode()}

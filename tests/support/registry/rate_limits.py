@@ -11,10 +11,10 @@ from tests.support.factories import insert_target
 from tests.support.scanner.scan_host import FakeScanWorker
 
 
-async def dispatched(
+async def create_batches(
     pool: Pool, workspace_id: UUID, tool: str = "portprobe", jobs: int = 4, ports: str | None = None
 ) -> list[UUID]:
-    """Jobs of one target, each in a batch of its own; the dispatches."""
+    """Create jobs for one target, each in its own batch, and return the dispatch ids."""
     config = {"ports": ports} if ports else {}
     definition = parse_definition({"name": "t", "jobs": {"only": {"run": tool, "config": config}}})
     async with pool.acquire() as conn, conn.transaction():
@@ -33,7 +33,7 @@ async def dispatched(
             jobs - await conn.fetchval("SELECT count(*)::int FROM jobs WHERE run_id = $1", run_id),
         )
         rows = await conn.fetch("SELECT id FROM jobs WHERE run_id = $1 ORDER BY id", run_id)
-        found = []
+        dispatch_ids = []
         for number, row in enumerate(rows):
             dispatch_id = await conn.fetchval(
                 """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id,
@@ -46,8 +46,8 @@ async def dispatched(
                 names.scan_queue(workspace_id, "probe"),
             )
             await conn.execute("UPDATE jobs SET dispatch_id = $2 WHERE id = $1", row["id"], dispatch_id)
-            found.append(dispatch_id)
-    return found
+            dispatch_ids.append(dispatch_id)
+    return dispatch_ids
 
 
 async def set_rate(
@@ -61,15 +61,14 @@ async def set_rate(
     )
 
 
-async def ask(pool: Pool, run_id: UUID, number: int) -> DispatchResult:
-    """The next batches of its step."""
+async def request_batches(pool: Pool, run_id: UUID, number: int) -> DispatchResult:
     workspace_id = await pool.fetchval("SELECT workspace_id FROM job_histories WHERE id = $1", run_id)
     call = DispatchRequest(run_id, workspace_id, f"run/{run_id}", "w", "w", number, {"only": 16})
     async with pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
 
 
-async def take(host: FakeScanWorker, dispatch_id: UUID, key: str = "key") -> list[object]:
-    """The shares of what is claimed."""
-    answer = await host.claim(dispatch_id, f"{key}/{dispatch_id}", 10)
-    return [job.spec.get("rate_per_s") for job in answer.jobs]
+async def claim_shares(host: FakeScanWorker, dispatch_id: UUID, key: str = "key") -> list[object]:
+    """Claim a batch and return each job's rate share."""
+    response = await host.claim(dispatch_id, f"{key}/{dispatch_id}", 10)
+    return [job.spec.get("rate_per_s") for job in response.jobs]

@@ -1,4 +1,4 @@
-"""Schedules on real servers: a caller with a target, Temporal behind, and a worker that does fires."""
+"""A harness for testing schedules on real servers."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -22,12 +22,12 @@ from workflows.dispatcher import DispatchLimits
 from workflows.schedule_firing import ScheduleFiringWorkflow
 
 YEARLY = {"cron": "0 0 1 1 *", "jitter_s": 0}
-"""Fires by hand only, as far as a test is concerned."""
+"""A schedule so infrequent that tests must trigger it explicitly."""
 
 
 @dataclass(frozen=True, slots=True)
-class ScheduleWorld:
-    """A caller with a target, and Temporal behind."""
+class ScheduleHarness:
+    """An API caller with a target, and a Temporal client."""
 
     api: ApiWorld
     caller: Caller
@@ -35,59 +35,59 @@ class ScheduleWorld:
     target: str
 
     async def create(self, name: str = "nightly", **changes: object) -> str:
-        """Makes a schedule; returns its id."""
+        """Create a schedule and return its id."""
         body = {"name": name, "definition": "domain_discovery", "targets": [self.target]} | YEARLY | changes
-        answer = await self.caller.http.post("/v1/schedules", json=body)
-        assert answer.status_code == 201, answer.text
-        return str(answer.json()["id"])
+        response = await self.caller.http.post("/v1/schedules", json=body)
+        assert response.status_code == 201, response.text
+        return str(response.json()["id"])
 
-    async def act(self, schedule: str, action: str) -> dict[str, object]:
-        """Pauses, resumes or deletes."""
+    async def apply_action(self, schedule: str, action: str) -> dict[str, object]:
+        """Pause, resume or delete a schedule."""
         path, reason = f"/v1/schedules/{schedule}", {"reason": "test"}
         if action == "delete":
-            answer = await self.caller.http.delete(path, params=reason)
+            response = await self.caller.http.delete(path, params=reason)
         else:
-            answer = await self.caller.http.post(f"{path}/{action}", json=reason)
-        assert answer.status_code == 200, answer.text
-        return dict(answer.json())
+            response = await self.caller.http.post(f"{path}/{action}", json=reason)
+        assert response.status_code == 200, response.text
+        return dict(response.json())
 
     async def relay(self) -> None:
-        """Tells Temporal all commands that are due."""
+        """Send all due commands to Temporal."""
         while (await relay_once(self.api.pool, self.client, DispatchLimits())).done:
             pass
 
-    async def told(self, schedule: str) -> Schedule:
-        """A schedule as Temporal has it."""
+    async def describe(self, schedule: str) -> Schedule:
+        """Return the schedule as stored in Temporal."""
         handle = self.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
         return (await handle.describe()).schedule
 
-    async def ledger(self, schedule: str) -> list[dict[str, object]]:
-        """Fires, the oldest first."""
-        answer = await self.caller.http.get(f"/v1/schedules/{schedule}/firings", params={"sort": "due_at"})
-        return list(answer.json()["items"])
+    async def list_firings(self, schedule: str) -> list[dict[str, object]]:
+        """Return the schedule's firings, oldest first."""
+        response = await self.caller.http.get(f"/v1/schedules/{schedule}/firings", params={"sort": "due_at"})
+        return list(response.json()["items"])
 
     async def fire(self, schedule: str, hours: int = 0) -> firings.FiringResult:
-        """Decides the fire of an hour, as its workflow would ask."""
+        """Process the firing due `hours` after a fixed start time, as its workflow would."""
         due_at = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=hours)
         async with self.api.pool.acquire() as conn, conn.transaction():
-            asked = firings.DueFiring(
+            firing = firings.DueFiring(
                 UUID(schedule), due_at, f"{names.firing_workflow_id(UUID(schedule))}-{hours}"
             )
-            return await firings.process_firing(conn, asked)
+            return await firings.process_firing(conn, firing)
 
     async def events(self, like: str) -> list[str]:
-        """Types of events, in order."""
+        """Return the event types that match a LIKE pattern, in order."""
         rows = await self.api.pool.fetch("SELECT type FROM outbox WHERE type LIKE $1 ORDER BY id", like)
         return [row["type"] for row in rows]
 
 
 @asynccontextmanager
-async def schedule_world(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleWorld]:
-    """The API without Temporal, and Temporal; schedules are deleted there afterwards."""
+async def open_schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[ScheduleHarness]:
+    """Open a harness whose API cannot reach Temporal directly. Delete its Temporal schedules on exit."""
     client = await Client.connect(settings.temporal_address)
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(away, pool) as api, api.caller("ours") as caller:
-        yield ScheduleWorld(api, caller, client, await api.add_target(caller))
+    unreachable = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(unreachable, pool) as api, api.caller("ours") as caller:
+        yield ScheduleHarness(api, caller, client, await api.add_target(caller))
     for row in await pool.fetch("SELECT id FROM schedules"):
         try:
             await client.get_schedule_handle(names.schedule_id(row["id"])).delete()
@@ -96,19 +96,19 @@ async def schedule_world(settings: Settings, pool: Pool) -> AsyncIterator[Schedu
 
 
 @asynccontextmanager
-async def served(world: ScheduleWorld) -> AsyncIterator[None]:
-    """A worker that does fires."""
+async def run_firing_worker(harness: ScheduleHarness) -> AsyncIterator[None]:
+    """Run a worker for the schedule firing workflow."""
     worker = Worker(
-        world.client,
+        harness.client,
         task_queue=names.CORE_QUEUE,
         workflows=[ScheduleFiringWorkflow],
-        activities=[ScheduleActivities(world.api.pool).decide_firing],
+        activities=[ScheduleActivities(harness.api.pool).decide_firing],
         workflow_runner=RUNNER,
     )
     async with worker:
         yield
 
 
-async def is_found(read: Callable[[], Awaitable[Iterable[object]]], expected: Iterable[object]) -> bool:
-    """Whether a reading finds this, in any order."""
+async def has_items(read: Callable[[], Awaitable[Iterable[object]]], expected: Iterable[object]) -> bool:
+    """Return whether `read` yields the expected items, in any order."""
     return sorted(map(str, await read())) == sorted(map(str, expected))

@@ -1,4 +1,4 @@
-"""Sweeps by hand: one part at a time on real rows, with the real Temporal server and bucket behind it."""
+"""A harness that runs individual sweep tasks against real servers."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -19,8 +19,8 @@ from workflows.dispatcher import DispatchLimits
 
 
 @dataclass(frozen=True, slots=True)
-class SweepWorld:
-    """The activities of sweeps on one database."""
+class SweepHarness:
+    """The sweep activities for one database."""
 
     pool: Pool
     temporal: Client
@@ -28,29 +28,27 @@ class SweepWorld:
     activities: SweepActivities
 
     async def sweep(self, part: SweepPart) -> SweepCounts:
-        """All turns of a part."""
+        """Run a sweep task to completion and return its combined report."""
         report, cursor = SweepCounts(), ""
         while True:
-            answer = await ActivityEnvironment().run(self.activities.sweep, SweepPartInput(part, cursor))
-            report += SweepCounts(answer.examined, answer.changed, answer.failed)
-            if not answer.cursor:
+            response = await ActivityEnvironment().run(self.activities.sweep, SweepPartInput(part, cursor))
+            report += SweepCounts(response.examined, response.changed, response.failed)
+            if not response.cursor:
                 return report
-            cursor = answer.cursor
+            cursor = response.cursor
 
-    async def settle(self, batches: FinalizeInput) -> None:
-        """Settles batches, as a workflow would ask for."""
-        settling = ResultActivities(self.pool, self.buckets.results)
-        await ActivityEnvironment().run(settling.finalize_batches, batches)
+    async def finalize(self, batches: FinalizeInput) -> None:
+        results = ResultActivities(self.pool, self.buckets.results)
+        await ActivityEnvironment().run(results.finalize_batches, batches)
 
     async def relay(self) -> int:
-        """Tells Temporal what commands are due; answers how many it took."""
+        """Send due commands to Temporal and return how many were accepted."""
         return (await relay_once(self.pool, self.temporal, DispatchLimits())).done
 
 
 @asynccontextmanager
-async def sweep_world(settings: Settings, pool: Pool) -> AsyncIterator[SweepWorld]:
-    """Sweeps on the test's database."""
+async def open_sweep_harness(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
     client = await Client.connect(settings.temporal_address)
     config = StorageConfig(**settings.bucket)
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
-    yield SweepWorld(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_bounds))
+    yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_bounds))

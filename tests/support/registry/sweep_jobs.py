@@ -10,14 +10,14 @@ def completed(step_id: str, job: ClaimedJob) -> FakeResult:
     return FakeResult()
 
 
-async def claimed(host: FakeScanWorker, run: DispatchedRun) -> list[ClaimedJob]:
-    """The jobs of all batches of a run, in the hands of one worker."""
+async def claim_all(host: FakeScanWorker, run: DispatchedRun) -> list[ClaimedJob]:
+    """Claim all batches of a run with one worker."""
     jobs: list[ClaimedJob] = []
     for dispatch_id in run.dispatches:
         jobs += (await host.claim(dispatch_id, str(dispatch_id), 100)).jobs
     return jobs
 
 
-async def events_of(pool: Pool, event: str) -> int:
-    found: int = await pool.fetchval("SELECT count(*) FROM outbox WHERE type = $1", event)
-    return found
+async def count_events(pool: Pool, event: str) -> int:
+    count: int = await pool.fetchval("SELECT count(*) FROM outbox WHERE type = $1", event)
+    return count

@@ -16,32 +16,32 @@ STEP = {"look": {"run": "dnsprobe"}}
 
 
 async def save(caller: Caller, name: str, **keys: object) -> str:
-    """Saves a definition; returns its id."""
+    """Save a definition and return its id."""
     body = {"definition": {"name": name, "jobs": STEP, **keys}}
-    answer = await caller.http.put("/v1/definitions", json=body)
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["id"])
+    response = await caller.http.put("/v1/definitions", json=body)
+    assert response.status_code == 200, response.text
+    return str(response.json()["id"])
 
 
-async def relay(world: ApiWorld, settings: Settings) -> None:
-    """One round of both relays once everything gathered is due."""
-    await world.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
-    await world.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
-    await start_triggered(world.pool)
+async def relay(harness: ApiWorld, settings: Settings) -> None:
+    """Make all pending triggers due, then run the trigger and command relays once."""
+    await harness.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
+    await harness.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
+    await start_triggered(harness.pool)
     client = await Client.connect(settings.temporal_address)
-    await relay_once(world.pool, client, DispatchLimits())
+    await relay_once(harness.pool, client, DispatchLimits())
 
 
-async def hops_of(world: ApiWorld) -> list[int]:
-    """Distances of all runs from a person."""
-    return [row["hops"] for row in await world.pool.fetch("SELECT hops FROM job_histories")]
+async def list_run_hops(harness: ApiWorld) -> list[int]:
+    """Return each run's depth in its chain of triggers."""
+    return [row["hops"] for row in await harness.pool.fetch("SELECT hops FROM job_histories")]
 
 
-async def end_runs(world: ApiWorld) -> int:
-    """Ends all open runs as if they had nothing to do; answers how many."""
-    rows = await world.pool.fetch("SELECT id FROM job_histories WHERE closed_at IS NULL")
+async def end_runs(harness: ApiWorld) -> int:
+    """Complete all open runs without executing their jobs, and return their count."""
+    rows = await harness.pool.fetch("SELECT id FROM job_histories WHERE closed_at IS NULL")
     for row in rows:
-        async with world.pool.acquire() as conn, conn.transaction():
+        async with harness.pool.acquire() as conn, conn.transaction():
             await adopt_run(conn, row["id"], RunOwner("workflow", datetime.now(UTC)))
             await conn.execute("DELETE FROM jobs WHERE run_id = $1", row["id"])
             await conn.execute("UPDATE run_steps SET status = 'completed', closed_at = clock_timestamp()")

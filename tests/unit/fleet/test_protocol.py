@@ -1,4 +1,4 @@
-"""Which scan workers an API takes, by the protocol that both speak."""
+"""Worker protocol version compatibility."""
 
 import pytest
 
@@ -15,5 +15,5 @@ from runlane.protocol import ProtocolSkew, compare_protocols
         (8, ProtocolSkew.TOO_NEW),
     ],
 )
-def test_api_speaks_its_own_version_and_the_one_before(worker: int, skew: ProtocolSkew) -> None:
+def test_api_supports_current_and_previous_version(worker: int, skew: ProtocolSkew) -> None:
     assert compare_protocols(worker, 7) is skew

@@ -27,7 +27,7 @@ from runlane.registry.inventory.observations import (
 from runlane.tools import Category
 from runlane.tools.portlists import MalformedPorts, parse_ports
 from runlane.tools.records import PortRecord, UrlRecord
-from tests.support.registry.merge_harness import untold
+from tests.support.registry.merge_harness import discard_events
 
 NIL = UUID(int=0)
 BASE = MergeJob(
@@ -130,7 +130,7 @@ def test_columns_are_the_transposed_rows(rows: list[tuple[object, ...]]) -> None
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
 def test_summary_adds_up(new: int, outside: int, rest: int) -> None:
     one = replace(BASE, records=[port_record(1)] * (new + outside + rest))
-    tracker = MergeTracker([one], untold)
+    tracker = MergeTracker([one], discard_events)
     for _ in range(new):
         tracker.count_new(one)
     tracker.count_outside(one, outside)

@@ -1,8 +1,7 @@
-"""Room shared out among owners: none has all of it, and who has the least is first."""
+"""Fair sharing of semaphore permits between owners."""
 
 import asyncio
-from collections.abc import Coroutine, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,100 +9,100 @@ from hypothesis import strategies as st
 from activities.fair_semaphore import FairSemaphore
 
 
-class Crowd:
-    """Owners that hold places until they are let go."""
+class PermitHolders:
+    """Tasks that hold permits until the test releases them."""
 
-    def __init__(self, places: int) -> None:
-        self.room = FairSemaphore(places)
+    def __init__(self, permits: int) -> None:
+        self.semaphore = FairSemaphore(permits)
         self.held: list[str] = []
         self.tasks: list[tuple[str, asyncio.Task[None], asyncio.Event]] = []
 
-    async def come(self, owners: Sequence[str]) -> None:
+    async def acquire(self, owners: Sequence[str]) -> None:
         for owner in owners:
             leave = asyncio.Event()
             self.tasks.append((owner, asyncio.create_task(self._hold(owner, leave)), leave))
-            await settled()
+            await run_ready_tasks()
 
-    async def go(self, owner: str) -> None:
-        """Lets one that has a place go: owners have their places in the order in which they came."""
-        found = next(each for each in self.tasks if each[0] == owner and not each[2].is_set())
+    async def release(self, owner: str) -> None:
+        """Release the owner's oldest permit."""
+        found = next(item for item in self.tasks if item[0] == owner and not item[2].is_set())
         found[2].set()
-        await settled()
+        await run_ready_tasks()
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         for _, task, _ in self.tasks:
             task.cancel()
         await asyncio.gather(*(task for _, task, _ in self.tasks), return_exceptions=True)
 
     async def _hold(self, owner: str, leave: asyncio.Event) -> None:
-        async with self.room.acquire(owner):
+        async with self.semaphore.acquire(owner):
             self.held.append(owner)
             await leave.wait()
             self.held.remove(owner)
 
 
-async def settled() -> None:
+async def run_ready_tasks() -> None:
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-async def test_one_owner_has_half_of_the_places_however_many_it_wants() -> None:
-    crowd = Crowd(8)
-    await crowd.come("a" * 20)
-    assert crowd.held == ["a"] * 4
+async def test_one_owner_gets_at_most_half_of_the_permits() -> None:
+    holders = PermitHolders(8)
+    await holders.acquire("a" * 20)
+    assert holders.held == ["a"] * 4
 
-    await crowd.come("b" * 20)
-    await crowd.come("c")
+    await holders.acquire("b" * 20)
+    await holders.acquire("c")
 
-    assert sorted(crowd.held) == [*"aaaa", *"bb", "c"]
-    await crowd.end()
-
-
-async def test_a_place_that_is_free_again_goes_to_whoever_has_the_fewest() -> None:
-    crowd = Crowd(4)
-    await crowd.come("aaabbcd")
-    assert sorted(crowd.held) == ["a", "a", "b", "c"]
-
-    await crowd.go("a")
-
-    assert sorted(crowd.held) == ["a", "b", "c", "d"]
-    await crowd.end()
+    assert sorted(holders.held) == [*"aaaa", *"bb", "c"]
+    await holders.close()
 
 
-async def test_one_that_gives_up_leaves_no_place_behind() -> None:
-    crowd = Crowd(1)
-    await crowd.come("aab")
-    waiting = crowd.tasks[1][1]
+async def test_freed_permit_goes_to_owner_with_fewest() -> None:
+    holders = PermitHolders(4)
+    await holders.acquire("aaabbcd")
+    assert sorted(holders.held) == ["a", "a", "b", "c"]
 
-    crowd.tasks[0][2].set()
-    waiting.cancel()  # it may have its place by then
-    await settled()
-    await crowd.go("b")
-    await crowd.come("c")
+    await holders.release("a")
 
-    assert crowd.held == ["c"]
-    await crowd.end()
+    assert sorted(holders.held) == ["a", "b", "c", "d"]
+    await holders.close()
+
+
+async def test_cancelled_waiter_leaks_no_permit() -> None:
+    holders = PermitHolders(1)
+    await holders.acquire("aab")
+    waiting = holders.tasks[1][1]
+
+    holders.tasks[0][2].set()
+    waiting.cancel()  # It may already have been granted a permit.
+    await run_ready_tasks()
+    await holders.release("b")
+    await holders.acquire("c")
+
+    assert holders.held == ["c"]
+    await holders.close()
 
 
 @given(st.integers(1, 6), st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=30))
-def test_nobody_waits_while_it_has_less_than_is_free(places: int, acts: list[tuple[str, bool]]) -> None:
+def test_owner_never_waits_while_holding_fewer_than_are_free(
+    places: int, acts: list[tuple[str, bool]]
+) -> None:
     async def play() -> None:
-        crowd = Crowd(places)
-        for owner, is_coming in acts:
-            if is_coming:
-                await crowd.come(owner)
-            elif owner in crowd.held:
-                await crowd.go(owner)
-            assert len(crowd.held) <= places
-            free = places - len(crowd.held)
-            for each in "abc":
-                wanted = sum(1 for other, task, leave in crowd.tasks if other == each and not leave.is_set())
-                has = crowd.held.count(each)
-                assert has == wanted or has >= free
-        await crowd.end()
+        holders = PermitHolders(places)
+        for owner, is_acquire in acts:
+            if is_acquire:
+                await holders.acquire(owner)
+            elif owner in holders.held:
+                await holders.release(owner)
+            assert len(holders.held) <= places
+            free = places - len(holders.held)
+            for item in "abc":
+                requested = sum(
+                    1 for other, task, leave in holders.tasks if other == item and not leave.is_set()
+                )
+                has = holders.held.count(item)
+                assert has == requested or has >= free
+        await holders.close()
 
-    run(play())
-
-
-def run(story: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(story)
+    asyncio.run(play())

@@ -1,4 +1,4 @@
-"""The state machines and the verdict on an ended attempt."""
+"""The state machines, and the retry decision after a job attempt."""
 
 from datetime import timedelta
 from enum import StrEnum
@@ -53,37 +53,37 @@ def test_every_state_is_reached_from_the_initial_one(machine: StateMachine[StrEn
     assert reached == set(type(machine.initial))
 
 
-def test_a_move_that_the_table_lacks_is_a_defect() -> None:
+def test_undefined_transition_raises() -> None:
     with pytest.raises(ImpossibleTransition):
         JOBS.advance(JobStatus.COMPLETED, JobVerb.CANCEL)
 
 
 def test_tool_failure_is_retried_until_the_budget_is_spent() -> None:
-    verdicts = [
+    decisions = [
         decide_transition(Outcome.TOOL_FAILED, failures=n, free_attempts=0) for n in range(MAX_FAILURES)
     ]
 
-    assert [verdict.verb for verdict in verdicts] == [JobVerb.RETRY] * 3 + [JobVerb.FAIL]
-    assert all(verdict.charged for verdict in verdicts)
-    assert verdicts[-1].reason == "budget"
-    assert not verdicts[-1].retryable
+    assert [decision.verb for decision in decisions] == [JobVerb.RETRY] * 3 + [JobVerb.FAIL]
+    assert all(decision.charged for decision in decisions)
+    assert decisions[-1].reason == "budget"
+    assert not decisions[-1].retryable
 
 
 def test_a_lost_attempt_is_never_charged_and_fails_as_infrastructure_at_the_cap() -> None:
-    verdicts = [
+    decisions = [
         decide_transition(Outcome.LOST, failures=0, free_attempts=n) for n in range(MAX_FREE_ATTEMPTS)
     ]
 
-    assert {verdict.verb for verdict in verdicts[:-1]} == {JobVerb.RELEASE}
-    assert verdicts[-1].verb is JobVerb.FAIL
-    assert verdicts[-1].reason == "infrastructure"
-    assert not any(verdict.charged for verdict in verdicts)
+    assert {decision.verb for decision in decisions[:-1]} == {JobVerb.RELEASE}
+    assert decisions[-1].verb is JobVerb.FAIL
+    assert decisions[-1].reason == "infrastructure"
+    assert not any(decision.charged for decision in decisions)
 
 
 def test_a_fatal_outcome_fails_at_once_and_is_not_retryable() -> None:
-    verdict = decide_transition(Outcome.FATAL, failures=0, free_attempts=0)
+    decision = decide_transition(Outcome.FATAL, failures=0, free_attempts=0)
 
-    assert (verdict.verb, verdict.charged, verdict.retryable) == (JobVerb.FAIL, False, False)
+    assert (decision.verb, decision.charged, decision.retryable) == (JobVerb.FAIL, False, False)
 
 
 def test_only_a_failed_merge_is_retryable() -> None:
@@ -98,21 +98,21 @@ def test_only_a_failed_merge_is_retryable() -> None:
     assert retryable == {Outcome.MERGE_FAILED}
 
 
-def test_job_that_ended_three_lives_of_workers_is_quarantined_and_is_not_charged() -> None:
-    verdicts = [
+def test_job_is_quarantined_uncharged_after_three_worker_losses() -> None:
+    decisions = [
         decide_transition(Outcome.LOST, failures=0, free_attempts=n, worker_losses=n + 1)
         for n in range(MAX_LOSSES)
     ]
 
-    assert [verdict.verb for verdict in verdicts] == [JobVerb.RELEASE, JobVerb.RELEASE, JobVerb.FAIL]
-    assert verdicts[-1].reason == QUARANTINED
-    assert not verdicts[-1].charged
+    assert [decision.verb for decision in decisions] == [JobVerb.RELEASE, JobVerb.RELEASE, JobVerb.FAIL]
+    assert decisions[-1].reason == QUARANTINED
+    assert not decisions[-1].charged
 
 
-def test_job_that_was_given_back_is_not_quarantined_for_what_happened_before() -> None:
-    verdict = decide_transition(Outcome.RELEASED, failures=0, free_attempts=5, worker_losses=MAX_LOSSES)
+def test_released_job_is_not_quarantined_for_earlier_losses() -> None:
+    decision = decide_transition(Outcome.RELEASED, failures=0, free_attempts=5, worker_losses=MAX_LOSSES)
 
-    assert verdict.verb is JobVerb.RELEASE
+    assert decision.verb is JobVerb.RELEASE
 
 
 def test_retry_back_off_doubles_from_ten_seconds_to_two_minutes() -> None:
@@ -121,12 +121,12 @@ def test_retry_back_off_doubles_from_ten_seconds_to_two_minutes() -> None:
     assert delays == [10, 20, 40, 80, 120, 120]
 
 
-def test_retry_jitter_stays_inside_a_fifth() -> None:
+def test_retry_jitter_is_at_most_twenty_percent() -> None:
     assert retry_delay(1, 1.0) == timedelta(seconds=12)
     assert retry_delay(1, -1.0) == timedelta(seconds=8)
 
 
-def test_first_release_is_free_of_delay_and_later_ones_back_off_to_a_minute() -> None:
+def test_release_back_off_grows_from_zero_to_one_minute() -> None:
     delays = [release_delay(n).total_seconds() for n in range(1, 10)]
 
     assert delays == [0, 1, 2, 4, 8, 16, 32, 60, 60]

@@ -1,4 +1,4 @@
-"""Blackout windows: when they are open."""
+"""Opening times and validation of blackout windows."""
 
 from datetime import UTC, datetime, time
 
@@ -14,7 +14,7 @@ def at(text: str) -> datetime:
     return datetime.fromisoformat(text).replace(tzinfo=UTC)
 
 
-def test_window_is_open_from_its_begin_up_to_its_end() -> None:
+def test_window_includes_start_and_excludes_end() -> None:
     window = OneOffPeriod(at("2026-12-24 12:00"), at("2026-12-27 00:00"))
 
     assert open_until(window, at("2026-12-24 11:59:59")) is None
@@ -33,11 +33,11 @@ def test_window_is_open_from_its_begin_up_to_its_end() -> None:
         ("2026-07-03 20:00", "2026-07-04 04:00"),  # summer time
     ],
 )
-def test_weekly_window_follows_the_clock_of_its_zone_over_midnight(now: str, until: str | None) -> None:
+def test_weekly_window_uses_local_time_across_midnight(now: str, until: str | None) -> None:
     assert open_until(NIGHT, at(now)) == (until and at(until))
 
 
-def test_night_of_the_change_of_clocks_is_as_long_as_it_is() -> None:
+def test_weekly_window_follows_daylight_saving_changes() -> None:
     saturday = WeeklyPeriod([6], time(22), time(6), "Europe/Berlin")
 
     assert open_until(saturday, at("2026-03-28 21:00")) == at("2026-03-29 04:00")
@@ -54,7 +54,7 @@ def test_night_of_the_change_of_clocks_is_as_long_as_it_is() -> None:
         (WeeklyPeriod([1], time(1), time(2), "../etc/passwd"), "blackout.time_zone"),
     ],
 )
-def test_window_that_can_never_be_open_is_refused(window: WeeklyPeriod | OneOffPeriod, code: str) -> None:
+def test_window_that_can_never_be_open_is_rejected(window: WeeklyPeriod | OneOffPeriod, code: str) -> None:
     with pytest.raises(Invalid) as refused:
         check_window(window)
 

@@ -1,4 +1,4 @@
-"""Exclusions: one spelling, and what they cover."""
+"""Normalization and matching of exclusions."""
 
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
@@ -16,12 +16,12 @@ ADDRESSES = st.integers(0, 2**32 - 1).map(IPv4Address)
 PREFIXES = st.integers(0, 32)
 
 
-def network_of(address: IPv4Address, prefix: int) -> IPv4Network:
+def build_network(address: IPv4Address, prefix: int) -> IPv4Network:
     return IPv4Network((address, prefix), strict=False)
 
 
-def wrapped(address: IPv4Address) -> list[Address]:
-    """The IPv6 addresses that stand for an IPv4 one: mapped, NAT64, 6to4."""
+def to_ipv6_forms(address: IPv4Address) -> list[Address]:
+    """Return the IPv4-mapped, NAT64 and 6to4 forms of an IPv4 address."""
     return [
         IPv6Address((0xFFFF << 32) | int(address)),
         IPv6Address((0x0064_FF9B << 96) | int(address)),
@@ -30,7 +30,7 @@ def wrapped(address: IPv4Address) -> list[Address]:
 
 
 @given(NAMES, LABELS)
-def test_domain_covers_itself_and_all_below_it_and_nothing_beside_it(name: str, label: str) -> None:
+def test_domain_covers_only_itself_and_subdomains(name: str, label: str) -> None:
     denied = parse_denied((parse_exclusion(ExclusionKind.DOMAIN, name).text,))
 
     assert denied.has_name(name)
@@ -48,50 +48,50 @@ def test_host_covers_that_name_only(name: str, label: str) -> None:
 
 
 @given(NAMES, st.sampled_from([ExclusionKind.DOMAIN, ExclusionKind.HOST]))
-def test_case_and_trailing_dot_make_no_other_exclusion(name: str, kind: ExclusionKind) -> None:
+def test_case_and_trailing_dot_are_normalized(name: str, kind: ExclusionKind) -> None:
     assert parse_exclusion(kind, f"{name.upper()}.") == parse_exclusion(kind, name)
 
 
-def test_international_name_is_excluded_as_it_is_asked_for() -> None:
+def test_international_name_is_normalized_to_punycode() -> None:
     for text in ("bücher.test", "BÜCHER.TEST.", "xn--bcher-kva.test", "*.bücher.test", ".bücher.test"):
         assert parse_exclusion(ExclusionKind.DOMAIN, text).value == "xn--bcher-kva.test"
 
 
 @given(ADDRESSES, ADDRESSES, PREFIXES)
-def test_network_covers_an_address_however_it_is_wrapped(
+def test_network_covers_ipv6_forms_of_its_addresses(
     address: IPv4Address, other: IPv4Address, prefix: int
 ) -> None:
-    network = network_of(other, prefix)
+    network = build_network(other, prefix)
     denied = parse_denied((parse_exclusion(ExclusionKind.NETWORK, str(network)).text,))
 
-    forms: list[Address] = [address, *wrapped(address)]
+    forms: list[Address] = [address, *to_ipv6_forms(address)]
     for form in forms:
         assert denied.has_address(form) == (address in network)
-    assert all(denied.has_address(form) for form in wrapped(other))
+    assert all(denied.has_address(form) for form in to_ipv6_forms(other))
 
 
 @given(ADDRESSES, PREFIXES)
-def test_network_of_wrapped_addresses_is_the_one_they_stand_for(address: IPv4Address, prefix: int) -> None:
-    network = network_of(address, prefix)
+def test_ipv6_form_of_network_is_normalized_to_ipv4(address: IPv4Address, prefix: int) -> None:
+    network = build_network(address, prefix)
 
-    for form, offset in zip(wrapped(network.network_address), (96, 96, 16), strict=True):
+    for form, offset in zip(to_ipv6_forms(network.network_address), (96, 96, 16), strict=True):
         text = f"{form}/{prefix + offset}"
         assert parse_exclusion(ExclusionKind.NETWORK, text).value == str(network)
 
 
 @given(ADDRESSES, PREFIXES, PREFIXES)
 def test_network_target_is_covered_only_as_a_whole(address: IPv4Address, one: int, other: int) -> None:
-    target, excluded = network_of(address, one), network_of(address, other)
+    target, excluded = build_network(address, one), build_network(address, other)
     denied = parse_denied((str(excluded),))
 
     assert denied.covers(str(target)) == target.subnet_of(excluded)
 
 
 @given(st.lists(st.tuples(ADDRESSES, PREFIXES), max_size=5), ADDRESSES)
-def test_overlapping_exclusions_cover_what_any_of_them_does(
+def test_overlapping_exclusions_cover_their_union(
     parts: list[tuple[IPv4Address, int]], address: IPv4Address
 ) -> None:
-    networks = [network_of(*part) for part in parts]
+    networks = [build_network(*part) for part in parts]
 
     denied = parse_denied(tuple(str(network) for network in networks))
 
@@ -113,14 +113,14 @@ def test_overlapping_exclusions_cover_what_any_of_them_does(
         (ExclusionKind.PORT, "٢٢"),
     ],
 )
-def test_what_is_not_of_its_kind_is_refused(kind: ExclusionKind, text: str) -> None:
+def test_value_that_does_not_match_kind_is_rejected(kind: ExclusionKind, text: str) -> None:
     with pytest.raises(Invalid) as refused:
         parse_exclusion(kind, text)
 
     assert refused.value.code == f"exclusion.{kind}"
 
 
-def test_host_that_is_an_address_is_a_network_of_one() -> None:
+def test_ip_host_becomes_single_address_network() -> None:
     found = parse_exclusion(ExclusionKind.HOST, "::ffff:192.0.2.7")
 
     assert (found.kind, found.value) == (ExclusionKind.NETWORK, "192.0.2.7/32")

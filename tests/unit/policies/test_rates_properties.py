@@ -1,4 +1,4 @@
-"""Rates: shares never exceed what there is, nothing is left lying while somebody waits, and pace is kept."""
+"""Properties of rate share allocation and request spacing."""
 
 from collections.abc import Hashable
 from itertools import pairwise
@@ -26,55 +26,55 @@ KEYS = st.lists(st.sampled_from("abc"), min_size=1, max_size=3, unique=True)
 def test_shares_never_add_up_to_more_than_any_rate_that_covers_them(
     rates: dict[str, int], jobs: list[list[str]]
 ) -> None:
-    division = RateAllocator(
+    allocator = RateAllocator(
         dict[Hashable, RateBudget]({key: RateBudget(rate) for key, rate in rates.items()})
     )
 
-    given_out = [(keys, division.allocate(keys)) for keys in jobs]
+    allocated = [(keys, allocator.allocate(keys)) for keys in jobs]
 
     for key, rate in rates.items():
-        assert sum(share or 0 for keys, share in given_out if key in keys) <= rate
-    for keys, share in given_out:
+        assert sum(share or 0 for keys, share in allocated if key in keys) <= rate
+    for keys, share in allocated:
         assert (share is None) == (not rates.keys() & set(keys))
         assert share is None or share == 0 or share >= 1
 
 
 @given(st.dictionaries(st.sampled_from("abc"), RATES, min_size=1), st.lists(KEYS, max_size=60))
-def test_job_waits_only_while_something_that_covers_it_is_given_out(
+def test_job_waits_only_when_an_applicable_limit_is_exhausted(
     rates: dict[str, int], jobs: list[list[str]]
 ) -> None:
     held: dict[Hashable, RateBudget] = {key: RateBudget(rate) for key, rate in rates.items()}
-    division = RateAllocator(held)
+    allocator = RateAllocator(held)
 
     for keys in jobs:
-        share = division.allocate(keys)
+        share = allocator.allocate(keys)
         is_full = any(held[key].remaining == 0 for key in keys if key in held)
         assert share != 0 or is_full
-        assert set(division.exhausted_keys()) == {
+        assert set(allocator.exhausted_keys()) == {
             key for key, rate in held.items() if rate.used >= rate.per_second
         }
 
 
 @given(RATES, st.integers(1, 2_000))
-def test_job_is_given_what_it_needs_or_the_whole_rate_and_waits_only_for_others(rate: int, need: int) -> None:
-    division = RateAllocator({"a": RateBudget(rate)}, need)
+def test_share_is_at_least_the_required_or_the_whole_rate(rate: int, need: int) -> None:
+    allocator = RateAllocator({"a": RateBudget(rate)}, need)
 
     shares = []
-    while share := division.allocate(["a"]):
+    while share := allocator.allocate(["a"]):
         shares.append(share)
 
     assert shares
     assert all(share >= min(need, rate) for share in shares)
     assert rate - sum(shares) < min(need, rate)
-    assert division.exhausted_keys() == ["a"]
+    assert allocator.exhausted_keys() == ["a"]
 
 
 @given(RATES)
-def test_one_rate_goes_to_few_jobs_at_once_and_wholly(rate: int) -> None:
-    division = RateAllocator({"a": RateBudget(rate)})
+def test_rate_is_fully_allocated_to_a_bounded_number_of_jobs(rate: int) -> None:
+    allocator = RateAllocator({"a": RateBudget(rate)})
 
     shares = []
-    while share := division.allocate(["a"]):
+    while share := allocator.allocate(["a"]):
         shares.append(share)
 
     assert sum(shares) == rate
@@ -83,19 +83,19 @@ def test_one_rate_goes_to_few_jobs_at_once_and_wholly(rate: int) -> None:
 
 
 @given(st.floats(0.5, 10_000), st.lists(st.floats(0, 0.5), min_size=2, max_size=80))
-def test_moments_of_one_job_are_never_closer_than_its_rate_allows(rate: float, pauses: list[float]) -> None:
+def test_requests_are_spaced_according_to_rate(rate: float, pauses: list[float]) -> None:
     spacing, now = RequestSpacer(rate), 0.0
-    moments = []
+    send_times = []
 
     for pause in pauses:
         now += pause
-        moments.append(now + spacing.wait_s(now))
+        send_times.append(now + spacing.wait_s(now))
 
-    apart = [later - earlier for earlier, later in pairwise(moments)]
-    assert all(each >= 1 / rate - 1e-6 for each in apart)
-    assert moments[0] == pauses[0]
+    apart = [later - earlier for earlier, later in pairwise(send_times)]
+    assert all(gap >= 1 / rate - 1e-6 for gap in apart)
+    assert send_times[0] == pauses[0]
 
 
-def test_every_tool_keeps_to_a_rate_sends_nothing_or_is_known_not_to() -> None:
+def test_only_screenshot_tool_is_neither_throttled_nor_passive() -> None:
     assert not RATE_LIMITED_TOOLS & PASSIVE_TOOLS
     assert set(TOOLS) - RATE_LIMITED_TOOLS - PASSIVE_TOOLS == {"screenshot"}
