@@ -14,7 +14,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.factories import insert_network
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
-from tests.support.registry.lost_jobs import RunDriver
+from tests.support.registry.run_driver import RunDriver
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll, serve
 from tests.support.waiting import WAIT_S

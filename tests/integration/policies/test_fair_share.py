@@ -11,7 +11,7 @@ from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
-from tests.support.registry.lost_jobs import RunDriver
+from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration

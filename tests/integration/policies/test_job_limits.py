@@ -16,7 +16,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
-from tests.support.registry.lost_jobs import RunDriver
+from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
