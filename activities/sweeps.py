@@ -32,7 +32,7 @@ from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage, older, workspace_of_key
-from runlane.work import retention as work_retention
+from runlane.work import sweeps
 
 log = structlog.get_logger(__name__)
 
@@ -121,13 +121,13 @@ class SweepActivities:
             SweepPart.OLD_ROWS: self._prune_rows,
             SweepPart.WAITING_WORK: partial(
                 self._process_pages,
-                partial(work_retention.find_overdue, policy=config.aging),
-                partial(work_retention.raise_priorities, policy=config.aging),
+                partial(sweeps.find_overdue, policy=config.aging),
+                partial(sweeps.raise_priorities, policy=config.aging),
             ),
             SweepPart.ENDED_WORK: partial(
                 self._process_pages,
-                partial(work_retention.find_archivable, days=periods.work_days),
-                partial(work_retention.archive_items, days=periods.work_days),
+                partial(sweeps.find_archivable, days=periods.work_days),
+                partial(sweeps.archive_items, days=periods.work_days),
             ),
         }
 

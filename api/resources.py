@@ -24,7 +24,7 @@ from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.work import KindRegistry
-from runlane.work.packages import load_registry
+from runlane.work.registry import load_registry
 from runlane.workspaces.api_keys import check_pepper
 from workflows.dispatcher import DispatchLimits
 

@@ -13,7 +13,7 @@ from benchmarks.work_kinds import NOOP
 from runlane.bus.queries import count_unpublished
 from runlane.db.connection import Pool
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
-from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK
+from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
 from tests.support.waiting import until
 
 ITEMS: Final = 5_000

@@ -18,7 +18,7 @@ from runlane.core.tasks import keep_going
 from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.kinds import ClaimLane
-from runlane.work.packages import load_registry
+from runlane.work.registry import load_registry
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
 from runlane.worker import GRACE, connect_database, connect_temporal
 from workflows.starters import request_poll

@@ -1,16 +1,19 @@
 """Routes for work items."""
 
+from collections.abc import Sequence
+from datetime import timedelta
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Query
 
-from api.dependencies import AppResources, IdempotencyKey, ReadWorkItems, WriteWorkItems, keyed
+from api.dependencies import Access, AppResources, IdempotencyKey, ReadWorkItems, WriteWorkItems, keyed
 from api.problems import problems
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
 from api.work_items.schemas import (
     CancelWorkItemsRequest,
     EnqueuedItems,
     ItemId,
+    NewWorkItem,
     NewWorkItems,
     RetryWorkItemsRequest,
     WorkCounts,
@@ -23,12 +26,13 @@ from api.work_items.schemas import (
     WorkKindInfo,
     WorkQuery,
 )
-from api.work_items.validation import _describe_kinds, _validate_items
-from runlane.core.errors import Conflict, NotFound
+from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import Answer
-from runlane.work import admin, dead_letters, enqueue
+from runlane.work import KindRegistry, admin, dead_letters, enqueue
 from runlane.work import queries as work_queries
+from runlane.work.kinds import AttemptLimits
+from runlane.work.model import NewItem
 from runlane.work.states import WorkStatus
 
 router = APIRouter(tags=["work items"])
@@ -125,3 +129,63 @@ async def cancel_work_item(
     audit = access.act(reason_of(body))
     is_changed = await admin.cancel_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)
+
+
+def _validate_items(registry: KindRegistry, items: Sequence[NewWorkItem], access: Access) -> list[NewItem]:
+    """Validate requested items against the registry and convert them for enqueuing.
+
+    Raises:
+        Invalid: With the code of the first invalid item, and the errors of all items in `fields`.
+    """
+    validated: list[NewItem] = []
+    first: Invalid | None = None
+    errors: dict[str, str] = {}
+    for index, item in enumerate(items):
+        try:
+            validated.append(_new_item(registry, item, access))
+        except Invalid as error:
+            first = first or error
+            errors |= _item_errors(index, error)
+    if first is not None:
+        raise Invalid(first.detail, code=first.code, fields=errors)
+    return validated
+
+
+def _describe_kinds(registry: KindRegistry, defaults: AttemptLimits) -> list[WorkKindInfo]:
+    handled = registry.leases
+    return [
+        WorkKindInfo(
+            name=kind.name,
+            lane=kind.lane,
+            priority=kind.priority,
+            lease_s=kind.lease.total_seconds(),
+            timeout_s=kind.limits(defaults).timeout.total_seconds(),
+            max_attempts=kind.limits(defaults).max_attempts,
+            has_handler=kind.name in handled,
+            payload=kind.payload.model_json_schema(),
+        )
+        for kind in registry.kinds
+    ]
+
+
+def _new_item(registry: KindRegistry, item: NewWorkItem, access: Access) -> NewItem:
+    work = registry.check(item.kind, item.payload)
+    return NewItem(
+        kind=work.kind.name,
+        lane=work.kind.lane,
+        priority=work.kind.priority if item.priority is None else item.priority,
+        payload=work.payload,
+        key=item.key,
+        source=item.source,
+        run_after=item.run_after,
+        delay=timedelta(seconds=item.delay_s),
+        after=tuple(item.after),
+        provenance={"api_key": str(access.principal.key_id)},
+    )
+
+
+def _item_errors(index: int, error: Invalid) -> dict[str, str]:
+    if not error.fields:
+        return {f"items.{index}.kind": error.detail}
+    prefix = f"items.{index}.payload"
+    return {f"{prefix}.{path}" if path else prefix: message for path, message in error.fields.items()}

@@ -17,9 +17,8 @@ from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.registry.inventory.triage import CAUSE_BULK
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.guards import allows_sql
 from runlane.work.model import AttemptOutcome, ItemSelector
-from runlane.work.states import WorkStatus, WorkVerb
+from runlane.work.states import WorkStatus, WorkVerb, allows_sql
 
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""

@@ -23,10 +23,18 @@ from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.guards import RUNNABLE_WORK, RUNNING_WORK, row_allows_sql
 from runlane.work.kinds import ClaimLane, eligible_lanes
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
-from runlane.work.states import GRACE, MAX_LOSSES, QUARANTINED, WorkStatus, WorkVerb
+from runlane.work.states import (
+    GRACE,
+    MAX_LOSSES,
+    QUARANTINED,
+    RUNNABLE_WORK,
+    RUNNING_WORK,
+    WorkStatus,
+    WorkVerb,
+    row_allows_sql,
+)
 
 MAX_CLAIM_SIZE: Final = 1_000
 MAX_RECOVERED_PER_CLAIM: Final = 1_000

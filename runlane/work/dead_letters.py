@@ -1,9 +1,11 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Failed attempts and dead-lettering.
 
 A transient failure is retried until the item has used all its attempts. Any other failure fails the item,
 blocks its dependents and writes a dead letter, which is kept even after a manual retry.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -12,11 +14,107 @@ from uuid import UUID
 from sqlalchemy import exists
 from sqlalchemy.sql import select
 
+from runlane.bus import outbox
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.work.states import WorkStatus
+from runlane.events import Envelope
+from runlane.work import events
+from runlane.work.completion import add_usage, explain_rejections
+from runlane.work.leases import claim_arrays
+from runlane.work.model import (
+    AttemptFailure,
+    AttemptOutcome,
+    ClaimRef,
+    RejectionReason,
+    ReportOutcome,
+    ReportResult,
+    clean_error,
+    clean_usage,
+)
+from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
+
+ATTEMPTS_EXHAUSTED: Final = "budget"
+"""Failure reason of an item that has used all its attempts."""
+
+# A retry clears the lease token, so that the failed attempt cannot complete the item later.
+_FAIL: Final = f"""
+WITH held AS MATERIALIZED (
+  SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
+    f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
+    CASE WHEN f.is_transient THEN '{ATTEMPTS_EXHAUSTED}' ELSE f.reason END AS reason
+  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
+              $8::text[], $9::jsonb[])
+    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage)
+  JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
+  WHERE w.lease_token = f.token AND {row_allows_sql(WorkVerb.FAIL)}
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+), moved AS (
+  UPDATE work_items w
+  SET status = CASE WHEN h.is_repeated THEN '{WorkStatus.RUNNABLE}' ELSE '{WorkStatus.FAILED}' END,
+      failures = w.failures + h.is_transient::int, losses = 0, lease_expires_at = NULL,
+      lease_token = CASE WHEN NOT h.is_repeated THEN w.lease_token END,
+      run_after = CASE WHEN h.is_repeated THEN clock_timestamp() + h.delay ELSE w.run_after END,
+      reason = CASE WHEN NOT h.is_repeated THEN h.reason END,
+      ended_at = CASE WHEN NOT h.is_repeated THEN clock_timestamp() END
+  FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason,
+    h.token, h.error, h.usage, h.is_repeated
+), noted AS (
+  UPDATE work_attempts a
+  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), error = m.error, usage = m.usage,
+      outcome = CASE WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}' ELSE '{AttemptOutcome.FAILED}' END
+  FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
+), letters AS (
+  INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
+  SELECT workspace_id, id, epoch, attempt, kind, reason, error FROM moved WHERE NOT is_repeated
+), errors AS (
+  UPDATE work_item_details d SET last_error = m.error
+  FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id
+)
+SELECT * FROM moved ORDER BY id
+"""
+
+
+async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) -> list[ReportResult]:
+    """Record failed attempts and reschedule or dead-letter their items. Return one result each, in order.
+
+    A stale claim or a repeated report is rejected with a reason.
+    """
+    if not failures:
+        return []
+    refs = [report.ref for report in failures]
+    rows = await conn.fetch(
+        _FAIL,
+        *claim_arrays(refs),
+        [clean_error(report.error) for report in failures],
+        [report.is_transient for report in failures],
+        [report.max_attempts for report in failures],
+        [report.delay for report in failures],
+        [report.reason for report in failures],
+        [clean_usage(report.usage) for report in failures],
+    )
+    await add_usage(conn, rows)
+    await outbox.insert(conn, [_failure_event(row) for row in rows])
+    updated = {ClaimRef(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
+    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in updated])
+    return [_failure_result(ref, updated.get(ref), rejections.get(ref)) for ref in refs]
+
+
+def _failure_event(row: Record) -> Envelope:
+    if row["is_repeated"]:
+        return events.item_retried(row, row["error"])
+    return events.item_failed(row, row["reason"], row["error"])
+
+
+def _failure_result(
+    ref: ClaimRef, will_retry: bool | None, rejection: RejectionReason | None
+) -> ReportResult:
+    if will_retry is None:  # A claim that has completed its item cannot fail it.
+        return ReportResult(ref.id, ReportOutcome.REJECTED, rejection or RejectionReason.DONE)
+    return ReportResult(ref.id, ReportOutcome.RETRIED if will_retry else ReportOutcome.FAILED)
+
 
 _COLUMNS: Final = work_dead_letters.c
 _ORDERS: Final[Orders] = {"created_at": (_COLUMNS.created_at, _COLUMNS.item_id, _COLUMNS.epoch)}

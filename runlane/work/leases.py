@@ -9,9 +9,8 @@ from runlane.bus import outbox
 from runlane.db.connection import Connection
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.guards import row_allows_sql
 from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, encode_progress
-from runlane.work.states import WorkStatus, WorkVerb
+from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
 
 # An expired lease can still be renewed until it has been recovered.
 _RENEW: Final = f"""

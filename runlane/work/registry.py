@@ -7,18 +7,23 @@ of a kind without a handler is rejected when it is enqueued, so it cannot wait f
 import json
 from collections.abc import Mapping
 from datetime import timedelta
+from importlib.metadata import entry_points
 from itertools import islice
 from typing import Any, Final
 
 from pydantic import ValidationError
 
-from runlane.core.errors import Invalid
+from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import MAX_ERRORS, MAX_PATH_LENGTH, field_errors
 from runlane.work.effects import ValidatedWork
+from runlane.work.failures import format_error
 from runlane.work.handlers import PayloadT, WorkHandler
 from runlane.work.kinds import BUILT_IN_KINDS, WorkKind
 from runlane.work.payloads import Payload
+
+ENTRY_POINT_GROUP: Final = "runlane.work_kinds"
+"""Entry point group of packages with kinds or handlers. Each entry is a function that takes the registry."""
 
 MAX_PAYLOAD_BYTES: Final = 256 * 1024
 """Maximum size of a payload as JSON. Store larger data elsewhere and pass a reference."""
@@ -103,6 +108,34 @@ class KindRegistry:
             return self.kind(name).payload.model_validate_json(payload)
         except ValidationError as error:
             raise _invalid_payload(name, field_errors(error, show_values=False)) from error
+
+
+def load_registry() -> KindRegistry:
+    """Build a registry from all installed packages.
+
+    Raises:
+        Invalid: A package failed to load (`kind.package`); `fields` lists each one. Skipping it would make
+            this
+            process reject work that other processes accept.
+    """
+    registry = KindRegistry()
+    errors: dict[str, str] = {}
+    for entry in sorted(entry_points(group=ENTRY_POINT_GROUP), key=lambda entry: (entry.name, entry.value)):
+        title = f"{entry.name} ({entry.dist.name} {entry.dist.version})" if entry.dist else entry.name
+        try:
+            if callable(register := entry.load()):
+                register(registry)
+            else:
+                errors[title] = f"{entry.value} must be a function that takes the registry."
+        except RunlaneError as error:
+            errors[title] = format_error(error)
+        except Exception as error:  # noqa: BLE001  # Third-party code; all failures are reported together.
+            errors[title] = f"{entry.value}: {type(error).__name__}: {error!s:.300}"
+    if errors:
+        summary = "; ".join(f"{title}: {message}" for title, message in errors.items())
+        detail = f"Cannot load work kinds. Fix or uninstall these packages: {summary}"
+        raise Invalid(detail, code="kind.package", fields=errors)
+    return registry
 
 
 def _qualified_name(handler: WorkHandler[Any]) -> str:

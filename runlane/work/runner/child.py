@@ -25,9 +25,8 @@ from runlane.core.processes import adopt_orphans, kill_descendants, kill_marked
 from runlane.work.effects import AttemptEffects, FollowUp, FollowUpOptions
 from runlane.work.handlers import CurrentItem
 from runlane.work.kinds import WorkKind
-from runlane.work.packages import load_registry
 from runlane.work.payloads import Payload
-from runlane.work.registry import KindRegistry
+from runlane.work.registry import KindRegistry, load_registry
 from runlane.work.runner.ipc import (
     LENGTH_PREFIX,
     MAX_EXTENSION_S,

@@ -15,7 +15,8 @@ from runlane.core.errors import RunlaneError
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_of_values, is_overlong, is_transient
-from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.completion import complete_items
+from runlane.work.dead_letters import fail_attempts
 from runlane.work.model import AttemptFailure, AttemptSuccess, ReportResult
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
 

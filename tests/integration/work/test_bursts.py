@@ -7,7 +7,8 @@ import pytest
 
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.work.claims import PLANNER_SETTINGS, claim_items, time_until_due
-from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.completion import complete_items
+from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import find_lost_claims, release_leases, renew_leases
 from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
 from runlane.work.states import LEASE

@@ -10,7 +10,7 @@ import pytest_asyncio
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
 from runlane.settings import Settings
-from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, retention
+from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, sweeps
 from runlane.work import queries as work_queries
 from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
@@ -107,8 +107,8 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
 
 async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
     recovery = await plan(pool, claims._CLAIM, *CLAIM)
-    archival = await plan(pool, retention._FIND_ARCHIVABLE, 0, uuid4(), 10) + await plan(
-        pool, retention._ARCHIVE, 0, [uuid4()]
+    archival = await plan(pool, sweeps._FIND_ARCHIVABLE, 0, uuid4(), 10) + await plan(
+        pool, sweeps._ARCHIVE, 0, [uuid4()]
     )
 
     assert "work_items_leases" in recovery
@@ -118,7 +118,7 @@ async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, c
 
 
 async def test_aging_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
-    found = await plan(pool, retention._FIND_OVERDUE, 60, 10, UUID(int=0), 1_000)
+    found = await plan(pool, sweeps._FIND_OVERDUE, 60, 10, UUID(int=0), 1_000)
 
     assert "work_items_list" in found
     assert "Seq Scan on work_items" not in found

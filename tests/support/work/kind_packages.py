@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from runlane.work.packages import ENTRY_POINT_GROUP
+from runlane.work.registry import ENTRY_POINT_GROUP
 from tests.support.paths import ROOT
 
 EXAMPLE: Final = ROOT / "examples/kinds"

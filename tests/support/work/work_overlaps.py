@@ -16,7 +16,8 @@ from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.work.admin import cancel_items, retry_items
 from runlane.work.claims import MAX_CLAIM_SIZE, claim_items
-from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.completion import complete_items
+from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
 from runlane.work.leases import release_leases, renew_leases
 from runlane.work.model import (
@@ -28,8 +29,8 @@ from runlane.work.model import (
     LeaseRenewal,
     WorkClaimRequest,
 )
-from runlane.work.retention import archive_items
 from runlane.work.states import LEASE
+from runlane.work.sweeps import archive_items
 from tests.support.waiting import until
 from tests.support.work.work_model import Issued, Model, ModelItem
 from tests.support.work.work_queue_harness import LEASES, ids_of, item

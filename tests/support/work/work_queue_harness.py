@@ -10,7 +10,8 @@ from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool, encode_json
 from runlane.work.admin import cancel_items, retry_item
 from runlane.work.claims import claim_items
-from runlane.work.completion import complete_items, fail_attempts
+from runlane.work.completion import complete_items
+from runlane.work.dead_letters import fail_attempts
 from runlane.work.enqueue import enqueue
 from runlane.work.leases import release_leases, renew_leases
 from runlane.work.model import (
@@ -25,8 +26,8 @@ from runlane.work.model import (
     ReportResult,
     WorkClaimRequest,
 )
-from runlane.work.retention import archive_items, find_archivable
 from runlane.work.states import GRACE, LEASE
+from runlane.work.sweeps import archive_items, find_archivable
 from tests.support.factories import insert_workspace
 
 KIND: Final = "render_doc"

@@ -14,8 +14,7 @@ import pytest
 from runlane.db.connection import Pool, encode_json
 from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
-from runlane.work.packages import load_registry
-from runlane.work.registry import KindRegistry
+from runlane.work.registry import KindRegistry, load_registry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.waiting import until
 from tests.support.work.kind_packages import install_module

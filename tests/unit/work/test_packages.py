@@ -29,7 +29,7 @@ from runlane.work.effects import AttemptEffects
 from runlane.work.failures import classify
 from runlane.work.handlers import PayloadT_co
 from runlane.work.kinds import BUILT_IN_KINDS
-from runlane.work.packages import ENTRY_POINT_GROUP, load_registry
+from runlane.work.registry import ENTRY_POINT_GROUP, load_registry
 from tests.support.paths import ROOT
 from tests.support.work.kind_packages import Install, install_example, installing
 

@@ -15,8 +15,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.work.guards import allows_sql
-from runlane.work.states import AgingPolicy, WorkVerb
+from runlane.work.states import AgingPolicy, WorkVerb, allows_sql
 
 # $1: seconds per priority step, $2: ceiling
 _GAIN: Final = """least(
