@@ -1,4 +1,4 @@
-"""Each promise is kept by a healthy database, and its breach is seen."""
+"""Every invariant holds on healthy data and detects a planted violation."""
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -15,8 +15,8 @@ from runlane.maintenance.invariants import INVARIANTS, check
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]
 
-# One run: step a (tried twice), then step b with a job of every final state.
-# And three work items: one is done, one failed and is archived, one waits for both.
+# One run: step a with two attempts, then step b with a job in every final status. Three work items: one done,
+# one failed and archived, and one that depends on both.
 HEALTHY = """
 INSERT INTO workspaces (id, name) VALUES ('{w}', 'w'), ('{other}', 'other');
 INSERT INTO workers (id, scope, workspace_id, name, token_digest)
@@ -185,18 +185,18 @@ ROLES = (
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """A healthy database and stream, and the ids in it."""
+    """A healthy database and stream, with the ids of their rows."""
 
     conn: Connection
     redis: Redis
     ids: dict[str, UUID]
 
     async def plant(self, sql: str) -> None:
-        """Runs statements in which `{role}` stands for an id."""
+        """Execute SQL after replacing each `{role}` with its id."""
         await self.conn.execute(sql.format(**self.ids))
 
     async def broken(self, *, at_rest: bool = True, dead_letters: int = 0) -> set[str]:
-        """Names of the promises that do not hold."""
+        """Return the names of the violated invariants."""
         found = await check(self.conn, self.redis, at_rest=at_rest, dead_letters=dead_letters)
         assert all(violation.count >= len(violation.sample) > 0 for violation in found)
         return {violation.name for violation in found}
@@ -218,27 +218,27 @@ async def scene(pool: Pool, redis: Redis) -> AsyncIterator[Scene]:
         yield scene
 
 
-async def test_healthy_database_breaks_nothing(scene: Scene) -> None:
+async def test_healthy_database_has_no_violations(scene: Scene) -> None:
     assert await check(scene.conn, scene.redis, at_rest=True) == []
 
 
-async def test_empty_database_breaks_nothing(pool: Pool, redis: Redis) -> None:
+async def test_empty_database_has_no_violations(pool: Pool, redis: Redis) -> None:
     async with pool.acquire() as conn:
         assert await check(conn, redis, at_rest=True) == []
 
 
 @pytest.mark.parametrize("name", sorted(BREACHES))
-async def test_breach_is_seen(scene: Scene, name: str) -> None:
+async def test_violation_is_detected(scene: Scene, name: str) -> None:
     await scene.plant(BREACHES[name])
 
     assert name in await scene.broken()
 
 
-def test_every_promise_has_a_breach() -> None:
+def test_every_invariant_has_a_violation_case() -> None:
     assert {invariant.name for invariant in INVARIANTS} <= BREACHES.keys()
 
 
-async def test_breach_says_how_many_and_names_some(scene: Scene) -> None:
+async def test_violation_has_a_count_and_a_sample(scene: Scene) -> None:
     await scene.plant("UPDATE bus_state SET published_seq = 0")
 
     (violation,) = await check(scene.conn, scene.redis, at_rest=True)
@@ -246,7 +246,7 @@ async def test_breach_says_how_many_and_names_some(scene: Scene) -> None:
     assert (violation.name, violation.count, len(violation.sample)) == ("I7.all_published", 13, 5)
 
 
-async def test_run_in_progress_breaks_only_what_is_for_rest(scene: Scene) -> None:
+async def test_run_in_progress_violates_only_at_rest_invariants(scene: Scene) -> None:
     await scene.plant(
         """
         UPDATE job_histories SET status = 'running', closed_at = NULL;
@@ -264,7 +264,7 @@ async def test_run_in_progress_breaks_only_what_is_for_rest(scene: Scene) -> Non
     assert {"I5.runs_close", "I7.all_published"} <= await scene.broken()
 
 
-async def test_run_that_waits_for_a_person_is_at_rest(scene: Scene) -> None:
+async def test_blocked_run_counts_as_at_rest(scene: Scene) -> None:
     await scene.plant(
         "UPDATE job_histories SET status = 'running', closed_at = NULL, blocked_reason = 'no worker'"
     )
@@ -272,7 +272,7 @@ async def test_run_that_waits_for_a_person_is_at_rest(scene: Scene) -> None:
     assert await scene.broken() == set()
 
 
-async def test_verdict_of_a_live_job_is_seen(scene: Scene) -> None:
+async def test_terminal_event_of_an_unfinished_job_is_detected(scene: Scene) -> None:
     await scene.plant(
         """
         UPDATE job_histories SET status = 'running', closed_at = NULL;
@@ -283,33 +283,33 @@ async def test_verdict_of_a_live_job_is_seen(scene: Scene) -> None:
     assert "I2.one_terminal_event" in await scene.broken(at_rest=False)
 
 
-async def test_job_older_than_the_outbox_is_not_asked_for_its_event(scene: Scene) -> None:
+async def test_job_older_than_outbox_retention_needs_no_event(scene: Scene) -> None:
     await scene.plant("UPDATE jobs SET completed_at = now() - interval '8 days' WHERE id = '{second}'")
     await scene.plant("DELETE FROM outbox WHERE subject = 'job/{second}'")
 
     assert "I2.one_terminal_event" not in await scene.broken(at_rest=False)
 
 
-async def test_hole_in_the_stream_is_seen(scene: Scene) -> None:
+async def test_gap_in_the_stream_is_detected(scene: Scene) -> None:
     await scene.redis.xdel(names.EVENT_STREAM, "5-0")
 
     assert await scene.broken() == {"I7.stream_is_the_outbox"}
 
 
-async def test_lost_tail_of_the_stream_is_seen(scene: Scene) -> None:
+async def test_lost_end_of_the_stream_is_detected(scene: Scene) -> None:
     await scene.redis.xdel(names.EVENT_STREAM, "13-0")
 
     assert await scene.broken() == {"I7.stream_is_the_outbox"}
 
 
-async def test_foreign_entry_on_the_stream_is_seen(scene: Scene) -> None:
+async def test_entry_from_an_external_writer_is_detected(scene: Scene) -> None:
     await scene.redis.xadd(names.EVENT_STREAM, {"type": "job.created"})
     await scene.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, noack=True)
 
     assert await scene.broken() == {"I7.stream_is_the_outbox"}
 
 
-async def test_unacknowledged_entry_and_missing_group_are_seen(scene: Scene) -> None:
+async def test_unacknowledged_entry_or_missing_group_is_detected(scene: Scene) -> None:
     await scene.redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
     await scene.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, count=1)
     assert await scene.broken() == {"I8.nothing_pending"}
@@ -325,16 +325,16 @@ async def test_dead_letters_are_counted(scene: Scene) -> None:
     assert await scene.broken(dead_letters=1) == set()
 
 
-async def test_stream_is_walked_in_pages(scene: Scene) -> None:
+async def test_stream_is_read_in_pages(scene: Scene) -> None:
     for sequence in range(14, 2_345):
         await scene.redis.xadd(names.EVENT_STREAM, {"sequence": str(sequence)})
 
-    assert await scene.broken() == {"I7.stream_is_the_outbox"}  # longer than the outbox, and nothing else
+    assert await scene.broken() == {"I7.stream_is_the_outbox"}  # It is longer than the outbox.
     (violation,) = await check(scene.conn, scene.redis, at_rest=True)
-    assert violation.sample == ("newest is 2344, in the outbox 13",)
+    assert violation.sample == ("the stream ends at 2344, the outbox at 13",)
 
 
-async def test_without_redis_the_database_is_checked_alone(scene: Scene) -> None:
+async def test_stream_checks_are_skipped_without_redis(scene: Scene) -> None:
     await scene.redis.delete(names.EVENT_STREAM)
 
     assert await check(scene.conn, None, at_rest=True) == []

@@ -1,4 +1,4 @@
-"""Schedules of the sweeps on a real Temporal server: made once, kept paused, seen by the doctor."""
+"""Sweep schedules on a real Temporal server, and how the CLI and doctor report them."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ RULES = build_prune_rules(Retention())
 
 @pytest_asyncio.fixture
 async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
-    """Schedules are gone in the end: other tests share the server."""
+    """Yield a harness, then delete its schedules because other tests share the server."""
     async with open_sweep_harness(settings, pool) as world:
         yield world
         for sweep in SWEEPS.values():
@@ -50,7 +50,7 @@ async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
 
 @asynccontextmanager
 async def served(client: Client, activities: SweepActivities) -> AsyncIterator[None]:
-    """Workers that do sweeps."""
+    """Run the workflow and activity workers for sweeps."""
     core = Worker(client, task_queue=names.CORE_QUEUE, workflows=[SweepWorkflow], workflow_runner=RUNNER)
     parts = Worker(client, task_queue=names.SWEEP_QUEUE, activities=[activities.sweep])
     async with core, parts:
@@ -61,9 +61,7 @@ async def are_there(client: Client) -> bool:
     return all([(await read_schedule(client, sweep)).exists for sweep in SWEEPS.values()])
 
 
-async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay(
-    sweeps: SweepHarness,
-) -> None:
+async def test_only_missing_schedules_are_recreated(sweeps: SweepHarness) -> None:
     client = sweeps.temporal
     await ensure_schedules(client)
     await client.get_schedule_handle(names.sweep_schedule_id("jobs")).pause(note="maintenance")
@@ -75,7 +73,7 @@ async def test_schedule_that_temporal_has_lost_is_made_again_and_the_others_stay
     assert (await read_schedule(client, SWEEPS["jobs"])).is_paused
 
 
-async def test_schedules_are_made_once_by_all_replicas_and_keep_an_operators_pause(
+async def test_ensuring_schedules_preserves_an_operators_pause(
     sweeps: SweepHarness, settings: Settings
 ) -> None:
     client = sweeps.temporal
@@ -101,7 +99,7 @@ async def test_schedules_are_made_once_by_all_replicas_and_keep_an_operators_pau
 
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
-    """Runs `runlane sweep …`; answers the exit code and what it printed."""
+    """Run `runlane sweep …` and return its exit code and output."""
     env = {
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
         "RUNLANE_STATE_DIR": str(settings.state_dir),
@@ -111,7 +109,7 @@ async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepHarness, settings: Settings) -> None:
+async def test_manual_sweep_reports_its_counts(sweeps: SweepHarness, settings: Settings) -> None:
     unknown, _ = await command(settings, "run", "floor")
     unmade, _ = await command(settings, "run", "rows")
     await ensure_schedules(sweeps.temporal)
@@ -134,11 +132,11 @@ async def test_sweep_begun_by_hand_says_what_it_did(sweeps: SweepHarness, settin
 
 
 @pytest.mark.slow
-async def test_part_that_cannot_be_done_keeps_no_other_from_its_turn_and_fails_the_sweep(
+async def test_failed_part_fails_the_sweep_after_the_others_have_run(
     sweeps: SweepHarness, settings: Settings
 ) -> None:
     await ensure_schedules(sweeps.temporal)
-    unknown = cast(SweepPart, "no_such_part")  # as of a version that is not there yet
+    unknown = cast(SweepPart, "no_such_part")  # As if a newer version had scheduled it.
     broken = replace(SWEEPS["rows"], parts=(unknown, *SWEEPS["rows"].parts))
     schedule = sweeps.temporal.get_schedule_handle(names.sweep_schedule_id("rows"))
     await schedule.update(lambda _: ScheduleUpdate(build_schedule(broken)))

@@ -1,4 +1,4 @@
-"""Sweeps that re-run failed merges: once, with their charges, and of nothing that a person has cancelled."""
+"""The sweep that reruns jobs whose merge failed."""
 
 import asyncio
 from uuid import UUID
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 
 async def merge_fails(sweeps: SweepHarness, idle_harness: RunHarness, hosts: int = 1) -> DispatchedRun:
-    """A run whose jobs have failed because their results could not be merged."""
+    """Create a run whose jobs failed because their results could not be merged."""
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     run = await dispatched_run(
         idle_harness.pool, idle_harness.workspace_id, RunShape("dnsprobe", jobs_each=hosts)
@@ -39,7 +39,7 @@ async def merge_fails(sweeps: SweepHarness, idle_harness: RunHarness, hosts: int
     return run
 
 
-async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_charges(
+async def test_failed_merge_is_rerun_once_in_its_open_step(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
@@ -60,7 +60,7 @@ async def test_failed_merge_is_run_again_in_its_open_step_once_and_keeps_its_cha
     assert await count_events(idle_harness.pool, "job.reset_stuck") == 1
 
 
-async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two_sweeps_at_once(
+async def test_concurrent_sweeps_rerun_a_closed_runs_jobs_in_one_new_run(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness, hosts=3)
@@ -89,7 +89,7 @@ async def test_failed_merges_of_a_closed_run_are_run_again_in_one_new_run_by_two
     )
 
 
-async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
+async def test_sweep_and_manual_remerge_lock_the_run_before_the_job(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
@@ -112,12 +112,12 @@ async def test_sweep_and_merge_by_hand_hold_no_job_whose_run_another_holds(
     assert {type(end) for end in ends} in (
         {SweepCounts, Conflict},
         {SweepCounts, type(None)},
-    )  # the second finds it done
+    )  # The loser finds that the job has been rerun.
     assert await idle_harness.value("SELECT count(*) FROM jobs") == 2
 
 
 @pytest.mark.parametrize("step_id", [None, "only"], ids=["run", "step"])
-async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
+async def test_failed_merge_of_a_cancelled_run_or_step_is_not_rerun(
     sweeps: SweepHarness, idle_harness: RunHarness, step_id: str | None
 ) -> None:
     run = await merge_fails(sweeps, idle_harness)
@@ -143,7 +143,7 @@ async def test_failed_merge_of_what_a_person_has_cancelled_is_not_run_again(
     ],
     ids=["budget spent", "no target", "target deleted", "not retryable"],
 )
-async def test_failed_job_without_budget_or_asset_is_left_alone_by_every_sweep(
+async def test_ineligible_failed_job_is_not_modified(
     sweeps: SweepHarness, idle_harness: RunHarness, why: str
 ) -> None:
     await merge_fails(sweeps, idle_harness)

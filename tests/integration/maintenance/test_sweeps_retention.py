@@ -1,4 +1,4 @@
-"""Sweeps that prune: what goes after its time, and what stays however old it is."""
+"""Retention sweeps delete expired data and keep everything that is still needed."""
 
 import asyncio
 import gzip
@@ -78,14 +78,14 @@ async def make_job(pool: Pool, workspace_id: UUID, run_id: UUID, status: str, ag
 
 
 def bucket(settings: Settings) -> Minio:
-    """The object storage itself."""
+    """Return a direct client for the object store."""
     config = settings.bucket
     host = config["endpoint"].removeprefix("http://")
     return Minio(host, config["access_key"], config["secret_key"], secure=False, region=config["region"])
 
 
 @pytest.mark.breaks_invariants  # rows are written without their events
-async def test_old_jobs_go_with_what_is_theirs_and_their_run_leaves_the_list(
+async def test_old_jobs_are_deleted_and_emptied_runs_are_unlisted(
     sweeps: SweepHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     gone, mixed, live = [
@@ -115,7 +115,7 @@ async def test_old_jobs_go_with_what_is_theirs_and_their_run_leaves_the_list(
 
 
 @pytest.mark.breaks_invariants  # rows are written without their events
-async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
+async def test_undeletable_job_does_not_block_the_others(
     sweeps: SweepHarness, database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
     run_id = await make_run(pool, workspace_id)
@@ -138,7 +138,7 @@ async def test_job_that_cannot_be_deleted_is_counted_and_the_others_go(
     assert await pool.fetchval("SELECT jobs_pruned_at FROM job_histories") is None
 
 
-async def test_staged_results_that_nobody_needs_are_removed_after_thirty_days(
+async def test_unneeded_staged_results_are_deleted_after_thirty_days(
     sweeps: SweepHarness, pool: Pool, workspace_id: UUID
 ) -> None:
     host = await enroll(pool, workspace_id, storage=sweeps.buckets.results)
@@ -166,14 +166,14 @@ async def test_staged_results_that_nobody_needs_are_removed_after_thirty_days(
 
 
 def age_object(stack: Stack, key: str, age: timedelta) -> None:
-    """Makes the object storage believe that an object is older."""
+    """Backdate an object in the object store's metadata."""
     sidecar = stack.folder / "s3" / "data" / names.RESULTS_BUCKET / ".nanio-meta" / f"{key}.json"
     known = json.loads(sidecar.read_text())
     known["last_modified"] = (datetime.now(UTC) - age).isoformat()
     sidecar.write_text(json.dumps(known))
 
 
-async def test_objects_without_a_row_are_removed_but_those_of_others_and_young_ones_stay(
+async def test_only_old_unreferenced_result_objects_are_deleted(
     sweeps: SweepHarness, stack: Stack, pool: Pool, workspace_id: UUID
 ) -> None:
     run_id = await make_run(pool, workspace_id, is_closed=False)
@@ -202,7 +202,7 @@ FROM generate_series(1, 4) n
 """
 
 
-async def test_old_audit_events_are_in_the_archive_before_they_leave_the_table(
+async def test_old_audit_events_are_archived_and_deleted(
     sweeps: SweepHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     await pool.execute(AUDITED, workspace_id)
@@ -232,7 +232,7 @@ def _read(client: Minio, key: str) -> bytes:
         answer.release_conn()
 
 
-async def test_audit_events_stay_while_the_archive_cannot_be_written(
+async def test_audit_events_are_kept_if_the_archive_cannot_be_written(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     await pool.execute(AUDITED, workspace_id)
@@ -255,7 +255,7 @@ VALUES ($1, gen_random_uuid(), gen_random_uuid(), 'job.created', 'test', '{}', $
 """
 
 
-async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
+async def test_outbox_partition_is_dropped_once_all_lanes_have_read_it(
     sweeps: SweepHarness, database: Database, pool: Pool
 ) -> None:
     owner = await asyncpg.connect(database.owner)
@@ -271,20 +271,20 @@ async def test_days_of_the_outbox_go_one_by_one_as_far_as_the_lanes_have_come(
     behind = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
     await pool.execute("UPDATE lane_checkpoints SET last_seq = 3")
     async with pool.acquire() as conn, conn.transaction():
-        await conn.execute(OLD_EVENT, datetime.now(UTC), 4)  # somebody writes an event for long
+        await conn.execute(OLD_EVENT, datetime.now(UTC), 4)  # A long transaction holds a lock.
         busy = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
         is_kept = await conn.fetchval("SELECT to_regclass('outbox_20200102') IS NOT NULL")
     await pool.execute("UPDATE bus_state SET last_seq = 4, published_seq = 4")
     done = await sweeps.sweep(SweepPart.OUTBOX_DAYS)
 
     assert behind == SweepCounts(2, 1)
-    assert busy == SweepCounts(2, 1, 1)  # the stray of March goes, which needs no lock of the table
+    assert busy == SweepCounts(2, 1, 1)  # Pruning the default partition needs no table lock.
     assert is_kept
     assert done == SweepCounts(1, 1)
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
 
 
-async def test_rows_that_only_served_what_is_over_go_by_their_rules(
+async def test_prune_rules_delete_only_expired_rows(
     sweeps: SweepHarness, pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id)

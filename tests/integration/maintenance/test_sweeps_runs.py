@@ -1,4 +1,4 @@
-"""Sweeps that get work going again: silent workers, lost workflows and nudges, jobs without owner."""
+"""Recovery sweeps for silent workers, lost workflows and nudges, and orphaned jobs."""
 
 import asyncio
 from dataclasses import replace
@@ -30,13 +30,13 @@ AGE_RUN = "UPDATE job_histories SET created_at = created_at - $2::interval WHERE
 
 
 async def see_streams(pool: Pool, *, for_s: float = 120) -> None:
-    """A replica of the API has confirmed its streams for so long."""
+    """Record an API replica that has been healthy for `for_s` seconds."""
     async with pool.acquire() as conn:
         await record_replica_health(conn, "replica", for_s)
 
 
 async def silence(pool: Pool, host: FakeScanWorker) -> None:
-    """Nobody has heard of a worker for more than a minute."""
+    """Make a worker appear silent for more than a minute."""
     await pool.execute(
         """UPDATE workers SET stream_seen_at = stream_seen_at - interval '70 s',
                               heartbeat_at = heartbeat_at - interval '70 s' WHERE id = $1""",
@@ -49,7 +49,7 @@ async def age(pool: Pool, run_id: UUID, by: timedelta) -> None:
 
 
 async def several(idle_harness: RunHarness, count: int) -> list[UUID]:
-    """So many runs, each on a target of its own."""
+    """Create `count` runs, each on its own target."""
     run_ids = []
     for _ in range(count):
         run_ids.append(await idle_harness.begin(graph(a=[])))
@@ -57,7 +57,7 @@ async def several(idle_harness: RunHarness, count: int) -> list[UUID]:
     return run_ids
 
 
-async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
+async def test_job_of_a_silent_worker_is_completed_by_another(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     gate = Gate()
@@ -81,7 +81,7 @@ async def test_silent_worker_is_taken_off_line_and_its_job_is_done_by_another(
 
 
 @pytest.mark.parametrize("steady_s", [None, 20.0], ids=["no replica", "replica just back"])
-async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_them(
+async def test_silent_worker_stays_online_without_a_healthy_api_replica(
     sweeps: SweepHarness, idle_harness: RunHarness, steady_s: float | None
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
@@ -95,14 +95,12 @@ async def test_silence_says_nothing_of_workers_while_no_api_was_there_to_hear_th
     assert await idle_harness.value("SELECT status FROM workers") == "online"
 
 
-async def test_replica_of_the_api_says_that_it_hears_workers(
-    sweeps: SweepHarness, settings: Settings
-) -> None:
+async def test_api_replica_records_its_health(sweeps: SweepHarness, settings: Settings) -> None:
     async with open_api(settings, sweeps.pool):
         await until(lambda: sweeps.pool.fetchval("SELECT seen_at >= healthy_since FROM api_replicas"))
 
 
-async def test_open_run_whose_workflow_was_terminated_is_started_again(
+async def test_terminated_workflow_of_an_open_run_is_restarted(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     async with idle_harness.workers():
@@ -126,7 +124,7 @@ async def test_open_run_whose_workflow_was_terminated_is_started_again(
     assert await idle_harness.value("SELECT status FROM job_histories WHERE id = $1", young) != "completed"
 
 
-async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
+async def test_lost_nudge_is_repeated_after_thirty_seconds(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
@@ -146,7 +144,7 @@ async def test_nudge_that_got_lost_is_repeated_after_half_a_minute(
     assert await idle_harness.value("SELECT count(*) FROM commands WHERE kind = 'nudge'") == 2
 
 
-async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_released(
+async def test_orphaned_jobs_are_merged_if_staged_and_otherwise_released(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
@@ -170,7 +168,7 @@ async def test_jobs_that_no_workflow_waits_for_are_merged_if_staged_and_else_rel
     assert await idle_harness.value("SELECT nudged_at IS NOT NULL FROM job_histories")
 
 
-async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_progress(
+async def test_run_completes_after_a_busy_shard_is_terminated(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     small = replace(idle_harness, limits=DispatchLimits(window=1, budget=1, open_shards=1))
@@ -203,7 +201,7 @@ async def test_run_goes_on_after_one_of_its_shards_was_terminated_with_a_job_in_
     assert await small.value("SELECT attempt FROM jobs WHERE id = $1", taken[1]) == 2
 
 
-async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
+async def test_workflow_is_nudged_when_its_worker_goes_offline(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
@@ -218,9 +216,7 @@ async def test_jobs_of_a_worker_that_is_gone_are_looked_after_by_their_workflow(
     assert await idle_harness.value("SELECT nudged_at IS NOT NULL FROM job_histories")
 
 
-async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
-    sweeps: SweepHarness, idle_harness: RunHarness
-) -> None:
+async def test_only_recent_stalled_runs_are_nudged(sweeps: SweepHarness, idle_harness: RunHarness) -> None:
     stalled, busy, fresh, ancient = await several(idle_harness, 4)
     for run_id in (stalled, fresh, ancient):
         await idle_harness.pool.execute("DELETE FROM jobs WHERE run_id = $1", run_id)
@@ -234,7 +230,9 @@ async def test_stalled_runs_are_asked_to_advance_and_others_are_not(
     assert await idle_harness.value("SELECT id FROM job_histories WHERE nudged_at IS NOT NULL") == stalled
 
 
-async def test_stalled_sweep_takes_fifty_runs_at_most(sweeps: SweepHarness, idle_harness: RunHarness) -> None:
+async def test_stalled_sweep_handles_at_most_fifty_runs(
+    sweeps: SweepHarness, idle_harness: RunHarness
+) -> None:
     await idle_harness.pool.execute(
         """INSERT INTO job_histories (workspace_id, name, definition, created_at)
            SELECT $1, 'r', '{}', clock_timestamp() - interval '1 h' FROM generate_series(1, 60)""",

@@ -1,7 +1,4 @@
-"""The work queue as people see it: asked for, looked at, retried and cancelled over the API.
-
-What does the work is a package that is installed beside the API, found as any other.
-"""
+"""The work item API, with the example package installed."""
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -28,7 +25,7 @@ FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
 
 @pytest_asyncio.fixture
 async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
-    """The API of an installation with the example's kinds."""
+    """Start the API with the example's kinds and without Temporal."""
     install_example(install)
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     async with open_api(away, pool) as opened:
@@ -44,7 +41,7 @@ def queue(pool: Pool, caller: Caller) -> Queue:
 
 
 async def asked(caller: Caller, *items: dict[str, Any], **more: object) -> list[dict[str, Any]]:
-    """Enqueues items; what became of each."""
+    """Enqueue items through the API and return the results."""
     answer = await caller.http.post(PATH, json={"items": list(items), **more})
     assert answer.status_code == 201, answer.text
     made: list[dict[str, Any]] = answer.json()["items"]
@@ -52,7 +49,7 @@ async def asked(caller: Caller, *items: dict[str, Any], **more: object) -> list[
 
 
 async def read(caller: Caller, path: str = "", **query: str | int) -> Any:
-    """Reads under the path of work items."""
+    """GET a path under /v1/work-items and return the JSON body."""
     answer = await caller.http.get(f"{PATH}{path}", params=query)
     assert answer.status_code == 200, answer.text
     return answer.json()
@@ -63,7 +60,7 @@ async def listed(caller: Caller, **query: str | int) -> list[str]:
 
 
 async def acts(pool: Pool) -> list[tuple[str, str | None]]:
-    """Acts on the trail: what was done, and to what."""
+    """Return the action and value of every audit event."""
     rows = await pool.fetch("SELECT data FROM outbox WHERE type = 'operator.acted' ORDER BY id")
     return [(row["data"]["action"], row["data"]["value"]) for row in rows]
 
@@ -74,7 +71,7 @@ async def failed_item(queue: Queue, **changes: object) -> str:
     return str(added)
 
 
-async def test_items_with_edges_are_enqueued_at_once_and_told_as_one_act(caller: Caller, pool: Pool) -> None:
+async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: Caller, pool: Pool) -> None:
     file, folder, last = await asked(
         caller,
         FILE,
@@ -93,7 +90,7 @@ async def test_items_with_edges_are_enqueued_at_once_and_told_as_one_act(caller:
     assert await acts(pool) == [("work.enqueue", "3 items")]
 
 
-async def test_item_depends_on_one_that_is_named_as_the_document_names_it(caller: Caller) -> None:
+async def test_item_ids_accept_the_work_item_prefix(caller: Caller) -> None:
     (first,) = await asked(caller, FILE)
     (second,) = await asked(caller, {**FOLDER, "after": [f"work_item:{first['id']}"]})
 
@@ -101,9 +98,7 @@ async def test_item_depends_on_one_that_is_named_as_the_document_names_it(caller
     assert [each["id"] for each in shown["blocked_by"]] == [first["id"]]
 
 
-async def test_what_cannot_be_done_here_is_refused_with_the_faults_of_all_items(
-    caller: Caller, pool: Pool
-) -> None:
+async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, pool: Pool) -> None:
     body = {
         "items": [
             {"kind": "seal_folder", "payload": {"folder": 2, "colour": "red"}},
@@ -115,7 +110,7 @@ async def test_what_cannot_be_done_here_is_refused_with_the_faults_of_all_items(
 
     problem = assert_problem(await caller.http.post(PATH, json=body), 422, "work.payload")
 
-    assert set(problem["fields"]) == {  # type: ignore[call-overload]  # an object of texts
+    assert set(problem["fields"]) == {  # type: ignore[call-overload]  # a dict of strings
         "items.0.payload.folder",
         "items.0.payload.colour",
         "items.2.payload.folder",
@@ -141,21 +136,21 @@ async def test_what_cannot_be_done_here_is_refused_with_the_faults_of_all_items(
         ([], "request.invalid"),
     ],
 )
-async def test_bad_request_for_work_is_refused_by_its_code(
+async def test_invalid_enqueue_request_returns_its_error_code(
     caller: Caller, pool: Pool, asks: list[dict[str, object]], code: str
 ) -> None:
     assert_problem(await caller.http.post(PATH, json={"items": asks}), 422, code)
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 0
 
 
-async def test_a_thousand_items_are_one_request(caller: Caller, pool: Pool) -> None:
+async def test_one_request_can_enqueue_a_thousand_items(caller: Caller, pool: Pool) -> None:
     made = await asked(caller, *([FOLDER] * 1_000))
 
     assert len({each["id"] for each in made}) == 1_000
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 1_000
 
 
-async def test_same_key_is_the_same_item_and_no_second_act(caller: Caller, pool: Pool) -> None:
+async def test_repeated_item_key_creates_no_item_or_audit_entry(caller: Caller, pool: Pool) -> None:
     (first,) = await asked(caller, {**FILE, "key": "mail/a"})
     (again,) = await asked(caller, {**FILE, "key": "mail/a"})
 
@@ -163,7 +158,7 @@ async def test_same_key_is_the_same_item_and_no_second_act(caller: Caller, pool:
     assert await acts(pool) == [("work.enqueue", "digest_file")]
 
 
-async def test_request_sent_again_under_its_key_enqueues_once(caller: Caller, pool: Pool) -> None:
+async def test_repeated_idempotency_key_enqueues_once(caller: Caller, pool: Pool) -> None:
     headers = {"Idempotency-Key": "once"}
     first, again = [await caller.http.post(PATH, json={"items": [FILE]}, headers=headers) for _ in range(2)]
 
@@ -173,7 +168,7 @@ async def test_request_sent_again_under_its_key_enqueues_once(caller: Caller, po
     assert_problem(other, 422, "idempotency.body_mismatch")
 
 
-async def test_list_is_filtered_and_goes_page_by_page(caller: Caller, queue: Queue) -> None:
+async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue, source="doc/1")
     added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER, lane="extraction"))
     keyed, other = map(str, added)
@@ -210,11 +205,11 @@ async def test_list_is_filtered_and_goes_page_by_page(caller: Caller, queue: Que
         ({"colour": "red"}, "request.invalid"),
     ],
 )
-async def test_list_refuses_what_it_does_not_know(caller: Caller, query: dict[str, str], code: str) -> None:
+async def test_list_rejects_invalid_parameters(caller: Caller, query: dict[str, str], code: str) -> None:
     assert_problem(await caller.http.get(PATH, params=query), 422, code)
 
 
-async def test_failed_item_is_shown_with_its_history_and_archived_alike(caller: Caller, queue: Queue) -> None:
+async def test_item_history_is_the_same_after_archiving(caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue)
     token = (await queue.row(UUID(failed)))["lease_token"]
 
@@ -233,7 +228,7 @@ async def test_failed_item_is_shown_with_its_history_and_archived_alike(caller: 
     assert str(token) not in str(shown)
 
 
-async def test_item_that_is_archived_while_it_is_looked_at_is_shown_whole(
+async def test_item_archived_during_a_read_is_returned_complete(
     caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed = await failed_item(queue)
@@ -249,7 +244,7 @@ async def test_item_that_is_archived_while_it_is_looked_at_is_shown_whole(
     assert (shown["archived_at"], shown["last_error"], len(shown["attempts"])) == (None, "it broke", 1)
 
 
-async def test_history_without_end_is_shown_by_its_end(
+async def test_long_history_is_truncated_to_the_latest_attempts(
     caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.queries.MAX_LIST_LENGTH", 2)
@@ -266,7 +261,7 @@ async def test_history_without_end_is_shown_by_its_end(
     assert [each["attempt"] for each in archived["attempts"]] == [2, 3]
 
 
-async def test_what_holds_an_item_up_is_found_through_all_that_waits(caller: Caller, queue: Queue) -> None:
+async def test_blockers_are_found_through_pending_dependencies(caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue)
     first, runnable = await queue.add(item(after=(UUID(failed),)), item())
     (last,) = await queue.add(item(after=(first, runnable)))
@@ -279,15 +274,15 @@ async def test_what_holds_an_item_up_is_found_through_all_that_waits(caller: Cal
     assert (await read(caller, f"/{last}"))["blocked_by"] == []
 
 
-async def test_barrier_is_not_hidden_behind_what_merely_waits(caller: Caller, queue: Queue) -> None:
+async def test_barrier_is_listed_before_other_blockers(caller: Caller, queue: Queue) -> None:
     _, barrier, last = await queue.add(item(), item(), item(after=(0, 1)))
     await queue.cancel(barrier)
 
     assert (await read(caller, f"/{last}"))["blocked_by"][0]["id"] == str(barrier)
 
 
-async def test_chains_that_meet_again_and_again_are_walked_once(caller: Caller, queue: Queue) -> None:
-    layers, width = 24, 3  # 3²⁴ ways from the last to the first
+async def test_blocker_search_visits_shared_dependencies_once(caller: Caller, queue: Queue) -> None:
+    layers, width = 24, 3  # 3²⁴ paths from the last layer to the first
     waits = [
         item(n, after=tuple(range(first - width, first)) if (first := n - n % width) else ())
         for n in range(layers * width)
@@ -299,7 +294,7 @@ async def test_chains_that_meet_again_and_again_are_walked_once(caller: Caller, 
     assert {each["id"] for each in shown["blocked_by"]} == set(map(str, added[:width]))
 
 
-async def test_counts_are_exact_and_say_what_is_due(caller: Caller, queue: Queue) -> None:
+async def test_counts_distinguish_due_items(caller: Caller, queue: Queue) -> None:
     await failed_item(queue)
     await queue.add(item(), item(), item(delay=timedelta(hours=1)), item(after=(0,)))
 
@@ -313,7 +308,7 @@ async def test_counts_are_exact_and_say_what_is_due(caller: Caller, queue: Queue
     assert {(each["lane"], each["kind"]) for each in found} == {("general", "render_doc")}
 
 
-async def test_kinds_say_whether_they_are_done_here_and_what_they_carry(caller: Caller) -> None:
+async def test_kinds_list_handlers_schemas_and_limits(caller: Caller) -> None:
     found = {each["name"]: each for each in (await read(caller, "/kinds"))["items"]}
 
     assert (found["seal_folder"]["has_handler"], found["render_doc"]["has_handler"]) == (True, False)
@@ -321,10 +316,10 @@ async def test_kinds_say_whether_they_are_done_here_and_what_they_carry(caller: 
     assert (found["digest_file"]["timeout_s"], found["digest_file"]["max_attempts"]) == (600, 3)
 
 
-async def test_failed_item_is_retried_by_hand_and_no_other(caller: Caller, queue: Queue, pool: Pool) -> None:
+async def test_retry_makes_a_failed_item_runnable(caller: Caller, queue: Queue, pool: Pool) -> None:
     failed = await failed_item(queue)
 
-    done = await caller.http.post(f"{PATH}/work_item:{failed}/retry", json={"reason": "disk is mended"})
+    done = await caller.http.post(f"{PATH}/work_item:{failed}/retry", json={"reason": "disk is fixed"})
     again = await caller.http.post(f"{PATH}/{failed}/retry")
 
     assert done.json() == {"id": failed, "status": "runnable", "changed": True}
@@ -337,7 +332,7 @@ async def test_failed_item_is_retried_by_hand_and_no_other(caller: Caller, queue
     assert_problem(await caller.http.post(f"{PATH}/work_item:x/retry"), 422, "request.invalid")
 
 
-async def test_running_item_is_not_retried(caller: Caller, queue: Queue) -> None:
+async def test_running_item_cannot_be_retried(caller: Caller, queue: Queue) -> None:
     await queue.add(item())
     held = await queue.claim_one()
 
@@ -345,14 +340,14 @@ async def test_running_item_is_not_retried(caller: Caller, queue: Queue) -> None
     assert await queue.status(held.id) == ["running"]
 
 
-async def test_failed_items_are_retried_by_filter_and_counted(
+async def test_bulk_retry_returns_the_number_of_items(
     caller: Caller, queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
     failed = [await failed_item(queue, source="doc/1") for _ in range(3)]
     other = await failed_item(queue, source="doc/2")
 
-    asks = {"source": "doc/1", "reason": "mended"}
+    asks = {"source": "doc/1", "reason": "fixed"}
     done = [(await caller.http.post(f"{PATH}/retry", json=asks)).json()["items"] for _ in range(3)]
 
     assert done == [2, 1, 0]
@@ -361,7 +356,7 @@ async def test_failed_items_are_retried_by_filter_and_counted(
 
 
 @pytest.mark.parametrize("act", ["retry", "cancel"])
-async def test_act_on_all_there_is_must_say_which(caller: Caller, queue: Queue, act: str) -> None:
+async def test_bulk_action_requires_a_filter(caller: Caller, queue: Queue, act: str) -> None:
     (waits,) = await queue.add(item())
 
     answer = await caller.http.post(f"{PATH}/{act}", json={"reason": "all of it"})
@@ -371,7 +366,7 @@ async def test_act_on_all_there_is_must_say_which(caller: Caller, queue: Queue, 
     assert await queue.status(waits) == ["runnable"]
 
 
-async def test_item_is_cancelled_once_and_one_that_ended_is_not(
+async def test_cancel_is_idempotent_but_rejects_a_failed_item(
     caller: Caller, queue: Queue, pool: Pool
 ) -> None:
     failed = await failed_item(queue)
@@ -385,7 +380,7 @@ async def test_item_is_cancelled_once_and_one_that_ended_is_not(
     assert await acts(pool) == [("work.cancel", "render_doc")]
 
 
-async def test_items_are_cancelled_by_filter_and_what_ended_stays(caller: Caller, queue: Queue) -> None:
+async def test_bulk_cancel_skips_ended_items(caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue)
     running, waits = await queue.add(item(priority=9), item())
     await queue.claim_one()
@@ -401,7 +396,7 @@ async def test_items_are_cancelled_by_filter_and_what_ended_stays(caller: Caller
     assert await queue.status(running, waits, UUID(failed)) == ["cancelled", "cancelled", "failed"]
 
 
-async def test_dead_letters_outlive_the_retry_that_closes_them(caller: Caller, queue: Queue) -> None:
+async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue)
     other = await failed_item(queue)
     await caller.http.post(f"{PATH}/{failed}/retry")
@@ -419,9 +414,7 @@ async def test_dead_letters_outlive_the_retry_that_closes_them(caller: Caller, q
     assert page["items"] + rest["items"] == letters
 
 
-async def test_key_without_the_scope_reads_or_writes_no_work(
-    api: ApiWorld, caller: Caller, queue: Queue
-) -> None:
+async def test_work_item_routes_require_their_scopes(api: ApiWorld, caller: Caller, queue: Queue) -> None:
     failed = await failed_item(queue)
     async with (
         api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
@@ -436,14 +429,14 @@ async def test_key_without_the_scope_reads_or_writes_no_work(
         assert (await writer.http.post(f"{PATH}/{failed}/retry")).status_code == 200
 
 
-async def test_api_does_not_start_with_a_package_that_cannot_be_used(
+async def test_api_fails_to_start_with_a_broken_package(
     settings: Settings, pool: Pool, install: Install
 ) -> None:
     install("broken-kinds", {"broken": "broken_kinds:register"}, broken_kinds="def register(registry): 1 / 0")
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         async with open_api(settings, pool):
             pass
 
-    assert refused.value.code == "kind.package"
-    assert "ZeroDivisionError" in refused.value.detail
+    assert raised.value.code == "kind.package"
+    assert "ZeroDivisionError" in raised.value.detail

@@ -1,4 +1,4 @@
-"""A burst meets plans that were made for an idle queue: a worker reads no more for that."""
+"""Query plans cached on an idle queue stay efficient during a burst."""
 
 from collections.abc import Sequence
 from uuid import UUID
@@ -15,10 +15,8 @@ from runlane.work.states import LEASE
 from tests.support.databases import Database
 from tests.support.work.work_queue_harness import LEASES, Queue, item
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.breaks_invariants,
-]  # rows without events, pytest.mark.slow]
+# The rows are inserted without their events.
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
 
 BURST = 4_000
 
@@ -35,7 +33,7 @@ def pairs(count: int) -> Sequence[NewItem]:
 
 
 async def entries_read(conn: Connection) -> int:
-    """Rows and entries of indexes that are read by everything that a worker says, once."""
+    """Run every worker operation once and return the number of rows and index entries read."""
     async with conn.transaction():
         before = await conn.fetchval(_READ)
         for lane in ("general", "extraction"):
@@ -62,13 +60,13 @@ async def entries_read(conn: Connection) -> int:
     [(None, 0), (0, 0), (20, 0), (2_000, 0), (600, 80_000)],
     ids=["never analysed", "empty", "few", "many", "mostly archived"],
 )
-async def test_burst_after_a_quiet_time_is_not_read_whole_for_each_item(
+async def test_cached_plans_do_not_scan_the_backlog_of_a_burst(
     pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
 ) -> None:
     queue = Queue(pool, workspace_id)
     await queue.add(*pairs(done or 0))
     while claimed := await queue.claim(1_000):
-        await queue.complete(*(each.ref for each in claimed))
+        await queue.complete(*(claim.ref for claim in claimed))
     await pool.execute(_ARCHIVED, workspace_id, archived)
     if done is not None:
         async with await open_pool(database.owner, size=1) as owner:

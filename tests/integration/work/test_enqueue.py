@@ -1,4 +1,4 @@
-"""Enqueue: items with what they wait for, all or none, and each key once."""
+"""Enqueuing: dependencies, idempotency keys and races with completion."""
 
 import asyncio
 from collections.abc import Sequence
@@ -27,9 +27,9 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 
 
 async def refusal(queue: Queue, *items: NewItem) -> Invalid:
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         await queue.enqueue(*items)
-    return refused.value
+    return raised.value
 
 
 async def count(pool: Pool) -> int:
@@ -37,7 +37,7 @@ async def count(pool: Pool) -> int:
     return found
 
 
-async def test_items_of_one_call_wait_for_each_other_in_any_order(queue: Queue) -> None:
+async def test_item_can_depend_on_a_later_item_in_the_batch(queue: Queue) -> None:
     last, middle, first = await queue.add(
         item("last", after=(1, 2)), item("middle", after=(2,)), item("first")
     )
@@ -47,11 +47,11 @@ async def test_items_of_one_call_wait_for_each_other_in_any_order(queue: Queue) 
     assert (await queue.row(last))["open_deps"] == 2
 
 
-async def test_dependency_that_is_done_is_waited_for_by_nobody_and_one_that_failed_is_a_barrier(
+async def test_only_done_dependencies_count_as_satisfied(
     queue: Queue,
 ) -> None:
     good, bad = await queue.add(item("good"), item("bad"))
-    for held in (each.ref for each in await queue.claim(2)):
+    for held in (claim.ref for claim in await queue.claim(2)):
         await (queue.complete(held) if held.id == good else queue.fail(held))
 
     after_good, after_bad, after_both = await queue.add(
@@ -72,9 +72,9 @@ async def test_dependency_that_is_done_is_waited_for_by_nobody_and_one_that_fail
         (((-1,), (), ()), "work.dependency"),
         (((uuid4(),), (), ()), "work.dependency_unknown"),
     ],
-    ids=["cycle", "itself", "twice", "no such place", "below the first", "no such item"],
+    ids=["cycle", "itself", "twice", "index too high", "negative index", "no such item"],
 )
-async def test_dependency_that_cannot_be_is_refused_and_nothing_is_written(
+async def test_invalid_dependency_rejects_the_whole_batch(
     queue: Queue, pool: Pool, after: Sequence[tuple[int | UUID, ...]], code: str
 ) -> None:
     refused = await refusal(queue, *(item(n, after=each) for n, each in enumerate(after)))
@@ -84,7 +84,7 @@ async def test_dependency_that_cannot_be_is_refused_and_nothing_is_written(
     assert await count(pool) == 0
 
 
-async def test_item_of_another_workspace_is_no_dependency(queue: Queue, pool: Pool) -> None:
+async def test_dependency_in_another_workspace_is_rejected(queue: Queue, pool: Pool) -> None:
     other = await another_workspace(pool)
     (theirs,) = await other.add(item())
 
@@ -94,7 +94,7 @@ async def test_item_of_another_workspace_is_no_dependency(queue: Queue, pool: Po
     assert refused.fields == {"after": str(theirs)}
 
 
-async def test_same_key_in_the_same_words_is_the_same_item_for_ever(queue: Queue, pool: Pool) -> None:
+async def test_same_key_and_body_returns_the_item_even_after_archiving(queue: Queue, pool: Pool) -> None:
     (first,) = await queue.enqueue(item(1, key="k"))
     await queue.complete(await queue.claim_one())
     await queue.archive()
@@ -109,7 +109,7 @@ async def test_same_key_in_the_same_words_is_the_same_item_for_ever(queue: Queue
 @pytest.mark.parametrize(
     "change", [{"payload": '{"n": 2}'}, {"priority": 6}, {"source": "s"}, {"delay": timedelta(seconds=1)}]
 )
-async def test_same_key_in_other_words_is_refused(queue: Queue, change: dict[str, object]) -> None:
+async def test_same_key_with_a_different_body_is_rejected(queue: Queue, change: dict[str, object]) -> None:
     await queue.add(item(1, key="k"))
 
     refused = await refusal(queue, item("another"), item(1, key="k", **change))
@@ -118,7 +118,7 @@ async def test_same_key_in_other_words_is_refused(queue: Queue, change: dict[str
     assert (await refusal(queue, item(1, key="x"), item(2, key="x"))).code == "idempotency.body_mismatch"
 
 
-async def test_key_names_an_item_within_its_workspace_only(queue: Queue, pool: Pool) -> None:
+async def test_keys_are_scoped_to_their_workspace(queue: Queue, pool: Pool) -> None:
     other = await another_workspace(pool)
     (ours,) = await queue.enqueue(item(1, key="k"))
     (theirs,) = await other.enqueue(item(2, key="k"))
@@ -127,7 +127,7 @@ async def test_key_names_an_item_within_its_workspace_only(queue: Queue, pool: P
     assert theirs.is_new
 
 
-async def test_key_twice_in_one_call_is_one_item_for_whoever_waits_for_it(queue: Queue, pool: Pool) -> None:
+async def test_duplicate_key_in_a_batch_counts_as_one_dependency(queue: Queue, pool: Pool) -> None:
     first, second, waiting = await queue.enqueue(item(1, key="k"), item(1, key="k"), item("w", after=(0, 1)))
 
     assert first.id == second.id
@@ -136,7 +136,7 @@ async def test_key_twice_in_one_call_is_one_item_for_whoever_waits_for_it(queue:
     assert await count(pool) == 2
 
 
-async def test_known_item_of_a_call_is_a_dependency_as_it_is(queue: Queue) -> None:
+async def test_dependency_on_an_existing_key_uses_its_current_status(queue: Queue) -> None:
     await queue.add(item(1, key="k"))
     await queue.complete(await queue.claim_one())
 
@@ -145,8 +145,8 @@ async def test_known_item_of_a_call_is_a_dependency_as_it_is(queue: Queue) -> No
     assert waiting.status is WorkStatus.RUNNABLE
 
 
-async def test_two_calls_with_the_same_keys_at_once_make_each_item_once(queue: Queue) -> None:
-    """The first has written its keys and not committed when the second comes to them."""
+async def test_concurrent_batches_with_the_same_keys_create_each_item_once(queue: Queue) -> None:
+    """The second batch reaches keys that the first has inserted but not committed."""
     keys = [item(n, key=f"k{n}") for n in range(20)]
 
     async with queue.pool.acquire() as conn:
@@ -171,8 +171,8 @@ async def _is_waited_for(pool: Pool) -> bool:
     return found
 
 
-async def test_dependency_that_ends_while_an_item_is_being_added_is_not_waited_for(queue: Queue) -> None:
-    """The completion holds the dependency and has not committed when the item comes to it."""
+async def test_enqueue_sees_a_concurrently_completed_dependency(queue: Queue) -> None:
+    """The completion locks the dependency first, and the enqueue waits for its commit."""
     (dependency,) = await queue.add(item())
     held = await queue.claim_one()
 
@@ -189,8 +189,8 @@ async def test_dependency_that_ends_while_an_item_is_being_added_is_not_waited_f
     assert await queue.status(added) == ["runnable"]
 
 
-async def test_item_that_is_being_added_is_not_lost_by_its_dependency_that_ends(queue: Queue) -> None:
-    """The item has locked its dependency and has not committed when the completion comes to it."""
+async def test_completion_unblocks_a_concurrently_enqueued_dependent(queue: Queue) -> None:
+    """The enqueue locks the dependency first, and the completion waits for its commit."""
     (dependency,) = await queue.add(item())
     held = await queue.claim_one()
 
@@ -207,11 +207,11 @@ async def test_item_that_is_being_added_is_not_lost_by_its_dependency_that_ends(
     assert await queue.status(added.id) == ["runnable"]
 
 
-async def test_completion_and_enqueue_that_meet_on_several_items_do_not_end_each_other(queue: Queue) -> None:
-    """Enqueue has locked a dependent of what is completed, and comes to another item that is completed."""
+async def test_enqueue_does_not_deadlock_with_completion(queue: Queue) -> None:
+    """The enqueue holds a dependent of one completing item, then locks another completing item."""
     _, dependent = await queue.add(item("first"), item("dependent", after=(0,)))
     (last,) = await queue.add(item("last"))
-    held = [each.ref for each in await queue.claim(2)]
+    held = [claim.ref for claim in await queue.claim(2)]
 
     async with queue.pool.acquire() as conn:
         transaction = conn.transaction()
@@ -227,13 +227,13 @@ async def test_completion_and_enqueue_that_meet_on_several_items_do_not_end_each
     assert (await queue.row(added.id))["open_deps"] == 1
 
 
-async def test_items_of_one_call_are_claimed_in_the_order_in_which_they_were_named(queue: Queue) -> None:
+async def test_items_of_a_batch_are_claimed_in_batch_order(queue: Queue) -> None:
     ids = await queue.add(*(item(n, key=f"k{(n * 7) % 20}" if n % 3 else None) for n in range(20)))
 
     assert ids_of(await queue.claim(20)) == ids
 
 
-async def test_item_waits_until_its_time_and_then_it_is_claimed(queue: Queue) -> None:
+async def test_delayed_item_is_claimed_only_when_due(queue: Queue) -> None:
     later, now = await queue.add(item("later", delay=timedelta(hours=1)), item("now"))
 
     assert ids_of(await queue.claim(5)) == [now]
@@ -246,18 +246,18 @@ async def test_item_waits_until_its_time_and_then_it_is_claimed(queue: Queue) ->
     [{"key": "x" * (MAX_KEY_LENGTH + 1)}, {"key": ""}, {"key": "a\0b"}, {"source": "\ud800"}, {"source": ""}],
     ids=["long", "empty", "NUL", "half a pair", "no source"],
 )
-async def test_text_that_cannot_be_stored_is_refused(queue: Queue, change: dict[str, object]) -> None:
+async def test_invalid_key_or_source_is_rejected(queue: Queue, change: dict[str, object]) -> None:
     assert (await refusal(queue, item(**change))).code == "work.item"
 
 
-async def test_call_without_end_is_refused(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_batch_is_rejected(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runlane.work.enqueue.MAX_ITEMS", 3)
 
     assert (await refusal(queue, *(item(n) for n in range(4)))).code == "work.too_many"
     assert await queue.enqueue() == []
 
 
-async def test_many_items_take_a_handful_of_statements(queue: Queue) -> None:
+async def test_large_batch_uses_few_statements(queue: Queue) -> None:
     items = [item(n, key=f"k{n}", after=(n - 1,) if n % 10 else ()) for n in range(3_000)]
     statements: list[object] = []
 
@@ -271,7 +271,7 @@ async def test_many_items_take_a_handful_of_statements(queue: Queue) -> None:
     assert sum(each.status is WorkStatus.RUNNABLE for each in enqueued) == 300
 
 
-async def test_who_waits_for_work_is_woken_when_some_can_be_claimed(queue: Queue) -> None:
+async def test_workers_are_notified_when_an_item_becomes_runnable(queue: Queue) -> None:
     woken: list[str] = []
 
     async with queue.pool.acquire() as listener:

@@ -1,6 +1,6 @@
-"""Any sequence of words about work items, on PostgreSQL and on a plain model: no difference.
+"""Model-based test: any sequence of queue operations gives the same results in PostgreSQL and in memory.
 
-`WORK_MODEL_STEPS=10000` makes it long; `./dev chaos --model` does that.
+Set `WORK_MODEL_STEPS=10000` for a long run, as `./dev chaos --model` does.
 """
 
 import asyncio
@@ -39,7 +39,6 @@ T = TypeVar("T")
 
 STEPS: Final = int(os.environ.get("WORK_MODEL_STEPS", "300"))
 EACH: Final = 50
-"""Steps from one empty queue at most; a few less on average."""
 
 WORKERS: Final = st.sampled_from(["a", "b", "c", "d"])
 DRAFTS: Final = st.lists(
@@ -47,7 +46,7 @@ DRAFTS: Final = st.lists(
         st.sampled_from([(KIND, "general"), (OTHER, "extraction")]),
         st.integers(0, 2),  # priority
         st.sampled_from([None, None, None, "k1", "k2"]),
-        st.lists(st.integers(0, 9), max_size=3),  # dependencies: earlier ones of the call, then any other
+        st.lists(st.integers(0, 9), max_size=3),  # dependencies: earlier in the batch, or existing
     ),
     min_size=1,
     max_size=5,
@@ -63,11 +62,11 @@ _EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox"
 
 SHORT: Final = GRACE / 2
 LONG: Final = GRACE * 2
-"""How long past the end of their leases all workers are silent."""
+"""Times past lease expiry: within the grace period, and beyond it."""
 
 
 class WorkQueue(RuleBasedStateMachine):
-    """The queue of two workspaces and its model."""
+    """A state machine that applies each operation to both the database and the model."""
 
     runner: asyncio.Runner
     pool: Pool
@@ -102,7 +101,7 @@ class WorkQueue(RuleBasedStateMachine):
             refusal = error.code
         keys = [each.key for each in items if each.key]
         is_known = any((queue.workspace_id, key) in self.keys for key in keys)
-        if refusal is not None:  # bodies differ by chance of their dependencies
+        if refusal is not None:  # Items with the same key can draw different dependencies.
             assert refusal == "idempotency.body_mismatch"
             assert is_known or len(set(keys)) < len(keys)
             return
@@ -126,7 +125,7 @@ class WorkQueue(RuleBasedStateMachine):
 
     @rule(home=st.sampled_from([0, 1]), count=st.integers(2, 6))
     def enqueue_alike(self, home: int, count: int) -> None:
-        """Items that only their workspace and their age tell apart."""
+        """Enqueue identical items, so that only workspace and age determine their order."""
         queue = self.homes[home]
         item = NewItem(KIND, "general", 1, "{}")
         for each in self.run(queue.enqueue(*[item] * count)):
@@ -138,7 +137,7 @@ class WorkQueue(RuleBasedStateMachine):
 
     @rule(worker=WORKERS)
     def die(self, worker: str) -> None:
-        """A worker ends with what it has, and the queue notices."""
+        """Claim items, lose the worker, and recover its leases."""
         self.claim(worker, 2, 0)
         self.fall_silent(is_long=True)
         self.claim(worker, 0, 0)
@@ -146,7 +145,7 @@ class WorkQueue(RuleBasedStateMachine):
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def fail_and_retry(self, pick: int) -> None:
-        """Whoever had the item may not know of it, and goes on."""
+        """Fail and manually retry an item. Later steps may still use its old claim."""
         issued = self.picked(pick)
         self.fail(pick, is_transient=False, max_attempts=1)
         if self.model.items[issued.held.id].status == "failed":
@@ -165,7 +164,7 @@ class WorkQueue(RuleBasedStateMachine):
         of_all = self.model.expected(worker, room, None, run_after)
         for each in claimed[len(of_lane) :]:
             self.model.claim(each.ref, worker)
-        assert [each.ref.id for each in claimed] == of_lane + of_all
+        assert [claim.ref.id for claim in claimed] == of_lane + of_all
         for each in claimed:
             item = self.model.items[each.ref.id]
             assert (each.attempt, each.failures, each.epoch) == (item.attempt, item.failures, item.epoch)
@@ -251,7 +250,7 @@ class WorkQueue(RuleBasedStateMachine):
     @precondition(lambda self: self.model.issued)
     @rule(picks=st.tuples(PICK, PICK), verbs=st.tuples(PICK, PICK), worker=WORKERS)
     def race_for_two(self, picks: tuple[int, int], verbs: tuple[int, int], worker: str) -> None:
-        """Of items that were claimed, which may have the same dependents."""
+        """Race operations on two claimed items, which may share dependents."""
         words = [list(self.words(self.picked(pick).held.id, worker).values()) for pick in picks]
         self.race(*(each[verb % len(each)] for each, verb in zip(words, verbs, strict=True)))
 
@@ -260,7 +259,7 @@ class WorkQueue(RuleBasedStateMachine):
         return words_about(self.model.items[item_id], worker) | (words_under(claims[-1]) if claims else {})
 
     def race(self, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> None:
-        """Answers and rows are those of one word after the other, in either order."""
+        """Assert that two overlapping operations are equivalent to one of their serial orders."""
         said = self.run(overlap(self.pool, first, second, is_undone=is_undone))
         rows = self.rows()
         fitting = [model for model in explanations(self.model, said) if model.seen == rows]
@@ -283,11 +282,11 @@ class WorkQueue(RuleBasedStateMachine):
         self.counts["steps"] += bool(self.model.items)
 
     def teardown(self) -> None:
-        """Whatever has happened, one worker brings the queue to rest."""
+        """Assert that one worker can finish all remaining work."""
         queue = self.homes[0]
         self.run(queue.let_leases_run_out())
         while claimed := self.run(queue.claim(100, "last")):
-            self.run(queue.complete(*(each.ref for each in claimed)))
+            self.run(queue.complete(*(claim.ref for claim in claimed)))
         assert self.broken(InvariantScope.ALWAYS) + self.broken(InvariantScope.AT_REST) == []
 
 
@@ -303,7 +302,7 @@ def machine(database: Database) -> Iterator[type[WorkQueue]]:
         runner.run(pool.close())
 
 
-def test_queue_does_what_a_plain_model_says(machine: type[WorkQueue]) -> None:
+def test_queue_matches_the_reference_model(machine: type[WorkQueue]) -> None:
     enough = settings(
         max_examples=2 * STEPS // EACH, stateful_step_count=EACH, suppress_health_check=list(HealthCheck)
     )
@@ -314,17 +313,15 @@ def test_queue_does_what_a_plain_model_says(machine: type[WorkQueue]) -> None:
     print(dict(machine.counts))  # noqa: T201  # for the long run
 
 
-@pytest.mark.parametrize("state", ["running", "expired", "taken back", "failed", "archived"])
-def test_any_two_words_about_an_item_at_once_are_one_after_the_other(
-    machine: type[WorkQueue], state: str
-) -> None:
+@pytest.mark.parametrize("state", ["running", "expired", "recovered", "failed", "archived"])
+def test_every_pair_of_concurrent_operations_is_serializable(machine: type[WorkQueue], state: str) -> None:
     def arrange() -> tuple[WorkQueue, dict[str, Word[Any]]]:
         queue = machine()
         queue.enqueue(0, [((KIND, "general"), 0, None, []), ((KIND, "general"), 0, None, [0])])
         queue.claim("a", 1, 0)
-        if state in {"expired", "taken back"}:
+        if state in {"expired", "recovered"}:
             queue.fall_silent(is_long=True)
-        if state == "taken back":
+        if state == "recovered":
             queue.claim("a", 0, 0)
         if state in {"failed", "archived"}:
             queue.fail(0, is_transient=False, max_attempts=1)

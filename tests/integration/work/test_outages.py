@@ -1,4 +1,4 @@
-"""A database that is away, refuses an end, or has taken an item back: no work is lost, none charged twice."""
+"""Database outages, rejected results and expired leases neither lose work nor count a failure twice."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -29,7 +29,7 @@ CUT = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
 
 @pytest.fixture
 async def apart(database: Database) -> AsyncIterator[Pool]:
-    """The pool of a worker, without a connection so far."""
+    """Yield a separate pool for a worker, with no connections open yet."""
     opened = await open_pool(database.system, size=8, name="apart", at_once=0)
     yield opened
     opened.terminate()
@@ -37,7 +37,7 @@ async def apart(database: Database) -> AsyncIterator[Pool]:
 
 @asynccontextmanager
 async def shut(database: Database) -> AsyncIterator[None]:
-    """The database takes no new connection, as during maintenance."""
+    """Make the database reject new connections for the duration of the block."""
     owner = await asyncpg.connect(database.owner)
     name = await owner.fetchval("SELECT current_database()")
     await owner.execute(f"REVOKE CONNECT ON DATABASE {name} FROM PUBLIC")
@@ -49,7 +49,7 @@ async def shut(database: Database) -> AsyncIterator[None]:
 
 
 async def write(pool: Pool, hands: list[InFlightItem]) -> None:
-    """Gives a desk all of these ends at once, and waits until it is through with them."""
+    """Write the items' results as one batch and wait until all are handled."""
     over: list[InFlightItem] = []
     desk = BatchCompleter(pool, "w1", over.append)
     for hand in hands:
@@ -68,7 +68,7 @@ async def finished(queue: Queue, count: int = 1) -> list[InFlightItem]:
     ]
 
 
-async def test_end_that_the_database_refuses_fails_its_item_and_holds_up_no_other(works: WorkWorld) -> None:
+async def test_result_rejected_by_the_database_fails_only_its_item(works: WorkWorld) -> None:
     hands = await finished(works.queue, 4)
     ids = [hand.claimed.ref.id for hand in hands]
     hands[1].result = AttemptSuccess(hands[1].claimed.ref, follow_ups=(replace(item(), payload="{"),))
@@ -79,7 +79,7 @@ async def test_end_that_the_database_refuses_fails_its_item_and_holds_up_no_othe
     assert "work.unwritable" in (await works.details(ids[1]))["last_error"]
 
 
-async def test_failure_that_cannot_be_written_is_left_to_its_lease(works: WorkWorld) -> None:
+async def test_unwritable_failure_is_left_to_lease_expiry(works: WorkWorld) -> None:
     hands = await finished(works.queue, 2)
     for hand, most in zip(hands, (2**40, 1), strict=True):
         hand.result = AttemptFailure(hand.claimed.ref, "it broke", is_transient=False, max_attempts=most)
@@ -89,7 +89,7 @@ async def test_failure_that_cannot_be_written_is_left_to_its_lease(works: WorkWo
     assert await works.queue.status(*(hand.claimed.ref.id for hand in hands)) == ["running", "failed"]
 
 
-async def test_end_is_not_thrown_away_while_connections_are_refused(
+async def test_result_is_kept_until_the_database_is_available(
     works: WorkWorld, database: Database, apart: Pool
 ) -> None:
     (hand,) = await finished(works.queue)
@@ -108,9 +108,7 @@ async def test_end_is_not_thrown_away_while_connections_are_refused(
     assert await works.queue.status(hand.claimed.ref.id) == ["done"]
 
 
-async def test_host_whose_connections_are_cut_writes_ends_and_hears_of_cancels(
-    works: WorkWorld, apart: Pool
-) -> None:
+async def test_executor_recovers_from_terminated_connections(works: WorkWorld, apart: Pool) -> None:
     ends, hangs = await works.ask("block"), await works.ask("hang")
     async with replace(works, pool=apart, lease=LEASE).host(total=2) as host:
         await host.claim("general")
@@ -125,28 +123,28 @@ async def test_host_whose_connections_are_cut_writes_ends_and_hears_of_cancels(
     assert await works.queue.outcomes(ends) == ["done"]
 
 
-async def test_handler_is_not_told_to_give_up_an_item_whose_end_would_count(
+async def test_lease_extension_fails_only_if_the_result_would_be_rejected(
     works: WorkWorld, database: Database, apart: Pool
 ) -> None:
     (hand,) = await finished(works.queue)
     keeper = LeaseRenewer(apart, [hand], lambda _hand: None, LEASE)
 
     async with shut(database):
-        assert await keeper.extend(hand, LEASE), "the database is away"
+        assert await keeper.extend(hand, LEASE), "the database is unavailable"
 
     await works.queue.let_leases_run_out()
     await works.queue.claim(0)
     assert await works.queue.status(hand.claimed.ref.id) == ["runnable"]
-    assert await keeper.extend(hand, LEASE), "taken back, and nobody has it"
+    assert await keeper.extend(hand, LEASE), "recovered but not claimed again"
 
     await works.queue.claim_one("w2")
     assert not await keeper.extend(hand, LEASE)
 
 
-async def test_handler_is_answered_though_a_cut_confuses_the_driver(
+async def test_lease_extension_tolerates_an_internal_driver_error(
     works: WorkWorld, database: Database
 ) -> None:
-    async def confused(_conn: object) -> None:  # as between the server's last word and its closing
+    async def confused(_conn: object) -> None:  # Happens while the server is closing the connection.
         raise asyncpg.InternalClientError("cannot switch to state 11; another operation (2) is in progress")
 
     (hand,) = await finished(works.queue)
@@ -155,13 +153,13 @@ async def test_handler_is_answered_though_a_cut_confuses_the_driver(
         assert await LeaseRenewer(pool, [hand], lambda _hand: None, LEASE).extend(hand, LEASE)
 
 
-async def test_item_that_its_own_worker_claims_anew_is_not_begun_again(works: WorkWorld) -> None:
+async def test_item_reclaimed_by_its_own_worker_is_not_restarted(works: WorkWorld) -> None:
     asked = await works.ask("block")
     async with replace(works, lease=LEASE).host(total=2) as host:
         await host.claim("general")
         await works.noted("begin")
 
-        async with host._renewer._lock:  # no renewal gets through, as when it is cut off
+        async with host._renewer._lock:  # Block renewals, as a network partition would.
             await works.queue.let_leases_run_out()
             assert await host.claim("general") == 1
         assert host.busy == 1
@@ -172,7 +170,7 @@ async def test_item_that_its_own_worker_claims_anew_is_not_begun_again(works: Wo
     assert await works.queue.outcomes(asked) == ["expired", "done"]
 
 
-async def test_end_that_waits_is_written_under_the_new_claim_of_its_worker(works: WorkWorld) -> None:
+async def test_pending_result_is_written_under_the_workers_new_claim(works: WorkWorld) -> None:
     (hand,) = await finished(works.queue)
     await works.queue.let_leases_run_out()
     (again,) = await works.queue.claim()
@@ -184,7 +182,7 @@ async def test_end_that_waits_is_written_under_the_new_claim_of_its_worker(works
 
 
 @pytest.mark.parametrize("is_transient", [True, False])
-async def test_failure_whose_answer_was_lost_is_not_charged_to_the_next_attempt(
+async def test_unconfirmed_failure_is_not_counted_against_the_next_attempt(
     works: WorkWorld, is_transient: bool
 ) -> None:
     (hand,) = await finished(works.queue)

@@ -1,4 +1,4 @@
-"""What may be asked for comes back from the database as it was said."""
+"""Every payload that the registry accepts survives a round trip through PostgreSQL."""
 
 from uuid import UUID
 
@@ -49,7 +49,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(VALUES)
-async def test_what_the_registry_accepts_is_claimed_as_it_was_said(queue: Queue, value: object) -> None:
+async def test_accepted_payload_is_claimed_unchanged(queue: Queue, value: object) -> None:
     registry = KindRegistry()
     registry.declare(KIND)
     registry.add(accept)
@@ -68,7 +68,7 @@ async def test_what_the_registry_accepts_is_claimed_as_it_was_said(queue: Queue,
 
 
 def is_same(one: object, other: object) -> bool:
-    """Whether two values say the same in JSON, which knows no difference between 1e+17 and its digits."""
+    """Compare two values as JSON, where 1e+17 equals the same number written as an integer."""
     match one, other:
         case (dict(), dict()):
             return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)

@@ -1,6 +1,6 @@
-"""Everybody at once: producers, workers that live or die, people. Nothing is lost, done twice or stuck.
+"""Concurrent producers, workers and operators never lose, duplicate or strand an item.
 
-What must always hold of the rows (I10) is checked when each test has ended.
+The work queue invariants (I10) are also checked after each test.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ PRODUCERS, WORKERS, ROUNDS = 3, 4, 100
 
 
 class Storm:
-    """Who does what to one queue, from one seed for each."""
+    """Seeded random producers, workers and an operator acting on one queue."""
 
     def __init__(self, queue: Queue) -> None:
         self.queue = queue
@@ -35,8 +35,8 @@ class Storm:
         self.are_producing = PRODUCERS
 
     async def produce(self, seed: int) -> None:
-        """Adds items that wait for each other and for whatever is there, done or not."""
-        choose = random.Random(seed)  # the same storm each time
+        """Enqueue items that depend on each other and on random existing items."""
+        choose = random.Random(seed)
         for n in range(ROUNDS):
             after = tuple(choose.sample(self.ids, min(len(self.ids), choose.randrange(4))))
             key = f"{choose.randrange(40)}"  # shared with the other producers
@@ -45,8 +45,8 @@ class Storm:
         self.are_producing -= 1
 
     async def work(self, seed: int) -> None:
-        """Works until nothing is left, and now and then fails, gives back, or dies without a word."""
-        choose = random.Random(seed)  # likewise
+        """Process items until none is left, sometimes failing, releasing or abandoning them."""
+        choose = random.Random(seed)
         while True:
             lease = timedelta(0) if choose.random() < 0.2 else LEASE
             held = await self.take(f"{seed}/{choose.random()}", lease)
@@ -72,7 +72,7 @@ class Storm:
             await asyncio.gather(self.finish(held[::2]), self.finish(held[1::2]))
 
     async def finish(self, held: list[ClaimRef]) -> None:
-        """Says twice that it is done, as after a lost answer."""
+        """Report success twice, as a worker does after a lost response."""
         for _ in range(2):
             verdicts = await self.queue.complete(*held)
         self.done.update(each.id for each in verdicts if each.outcome is not ReportOutcome.REJECTED)
@@ -84,8 +84,8 @@ class Storm:
         return found
 
     async def meddle(self) -> None:
-        """Cancels and retries here and there, and archives what has ended, while producers produce."""
-        choose = random.Random(99)  # likewise
+        """Cancel, retry and archive items while the producers are running."""
+        choose = random.Random(99)
         while self.are_producing:
             if self.ids and choose.random() < 0.3:
                 await self.queue.cancel(choose.choice(self.ids))
@@ -98,7 +98,7 @@ class Storm:
 
 
 @pytest.mark.slow
-async def test_storm_of_words_loses_nothing_and_does_nothing_twice(
+async def test_concurrent_operations_complete_each_item_exactly_once(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.claims.GRACE", timedelta(0))
@@ -133,7 +133,7 @@ async def test_cancel_that_waited_for_a_claim_leaves_no_attempt_open(pool: Pool,
 
 
 async def _stuck(pool: Pool) -> int:
-    """Items that wait, and not for one that failed, was cancelled, or waits itself."""
+    """Count pending items that have no failed, cancelled or pending dependency."""
     found: int = await pool.fetchval(
         """SELECT count(*) FROM work_items w WHERE w.status = 'pending' AND NOT EXISTS (
              SELECT FROM work_item_edges e JOIN work_items d ON d.id = e.dep_id

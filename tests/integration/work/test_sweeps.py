@@ -1,4 +1,4 @@
-"""The sweeps of the work queue: what waits long rises, what ended long ago is archived."""
+"""Priority aging and archiving of work items."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
@@ -21,7 +21,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 
 @pytest.fixture
 def aging(settings: Settings) -> Settings:
-    """A step a minute."""
+    """Return settings with one priority step per minute."""
     return settings.model_copy(update={"work_aging_interval_s": 60})
 
 
@@ -40,14 +40,14 @@ async def ranks(queue: Queue, ids: list[UUID]) -> list[tuple[int, int]]:
     return [(row["priority"], row["aged"]) for row in rows]
 
 
-async def test_priority_is_strict_unless_aging_is_asked_for(queue: Queue, settings: Settings) -> None:
+async def test_aging_is_disabled_by_default(queue: Queue, settings: Settings) -> None:
     added = await queue.add(item(priority=1))
 
     assert await sweep_after(timedelta(days=1), SweepPart.WAITING_WORK, settings, queue) == SweepCounts()
     assert await ranks(queue, added) == [(1, 0)]
 
 
-async def test_what_is_due_rises_a_step_at_a_time_up_to_the_ceiling(queue: Queue, aging: Settings) -> None:
+async def test_due_items_gain_priority_up_to_the_ceiling(queue: Queue, aging: Settings) -> None:
     added = await queue.add(
         item(priority=1), item(priority=9), item(priority=11), item(delay=timedelta(days=1)), item(after=(0,))
     )
@@ -59,7 +59,7 @@ async def test_what_is_due_rises_a_step_at_a_time_up_to_the_ceiling(queue: Queue
     assert await ranks(queue, added) == [(4, 3), (10, 1), (11, 0), (5, 0), (5, 0)]
 
 
-async def test_growing_backlog_of_a_higher_priority_starves_nothing(queue: Queue, aging: Settings) -> None:
+async def test_aging_prevents_starvation_by_a_growing_backlog(queue: Queue, aging: Settings) -> None:
     (low,) = await queue.add(item(priority=1))
     claimed = []
 
@@ -71,13 +71,13 @@ async def test_growing_backlog_of_a_higher_priority_starves_nothing(queue: Queue
     assert claimed.index(low) == 8
 
 
-async def test_time_in_the_past_buys_no_priority(queue: Queue, aging: Settings) -> None:
+async def test_backdated_run_after_gains_no_priority(queue: Queue, aging: Settings) -> None:
     await queue.add(item(run_after=datetime(2001, 1, 1, tzinfo=UTC)))
 
     assert await sweep_after(timedelta(0), SweepPart.WAITING_WORK, aging, queue) == SweepCounts()
 
 
-async def test_retry_by_hand_begins_with_the_priority_asked_for(queue: Queue, aging: Settings) -> None:
+async def test_manual_retry_restores_the_original_priority(queue: Queue, aging: Settings) -> None:
     added = await queue.add(item(priority=1))
     assert await sweep_after(timedelta(hours=1), SweepPart.WAITING_WORK, aging, queue) == SweepCounts(1, 1)
     await queue.fail(await queue.claim_one())
@@ -87,13 +87,13 @@ async def test_retry_by_hand_begins_with_the_priority_asked_for(queue: Queue, ag
     assert await ranks(queue, added) == [(1, 0)]
 
 
-async def test_what_ended_long_ago_is_archived_page_by_page_and_past_a_bad_row(
+async def test_archiving_continues_past_a_bad_row(
     queue: Queue, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 2)
     bad, *good = await queue.add(*[item()] * 4)
     good += await (await another_workspace(queue.pool)).add(item())
-    await queue.complete(*(each.ref for each in await queue.claim(5)))
+    await queue.complete(*(claim.ref for claim in await queue.claim(5)))
     await queue.add(item())
     await queue.pool.execute(
         "INSERT INTO work_item_archive VALUES ($1, $2, '{}', '[]')", queue.workspace_id, bad

@@ -1,4 +1,4 @@
-"""Handlers that do what a worker does not expect. Imported by its children, from a folder of its own."""
+"""Misbehaving handlers. Installed as a standalone package, so this module cannot import test code."""
 
 import asyncio
 import gc
@@ -13,20 +13,20 @@ from runlane.work.runner.ipc import frame
 GARBAGE = {
     "no_frame": b"this is no frame",
     "no_json": frame(b"\xff{"),
-    "no_word": frame(b'{"say": "extend", "duration_s": 1e300}'),
-    "out_of_turn": frame(b'{"say": "ready"}'),
+    "invalid_message": frame(b'{"type": "extend", "duration_s": 1e300}'),
+    "unexpected_message": frame(b'{"type": "ready"}'),
 }
 
 
 class Deed(Payload):
-    """What the handler is to do, where it notes things, and the file that it may wait for."""
+    """The action to perform, the log file to write to, and a gate file to wait for."""
 
     do: str
     log: str
     gate: str
 
 
-DEED = WorkKind(name="deed", payload=Deed, max_attempts=1)
+DEED = WorkKind(name="script", payload=Deed, max_attempts=1)
 
 
 @handler(DEED)
@@ -37,24 +37,25 @@ async def do(context: HandlerContext[Deed]) -> None:
         case "block":
             wait_for(Path(deed.gate))
         case "print":
-            print("a word of the handler")  # noqa: T201
-        case "stray" | "stray_and_block" | "stray_without_environment":
-            env = {"PATH": os.environ["PATH"]} if deed.do == "stray_without_environment" else None
-            script = 'sleep 600 & echo "stray $!" >> "$0"'
+            print("handler output")  # noqa: T201
+        case "orphan" | "orphan_and_block" | "orphan_without_environment":
+            env = {"PATH": os.environ["PATH"]} if deed.do == "orphan_without_environment" else None
+            script = 'sleep 600 & echo "orphan $!" >> "$0"'
             shell = await asyncio.create_subprocess_exec(
                 "sh", "-c", script, deed.log, env=env, start_new_session=True
             )
             await shell.wait()
-            if deed.do == "stray_and_block":
+            if deed.do == "orphan_and_block":
                 wait_for(Path(deed.gate))
         case "terminate":
             forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
             forked.start()
             forked.terminate()
             forked.join()
-        case "follow_by_halves":
+        case "mistyped_follow_up":
             context.use(tokens=3)
-            context.follow_up(DEED, deed, options=FollowUpOptions(priority=10 / 2))  # type: ignore[arg-type]  # the mischief
+            # deliberate
+            context.follow_up(DEED, deed, options=FollowUpOptions(priority=10 / 2))  # type: ignore[arg-type]
         case name if name in GARBAGE:
             (channel,) = (each for each in gc.get_objects() if type(each).__name__ == "Channel")
             os.write(channel._writer.fileno(), GARBAGE[name])

@@ -1,4 +1,4 @@
-"""Packages that bring kinds of work, put where an installer would: modules beside a `.dist-info` folder."""
+"""Helpers that install work kind packages by writing modules next to a `.dist-info` directory."""
 
 import sys
 import tomllib
@@ -18,7 +18,7 @@ Install = Callable[..., None]
 
 
 def installing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
-    """Installs a package: its entry points, and its modules by name. To be made a fixture."""
+    """Yield a function that installs a package from entry points and module sources. Use as a fixture."""
     site = tmp_path / "site"
     site.mkdir()
     monkeypatch.syspath_prepend(str(site))
@@ -29,7 +29,7 @@ def installing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Inst
 
 
 def install_example(install: Install) -> None:
-    """Installs the example package as its own description says."""
+    """Install the example package as its pyproject.toml describes it."""
     document = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())
     points = document["project"]["entry-points"][ENTRY_POINT_GROUP]
     files = document["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
@@ -38,7 +38,7 @@ def install_example(install: Install) -> None:
 
 
 def install_module(folder: Path, module: Path) -> Path:
-    """Makes a package of a file with a function `register`, below a folder; answers its `PYTHONPATH`."""
+    """Install one module with a `register` function and return the directory for `PYTHONPATH`."""
     site, name = folder / "site", module.stem
     _put(site, name, {name: f"{name}:register"}, **{name: module.read_text()})
     return site

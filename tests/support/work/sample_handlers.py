@@ -1,4 +1,4 @@
-"""Kinds and handlers of the tests of workers. Imported by their children, from a folder of its own."""
+"""Handlers for worker tests. Installed as a standalone package, so this module cannot import test code."""
 
 import asyncio
 import os
@@ -23,19 +23,19 @@ from runlane.work import (
 
 
 class Deed(Payload):
-    """What the handler is to do; it notes in `log` that it begins, and ends, with its attempt."""
+    """The action to perform. The handler logs its start and end to the file `log`."""
 
     do: Literal[
-        "note", "block", "hang", "linger", "die", "break", "fall", "follow", "follow_wrongly", "start", "tell"
+        "succeed", "block", "hang", "linger", "die", "fail_transiently", "fail_permanently", "follow", "invalid_follow_up", "start", "extend"
     ]
     log: str
     gate: str = ""
-    """File that it waits for, blocking its loop."""
+    """A file to wait for while blocking the event loop."""
 
 
-DEED = WorkKind(name="deed", payload=Deed, max_attempts=2)
+DEED = WorkKind(name="script", payload=Deed, max_attempts=2)
 READ = WorkKind(name="read", payload=Deed, lane=ClaimLane.EXTRACTION)
-SHORT = WorkKind(name="short_deed", payload=Deed, timeout=timedelta(seconds=1))
+SHORT = WorkKind(name="short_script", payload=Deed, timeout=timedelta(seconds=1))
 
 
 async def do(context: HandlerContext[Deed]) -> None:
@@ -51,23 +51,23 @@ async def do(context: HandlerContext[Deed]) -> None:
             await asyncio.sleep(3600)
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
-        case "break":
+        case "fail_transiently":
             raise TransientError("the other side is busy")
-        case "fall":
+        case "fail_permanently":
             context.use(tokens=7)
-            raise PermanentError("there is no such thing", code="deed.unknown")
+            raise PermanentError("there is no such thing", code="script.unknown")
         case "follow":
-            following = Deed(do="note", log=deed.log)
+            following = Deed(do="succeed", log=deed.log)
             first = context.follow_up(DEED, following)
             context.follow_up(DEED, following, after=[first], options=FollowUpOptions(key="second"))
             context.use(tokens=5)
-        case "follow_wrongly":
-            context.follow_up(DEED, Deed(do="note", log=deed.log), after=[UUID(int=1)])
+        case "invalid_follow_up":
+            context.follow_up(DEED, Deed(do="succeed", log=deed.log), after=[UUID(int=1)])
         case "start":
             child = await asyncio.create_subprocess_exec("sleep", "3600")
             note(deed, "child", child.pid)
             await asyncio.sleep(3600)
-        case "tell":
+        case "extend":
             await context.progress("half of it", 1, 2)
             held = await context.extend_lease(timedelta(minutes=30))
             note(deed, "held", held)

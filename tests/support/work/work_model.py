@@ -1,4 +1,4 @@
-"""The work queue as a plain model in memory: what each word does, without a database, a lock or an index."""
+"""An in-memory reference model of the work queue, for comparison with the database."""
 
 from collections import Counter
 from collections.abc import Container, Iterable
@@ -12,9 +12,9 @@ from runlane.work.states import MAX_LOSSES
 
 @dataclass(slots=True)
 class ModelItem:
-    """An item. `losers`: lives of workers that lost it in a row.
+    """A work item. `lost_by` lists the worker incarnations that lost it in a row.
 
-    `is_stale`: its lease is over, and the grace is not; `has_run_out`: both are.
+    `is_stale` means that its lease has expired, and `is_recoverable` that the grace period has passed too.
     """
 
     id: UUID
@@ -37,12 +37,12 @@ class ModelItem:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the next loss may be its last."""
+        """Whether one more loss may quarantine the item."""
         return len(self.losers) + 1 >= MAX_LOSSES
 
     @property
     def seen(self) -> tuple[object, ...]:
-        """What of it is compared with its row."""
+        """The fields that are compared with the item's row."""
         return (
             self.status, len(self.open_deps), self.attempt, self.failures, len(self.losers), self.epoch,
             self.token, self.is_archived,
@@ -51,7 +51,7 @@ class ModelItem:
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """A claim that was given out, at any time."""
+    """A current or past claim."""
 
     held: ClaimRef
     attempt: int
@@ -60,27 +60,24 @@ class Issued:
 
 @dataclass(slots=True)
 class Model:
-    """All items, and how they change."""
+    """All items and claims. Each method mirrors one queue operation and returns its expected result."""
 
     items: dict[UUID, ModelItem] = field(default_factory=dict)
     issued: list[Issued] = field(default_factory=list)
 
     @property
     def seen(self) -> dict[UUID, tuple[object, ...]]:
-        """What is compared with the rows."""
         return {item.id: item.seen for item in self.items.values()}
 
     def live(self, status: str) -> list[ModelItem]:
-        """Items of a state."""
         return [item for item in self.items.values() if item.status == status]
 
     def add(self, item_id: UUID, workspace_id: UUID, item: NewItem, after: Iterable[UUID]) -> None:
-        """An item was enqueued; `after`: by id."""
         open_deps = {dep for dep in after if self.items[dep].status != "done"}
         self.items[item_id] = ModelItem(item_id, workspace_id, item, open_deps)
 
     def recover(self, among: Container[UUID]) -> None:
-        """Leases of these items that ran out are taken back."""
+        """Recover the expired leases among the given items."""
         for item in self.live("running"):
             if item.has_run_out and item.id in among:
                 item.losers.append(item.worker)
@@ -90,7 +87,7 @@ class Model:
     def expected(
         self, worker: str, room: int, lane: str | None, run_after: dict[UUID, datetime]
     ) -> list[UUID]:
-        """Which items a claim gives, in order. `run_after`: of those whose time has come."""
+        """Return the ids that a claim should return, in order. `run_after` contains only due items."""
         running = Counter(item.workspace_id for item in self.live("running"))
         due = [
             item for item in self.live("runnable") if item.id in run_after and lane in (None, item.item.lane)
@@ -108,13 +105,12 @@ class Model:
         return [ranked_item[-1] for ranked_item in sorted(ranked)[: max(room, 0)]]
 
     def fall_silent(self, *, is_long: bool) -> None:
-        """All workers are silent until the grace is nearly over, or over; twice the first is the second."""
+        """Expire all leases. One long silence or two short ones also exceed the grace period."""
         for item in self.live("running"):
             item.has_run_out = item.has_run_out or is_long or item.is_stale
             item.is_stale = True
 
     def renew(self, issued: Issued) -> bool:
-        """A worker gives a sign of life."""
         is_held = self.holds(issued)
         if is_held:
             item = self.items[issued.held.id]
@@ -122,7 +118,6 @@ class Model:
         return is_held
 
     def claim(self, held: ClaimRef, worker: str) -> None:
-        """An item was given to a worker."""
         item = self.items[held.id]
         item.status, item.worker, item.token = "running", worker, held.token
         item.is_stale = item.has_run_out = False
@@ -130,17 +125,16 @@ class Model:
         self.issued.append(Issued(held, item.attempt, item.epoch))
 
     def holds(self, issued: Issued) -> bool:
-        """Whether a claim is in force."""
+        """Return whether the claim still holds its item's lease."""
         item = self.items[issued.held.id]
         return item.status == "running" and item.token == issued.held.token
 
     def may_complete(self, issued: Issued) -> bool:
-        """Whether a word that it is done would count."""
+        """Return whether a success report under this claim would be accepted."""
         item = self.items[issued.held.id]
         return item.token == issued.held.token and item.status in {"running", "runnable"}
 
     def complete(self, issued: Issued) -> tuple[ReportOutcome, RejectionReason | None]:
-        """A worker says that it is done."""
         item = self.items[issued.held.id]
         if not self.may_complete(issued):
             refusal = self._refusal(issued)
@@ -157,7 +151,6 @@ class Model:
     def fail(
         self, issued: Issued, *, is_transient: bool, max_attempts: int
     ) -> tuple[ReportOutcome, RejectionReason | None]:
-        """A worker says that it failed."""
         item = self.items[issued.held.id]
         if not self.holds(issued):
             return ReportOutcome.REJECTED, self._refusal(issued) or RejectionReason.DONE
@@ -170,7 +163,6 @@ class Model:
         return ReportOutcome.FAILED, None
 
     def release(self, issued: Issued) -> bool:
-        """A worker gives it back."""
         is_held = self.holds(issued)
         if is_held:
             item = self.items[issued.held.id]
@@ -178,7 +170,6 @@ class Model:
         return is_held
 
     def cancel(self, item_id: UUID) -> bool:
-        """Somebody does not want it."""
         item = self.items[item_id]
         is_live = item.status in {"pending", "runnable", "running"}
         if is_live:
@@ -186,7 +177,6 @@ class Model:
         return is_live
 
     def retry(self, item_id: UUID) -> bool:
-        """Somebody wants it once more."""
         item = self.items[item_id]
         if item.status != "failed":
             return False
@@ -196,7 +186,7 @@ class Model:
         return True
 
     def archive(self, among: Container[UUID]) -> int:
-        """What of these has ended is put away."""
+        """Archive the ended items among the given ones and return their number."""
         ended = [
             i
             for i in self.items.values()

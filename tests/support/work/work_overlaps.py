@@ -1,7 +1,7 @@
-"""Two words about work items in transactions that overlap, and whether the model explains what came of it.
+"""Helpers that run two queue operations in overlapping transactions and compare them with the model.
 
-The first keeps its locks until the second has ended or waits for them: the same words overlap in the same
-way each time, so that a difference can be shrunk.
+The first keeps its locks until the second finishes or blocks. The overlap is therefore deterministic, which
+lets Hypothesis shrink failures.
 """
 
 import asyncio
@@ -43,9 +43,9 @@ _IS_BLOCKED: Final = "SELECT pg_blocking_pids($1) <> '{}'"
 
 @dataclass(frozen=True, slots=True)
 class Word(Generic[AnswerT]):
-    """`say` tells the database. `agrees` tells the model, and whether that would answer the same.
+    """A queue operation. `run` applies it to the database; `agrees` applies it to the model and compares.
 
-    It is given the items that nobody had locked: claims and the archive pass over the others.
+    `agrees` also receives the items that were unlocked, because claiming and archiving skip the others.
     """
 
     say: Callable[[Connection], Awaitable[AnswerT]]
@@ -53,11 +53,11 @@ class Word(Generic[AnswerT]):
 
 
 Said = Callable[[Model], bool]
-"""A word that the database has answered."""
+"""Replays a finished operation on a model and returns whether the results match."""
 
 
 def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
-    """What anybody may say that concerns an item."""
+    """Return the operations that can affect an item without holding its claim."""
     home, which, dependent = about.workspace_id, ItemSelector(ids=(about.id,)), item(after=(about.id,))
 
     def is_added(model: Model, made: list[EnqueueResult], _: set[UUID]) -> bool:
@@ -101,7 +101,7 @@ def words_about(about: ModelItem, worker: str) -> dict[str, Word[Any]]:
 
 
 def words_under(issued: Issued) -> dict[str, Word[Any]]:
-    """What a worker may say that has, or had, a claim."""
+    """Return the operations that a worker can attempt with a current or past claim."""
     held = issued.held
 
     def failing(*, is_transient: bool) -> Word[Any]:
@@ -118,8 +118,8 @@ def words_under(issued: Issued) -> dict[str, Word[Any]]:
             lambda conn: complete_items(conn, [AttemptSuccess(held)]),
             lambda model, said, _: (said[0].outcome, said[0].rejection) == model.complete(issued),
         ),
-        "fail for now": failing(is_transient=True),
-        "fail for good": failing(is_transient=False),
+        "transient failure": failing(is_transient=True),
+        "permanent failure": failing(is_transient=False),
         "renew": Word(
             lambda conn: renew_leases(conn, [LeaseRenewal(held, LEASE)]),
             lambda model, ids, _: bool(ids) == model.renew(issued),
@@ -132,7 +132,7 @@ def words_under(issued: Issued) -> dict[str, Word[Any]]:
 
 
 async def overlap(pool: Pool, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> list[Said]:
-    """Says both; answers those that were committed. `is_undone`: the first is rolled back, as by a crash."""
+    """Run both operations and return the committed ones. `roll_back` simulates a crash of the first."""
     async with pool.acquire() as one, pool.acquire() as other:
         early = await _begin(one, first)
         late = asyncio.create_task(_begin(other, second))
@@ -151,7 +151,7 @@ async def _begin(conn: Connection, word: Word[Any]) -> Said:
 
 
 def explanations(model: Model, said: Sequence[Said]) -> Iterator[Model]:
-    """The model after each order of these words in which it answers as the database did."""
+    """Yield the final model for each serial order whose results match the database's."""
     for order in permutations(said):
         after = deepcopy(model)
         if all(agrees(after) for agrees in order):

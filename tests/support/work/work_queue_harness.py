@@ -1,4 +1,4 @@
-"""The work queue on the test's database: each word in a transaction of its own."""
+"""A harness that runs each work queue operation in its own transaction."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -36,7 +36,7 @@ LEASES: Final = {KIND: LEASE, OTHER: LEASE}
 
 
 def item(n: object = None, **changes: Any) -> NewItem:
-    """An item of the general lane, priority 5, unless told otherwise."""
+    """Build an item, by default in the general lane with priority 5."""
     values: dict[str, Any] = {
         "kind": KIND,
         "lane": "general",
@@ -48,7 +48,7 @@ def item(n: object = None, **changes: Any) -> NewItem:
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """The queue as one workspace, and all workers, use it."""
+    """Queue operations for one workspace. Worker operations span all workspaces."""
 
     pool: Pool
     workspace_id: UUID
@@ -99,7 +99,7 @@ class Queue:
             return len(await archive_items(conn, await find_archivable(conn, UUID(int=0), limit, days), days))
 
     async def let_leases_run_out(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
-        """As if all leases, and what was claimed under them, had begun long enough ago."""
+        """Backdate all leases and attempts so that a fresh lease expired `by` ago."""
         back = LEASE + by
         await self.pool.execute(
             """UPDATE work_items SET lease_expires_at = lease_expires_at - $1::interval
@@ -113,7 +113,7 @@ class Queue:
         )
 
     async def make_due(self) -> None:
-        """As if the time of all that waits had come."""
+        """Make every runnable item due now."""
         await self.pool.execute("UPDATE work_items SET run_after = now() WHERE status = 'runnable'")
 
     async def status(self, *ids: UUID) -> list[str]:
@@ -141,11 +141,10 @@ class Queue:
 
 
 async def another_workspace(pool: Pool) -> Queue:
-    """The queue as somebody else uses it."""
+    """Return a harness for a new workspace."""
     workspace_id: UUID = await insert_workspace(pool, "other")
     return Queue(pool, workspace_id)
 
 
 def ids_of(claimed: Sequence[ClaimedItem]) -> list[UUID]:
-    """The items that were claimed, in order."""
-    return [each.ref.id for each in claimed]
+    return [claim.ref.id for claim in claimed]

@@ -1,4 +1,4 @@
-"""Workers with real children on the test's database, and handlers that do as they are told."""
+"""A harness for executors that run scripted handlers in real processes."""
 
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -25,7 +25,7 @@ MODULE = Path(__file__).with_name("sample_handlers.py")
 
 @contextmanager
 def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[KindRegistry]:
-    """The kinds of the tests as an installed package, here and in processes that are started."""
+    """Install the test handlers for this process and its children."""
     site = install_module(folder, module)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(site))
@@ -36,7 +36,7 @@ def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[KindRegistr
 
 @dataclass(frozen=True, slots=True)
 class WorkWorld:
-    """The queue of a workspace, what handlers have noted, and hosts."""
+    """A workspace's queue, a factory for executors, and the handlers' log."""
 
     pool: Pool
     workspace_id: UUID
@@ -54,10 +54,10 @@ class WorkWorld:
 
     @property
     def gate(self) -> Path:
-        """A file that does not exist; handlers that block wait for it."""
+        """The file that blocking handlers wait for. Create it to release them."""
         return self.folder / "gate"
 
-    async def ask(self, do: str, kind: str = "deed", **changes: Any) -> UUID:
+    async def ask(self, do: str, kind: str = "script", **changes: Any) -> UUID:
         known = self.registry.kind(kind)
         payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
         values: dict[str, Any] = {
@@ -81,7 +81,7 @@ class WorkWorld:
             yield host
 
     def notes(self, what: str) -> list[str]:
-        """What handlers noted under a word, in order: a value and the process."""
+        """Return the handlers' log entries with a label, in order, each as "<value> <pid>"."""
         lines = self.log.read_text().splitlines() if self.log.exists() else []
         return [line.removeprefix(f"{what} ") for line in lines if line.startswith(f"{what} ")]
 

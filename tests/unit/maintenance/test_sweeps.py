@@ -1,4 +1,4 @@
-"""Sweeps without servers: what the schedules ask for, what is old, what an archive is."""
+"""Sweep schedules, object ages and audit archives, without servers."""
 
 import gzip
 import hashlib
@@ -24,7 +24,7 @@ def test_every_part_belongs_to_exactly_one_sweep() -> None:
     assert sorted(parts) == sorted(SweepPart)
 
 
-def test_periods_are_those_of_the_documents() -> None:
+def test_intervals_and_retention_match_the_specification() -> None:
     minutes = {name: sweep.every / timedelta(minutes=1) for name, sweep in SWEEPS.items()}
 
     assert (minutes["workers"], minutes["stuck"], minutes["stalled"]) == (1, 1, 2)
@@ -33,7 +33,7 @@ def test_periods_are_those_of_the_documents() -> None:
 
 
 @pytest.mark.parametrize("name", SWEEPS)
-def test_missed_sweeps_are_made_up_for_by_one(name: str) -> None:
+def test_schedule_catches_up_on_at_most_one_missed_sweep(name: str) -> None:
     schedule = build_schedule(SWEEPS[name])
 
     assert schedule.policy.catchup_window == SWEEPS[name].every
@@ -41,11 +41,11 @@ def test_missed_sweeps_are_made_up_for_by_one(name: str) -> None:
     assert not schedule.policy.pause_on_failure
 
 
-def test_reports_add_up() -> None:
+def test_sweep_counts_add_up() -> None:
     assert SweepCounts(1, 2, 3) + SweepCounts(10, 20, 30) == SweepCounts(11, 22, 33)
 
 
-def test_object_whose_age_cannot_be_told_is_never_old() -> None:
+def test_object_of_unknown_age_is_never_old() -> None:
     objects = [
         StoredObject("unknown", None),
         StoredObject("old", NOW - timedelta(seconds=1)),
@@ -55,7 +55,7 @@ def test_object_whose_age_cannot_be_told_is_never_old() -> None:
     assert older(objects, NOW) == ["old"]
 
 
-def test_only_keys_that_we_make_are_those_of_staged_results() -> None:
+def test_only_staged_result_keys_yield_a_workspace() -> None:
     workspace_id = uuid4()
     key = object_key(workspace_id, uuid4())
 
@@ -72,7 +72,7 @@ def audited(number: int) -> dict[str, object]:
     }  # fmt: skip
 
 
-def test_archive_of_the_same_events_is_the_same_and_its_manifest_describes_it() -> None:
+def test_audit_archive_is_reproducible_and_matches_its_manifest() -> None:
     first, second = archive_of([audited(7), audited(8)]), archive_of([audited(7), audited(8)])
 
     assert first == second

@@ -1,4 +1,4 @@
-"""What an attempt leaves: amounts that were used, items that follow."""
+"""Validation and buffering of a handler's usage and follow-ups."""
 
 from datetime import timedelta
 from uuid import UUID
@@ -28,7 +28,7 @@ async def send(context: HandlerContext[Letter]) -> None:
 
 @pytest.fixture
 def effects() -> AttemptEffects:
-    """Of an attempt that may leave letters."""
+    """Return the effects of an attempt for which only `send_letter` has a handler."""
     registry = KindRegistry()
     registry.declare(SEND)
     registry.declare(BURN)
@@ -46,10 +46,10 @@ def fault(
     effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
 ) -> Invalid:
     before = effects.follow_ups
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         leave(effects, *after, options=options, to=to)
     assert effects.follow_ups == before
-    return refused.value
+    return raised.value
 
 
 def test_amounts_add_up_by_name(effects: AttemptEffects) -> None:
@@ -73,19 +73,17 @@ def test_amounts_add_up_by_name(effects: AttemptEffects) -> None:
     ],
     ids=["negative", "nan", "infinite", "huge", "bool", "text", "capital", "long_name", "many_names"],
 )
-def test_amount_that_cannot_be_counted_is_refused_and_nothing_of_the_call_counts(
-    effects: AttemptEffects, amounts: dict[str, float]
-) -> None:
+def test_invalid_amount_rejects_the_whole_call(effects: AttemptEffects, amounts: dict[str, float]) -> None:
     effects.use(tokens=5)
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         effects.use(calls=1, **amounts)
 
-    assert refused.value.code == "work.usage"
+    assert raised.value.code == "work.usage"
     assert effects.usage == {"tokens": 5}
 
 
-def test_sum_of_amounts_stays_where_every_unit_counts(effects: AttemptEffects) -> None:
+def test_usage_total_cannot_exceed_the_maximum(effects: AttemptEffects) -> None:
     effects.use(tokens=MAX_AMOUNT)
 
     with pytest.raises(Invalid):
@@ -94,9 +92,7 @@ def test_sum_of_amounts_stays_where_every_unit_counts(effects: AttemptEffects) -
     assert effects.usage == {"tokens": MAX_AMOUNT}
 
 
-def test_follow_ups_are_in_order_and_wait_for_earlier_ones_and_for_other_items(
-    effects: AttemptEffects,
-) -> None:
+def test_follow_ups_keep_their_order_and_dependencies(effects: AttemptEffects) -> None:
     first = leave(effects)
     second = leave(effects, first, OTHER, first)
 
@@ -105,7 +101,7 @@ def test_follow_ups_are_in_order_and_wait_for_earlier_ones_and_for_other_items(
     assert second.after == (first, OTHER)
 
 
-def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: AttemptEffects) -> None:
+def test_follow_up_cannot_depend_on_another_attempts_follow_up(effects: AttemptEffects) -> None:
     foreign = leave(AttemptEffects(effects.validator))
     leave(effects)
 
@@ -114,11 +110,11 @@ def test_follow_up_of_another_attempt_is_nothing_to_wait_for(effects: AttemptEff
     assert (error.code, set(error.fields)) == ("work.follow_up", {"after"})
 
 
-def test_follow_up_without_a_handler_is_refused(effects: AttemptEffects) -> None:
-    with pytest.raises(Invalid) as refused:
+def test_follow_up_without_a_handler_is_rejected(effects: AttemptEffects) -> None:
+    with pytest.raises(Invalid) as raised:
         effects.follow_up(BURN, Letter(to="x"), (), PLAIN)
 
-    assert refused.value.code == "kind.no_handler"
+    assert raised.value.code == "kind.no_handler"
 
 
 @pytest.mark.parametrize(
@@ -134,13 +130,13 @@ def test_follow_up_without_a_handler_is_refused(effects: AttemptEffects) -> None
         (FollowUpOptions(delay=timedelta(days=400)), "delay"),
     ],
 )
-def test_what_is_said_of_a_follow_up_stays_in_its_bounds(
+def test_invalid_follow_up_option_is_rejected(
     effects: AttemptEffects, options: FollowUpOptions, field: str
 ) -> None:
     assert set(fault(effects, options=options).fields) == {field}
 
 
-def test_follow_ups_are_bounded_in_number_size_and_in_what_they_wait_for(effects: AttemptEffects) -> None:
+def test_follow_up_count_size_and_dependencies_are_limited(effects: AttemptEffects) -> None:
     assert set(fault(effects, *(UUID(int=n) for n in range(MAX_DEPENDENCIES + 1))).fields) == {"after"}
 
     large = AttemptEffects(effects.validator)

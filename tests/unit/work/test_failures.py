@@ -1,4 +1,4 @@
-"""What a failure of a handler means: types first, then words, and what is tried again when."""
+"""Classification of handler errors, and retry delays."""
 
 import asyncio
 import errno
@@ -38,9 +38,9 @@ class Unprintable(Exception):
 
 
 def invalid_page() -> ValidationError:
-    with pytest.raises(ValidationError) as refused:
+    with pytest.raises(ValidationError) as raised:
         Page.model_validate({"timeout": "timed out"})
-    return refused.value
+    return raised.value
 
 
 def caused(error: BaseException, cause: BaseException) -> BaseException:
@@ -59,7 +59,8 @@ def suppressing() -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise RuntimeError("the fallback is broken")  # noqa: B904  # as handlers of others do
+        # Implicit chaining is the case under test.
+        raise RuntimeError("the fallback is broken")  # noqa: B904
 
 
 TRANSIENT: list[BaseException] = [
@@ -155,16 +156,16 @@ PERMANENT: list[BaseException] = [
 
 
 @pytest.mark.parametrize("error", TRANSIENT, ids=repr)
-def test_failure_that_may_pass_is_tried_again(error: BaseException) -> None:
+def test_error_is_classified_as_transient(error: BaseException) -> None:
     assert classify(error).is_transient
 
 
 @pytest.mark.parametrize("error", PERMANENT, ids=lambda error: f"{type(error).__name__}-{error!r:.60}")
-def test_failure_that_stays_is_not_tried_again(error: BaseException) -> None:
+def test_error_is_classified_as_permanent(error: BaseException) -> None:
     assert not classify(error).is_transient
 
 
-def test_error_that_was_raised_while_another_was_handled_is_judged_by_itself() -> None:
+def test_implicit_exception_context_is_ignored() -> None:
     with pytest.raises(RuntimeError) as failed, suppressing():
         raise TimeoutError
 
@@ -172,7 +173,7 @@ def test_error_that_was_raised_while_another_was_handled_is_judged_by_itself() -
     assert not classify(failed.value).is_transient
 
 
-def test_verdict_has_the_code_and_the_delay_of_a_typed_error() -> None:
+def test_classification_keeps_the_errors_code_and_delay() -> None:
     verdict = classify(TransientError("come back", code="model.busy", delay=timedelta(minutes=3)))
 
     assert (verdict.is_transient, verdict.code, verdict.delay) == (True, "model.busy", timedelta(minutes=3))
@@ -181,7 +182,7 @@ def test_verdict_has_the_code_and_the_delay_of_a_typed_error() -> None:
     assert classify(ValueError()).code == "work.permanent"
 
 
-def test_group_waits_for_the_member_that_asks_for_most() -> None:
+def test_exception_group_uses_the_longest_requested_delay() -> None:
     members = [
         TransientError("a", delay=timedelta(seconds=1)),
         TransientError("b", delay=timedelta(seconds=9)),
@@ -190,7 +191,7 @@ def test_group_waits_for_the_member_that_asks_for_most() -> None:
     assert classify(ExceptionGroup("both", members)).delay == timedelta(seconds=9)
 
 
-def test_back_off_doubles_from_ten_seconds_to_two_minutes_less_a_fifth_at_most() -> None:
+def test_retry_delay_doubles_from_ten_seconds_to_two_minutes() -> None:
     documented = [10, 20, 40, 80, 120, 120]
 
     pauses = [retry_delay(n, "seed").total_seconds() for n in range(1, 7)]
@@ -198,12 +199,12 @@ def test_back_off_doubles_from_ten_seconds_to_two_minutes_less_a_fifth_at_most()
     assert all(0.8 * most <= pause <= most for pause, most in zip(pauses, documented, strict=True))
 
 
-def test_back_off_is_as_long_as_a_handler_asks_but_for_an_hour_at_most() -> None:
+def test_requested_retry_delay_is_honored_up_to_one_hour() -> None:
     assert retry_delay(1, "seed", timedelta(minutes=4)) == timedelta(minutes=4)
     assert retry_delay(1, "seed", timedelta(days=4)) == timedelta(hours=1)
 
 
-def test_items_that_failed_together_do_not_come_back_together() -> None:
+def test_jitter_is_determined_by_the_seed() -> None:
     pauses = {retry_delay(1, f"item-{n}") for n in range(100)}
 
     assert len(pauses) > 90

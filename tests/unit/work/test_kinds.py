@@ -1,4 +1,4 @@
-"""Kinds of work: the contracts of the document, and everything that a kind may not be."""
+"""The built-in work kinds, and validation of custom ones."""
 
 import re
 from datetime import timedelta
@@ -30,7 +30,7 @@ PRIORITIES = {
     "tm_commit": 8,
     "freshness_sweep": 1,
 }
-"""Source: Work queue, Priority."""
+"""Source: work queue specification, "Priority"."""
 
 
 class Letter(Payload):
@@ -45,30 +45,30 @@ class Foreign(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-def test_priorities_are_those_of_the_document_and_otherwise_in_the_middle() -> None:
+def test_priorities_match_the_specification() -> None:
     assert {kind.name: kind.priority for kind in BUILT_IN_KINDS} == {
         kind.name: PRIORITIES.get(kind.name, DEFAULT_PRIORITY) for kind in BUILT_IN_KINDS
     }
     assert PRIORITIES.keys() <= {kind.name for kind in BUILT_IN_KINDS}
 
 
-def test_documented_kinds_have_different_names() -> None:
+def test_built_in_kinds_have_unique_names() -> None:
     assert len({kind.name for kind in BUILT_IN_KINDS}) == len(BUILT_IN_KINDS) == 18
 
 
-def test_room_is_reserved_for_what_plans_and_reads() -> None:
+def test_extraction_lane_has_only_the_planning_and_extracting_kinds() -> None:
     reserved = {kind.name for kind in BUILT_IN_KINDS if kind.lane is ClaimLane.EXTRACTION}
 
     assert reserved == {"plan_extraction", "extract_assertions"}
 
 
-def test_every_documented_payload_refuses_a_field_that_it_does_not_know() -> None:
+def test_built_in_payloads_forbid_unknown_fields() -> None:
     schemas = {kind.name: kind.payload.model_json_schema() for kind in BUILT_IN_KINDS}
 
     assert {name for name, schema in schemas.items() if schema["additionalProperties"] is not False} == set()
 
 
-def test_the_wiki_may_take_longer_than_what_the_operator_sets_for_all() -> None:
+def test_wiki_kind_overrides_the_default_timeout_and_lease() -> None:
     defaults = AttemptLimits(max_attempts=7, timeout=timedelta(minutes=5))
 
     assert RENDER_DOC.limits(defaults) == defaults
@@ -76,7 +76,7 @@ def test_the_wiki_may_take_longer_than_what_the_operator_sets_for_all() -> None:
     assert RECONCILE_LIVING_WIKI.lease > LEASE == RENDER_DOC.lease == timedelta(seconds=300)
 
 
-def test_a_kind_may_be_tried_once_only() -> None:
+def test_kind_can_disable_retries() -> None:
     kind = WorkKind(name="send_letter", payload=Letter, max_attempts=1)
 
     assert kind.limits(AttemptLimits()).max_attempts == 1
@@ -110,29 +110,29 @@ def test_a_kind_may_be_tried_once_only() -> None:
     ],
     ids=lambda value: str(value)[:20] if not isinstance(value, type) else value.__name__,
 )
-def test_a_kind_that_cannot_be_is_refused_with_the_field(field: str, value: object) -> None:
+def test_invalid_kind_field_is_named_in_the_error(field: str, value: object) -> None:
     values: dict[str, Any] = {"name": "send_letter", "payload": Letter, field: value}
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         WorkKind(**values)
 
-    assert refused.value.code == "kind.contract"
-    assert refused.value.fields.keys() == {field}
+    assert raised.value.code == "kind.contract"
+    assert raised.value.fields.keys() == {field}
 
 
-def test_all_that_is_wrong_with_a_kind_is_said_at_once() -> None:
-    with pytest.raises(Invalid) as refused:
+def test_all_invalid_kind_fields_are_reported_together() -> None:
+    with pytest.raises(Invalid) as raised:
         WorkKind(name="?", payload=Letter, priority=5_000, max_attempts=0)
 
-    assert refused.value.fields.keys() == {"name", "priority", "max_attempts"}
+    assert raised.value.fields.keys() == {"name", "priority", "max_attempts"}
 
 
-def test_the_page_of_the_kinds_has_every_one_with_its_fields() -> None:
+def test_reference_page_lists_every_kind_and_field() -> None:
     page = render_kinds()
 
     assert re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE) == [kind.name for kind in BUILT_IN_KINDS]
     assert (
-        f"| `{EXTRACT_ASSERTIONS.name}` | extraction | 5 | 5 min | 30 min unless set | 3 unless set |" in page
+        f"| `{EXTRACT_ASSERTIONS.name}` | extraction | 5 | 5 min | 30 min by default | 3 by default |" in page
     )
     assert {
         name for kind in BUILT_IN_KINDS for name in kind.payload.model_fields if f"- `{name}`: " not in page

@@ -1,7 +1,4 @@
-"""Packages that bring kinds and handlers: found once they are installed, named when one is broken.
-
-They are put where an installer would put them: modules beside a `.dist-info` folder, on the path of imports.
-"""
+"""Loading of work kinds and handlers from installed packages."""
 
 import hashlib
 import re
@@ -42,14 +39,14 @@ install = pytest.fixture(installing)
 
 @pytest.fixture
 def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> KindRegistry:
-    """What is known once the example is installed, which seals folders under `tmp_path`."""
+    """Return a registry with the example package, configured to seal folders under `tmp_path`."""
     install_example(install)
     monkeypatch.setenv("SEALED_FOLDERS", str(tmp_path))
     return load_registry()
 
 
 class Attempt(Generic[PayloadT_co]):
-    """One attempt whose effects can be looked at; nothing takes its item away."""
+    """A handler context that records its calls and is never cancelled."""
 
     def __init__(self, registry: KindRegistry, kind: str, payload: PayloadT_co) -> None:
         self.effects = AttemptEffects(registry)
@@ -86,28 +83,26 @@ async def carry_out(registry: KindRegistry, kind: str, **fields: object) -> Atte
 
 
 def refusal() -> Invalid:
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         load_registry()
-    assert refused.value.code == "kind.package"
-    return refused.value
+    assert raised.value.code == "kind.package"
+    return raised.value
 
 
-def test_without_packages_the_documented_kinds_are_known() -> None:
+def test_built_in_kinds_exist_without_packages() -> None:
     assert {kind.name for kind in load_registry().kinds} == {kind.name for kind in BUILT_IN_KINDS}
 
 
-def test_example_is_found_once_it_is_installed(example: KindRegistry) -> None:
+def test_installed_example_is_discovered(example: KindRegistry) -> None:
     own = {kind.name for kind in example.kinds} - {kind.name for kind in BUILT_IN_KINDS}
 
     assert own == {"digest_file", "seal_folder"}
     assert {example.handler(name).kind.name for name in own} == own
-    with pytest.raises(Invalid, match="no installed package brings a handler"):
+    with pytest.raises(Invalid, match="has no handler"):
         example.handler("render_doc")
 
 
-async def test_example_seals_a_folder_after_the_digests_that_it_needs(
-    example: KindRegistry, tmp_path: Path
-) -> None:
+async def test_example_enqueues_missing_digests_before_sealing(example: KindRegistry, tmp_path: Path) -> None:
     (tmp_path / "box").mkdir()
     for name in ("a.txt", "b.txt"):
         (tmp_path / "box" / name).write_text(name * 3)
@@ -122,7 +117,7 @@ async def test_example_seals_a_folder_after_the_digests_that_it_needs(
         )
 
     assert first.effects.usage == {"read_bytes": 15}
-    assert early.told == [("looked for digests", 1, 2)]
+    assert early.told == [("checked digests", 1, 2)]
     assert [follow_up.work.kind.name for follow_up in early.effects.follow_ups] == [
         "digest_file",
         "seal_folder",
@@ -133,7 +128,7 @@ async def test_example_seals_a_folder_after_the_digests_that_it_needs(
     assert (tmp_path / "box/.seal").read_text() == hashlib.sha256("".join(lines).encode()).hexdigest()
 
 
-async def test_example_run_twice_leaves_what_one_run_leaves(example: KindRegistry, tmp_path: Path) -> None:
+async def test_example_handlers_are_idempotent(example: KindRegistry, tmp_path: Path) -> None:
     (tmp_path / "box").mkdir()
     (tmp_path / "box/a.txt").write_text("a")
 
@@ -147,15 +142,15 @@ async def test_example_run_twice_leaves_what_one_run_leaves(example: KindRegistr
 
 
 @pytest.mark.parametrize("name", ["..", "a/b", ".digests", "", "a\n", "/etc/passwd"])
-def test_example_reads_no_file_outside_of_its_folder(example: KindRegistry, name: str) -> None:
-    with pytest.raises(Invalid, match="does not fit digest_file"):
+def test_example_rejects_paths_outside_its_folder(example: KindRegistry, name: str) -> None:
+    with pytest.raises(Invalid, match="Invalid payload for digest_file"):
         example.check("digest_file", {"folder": "box", "name": name})
 
 
-async def test_example_fails_for_good_where_there_is_no_such_folder_or_file(
+async def test_example_fails_permanently_for_a_missing_folder_or_file(
     example: KindRegistry, tmp_path: Path
 ) -> None:
-    with pytest.raises(PermanentError, match="no folder box"):
+    with pytest.raises(PermanentError, match="Folder box not found"):
         await carry_out(example, "digest_file", folder="box", name="a.txt")
     (tmp_path / "box").mkdir()
     with pytest.raises(FileNotFoundError) as gone:
@@ -168,7 +163,7 @@ def fences(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
 
 
-async def test_package_of_the_page_is_found_and_does_its_work(install: Install) -> None:
+async def test_package_in_the_guide_loads_and_runs(install: Install) -> None:
     (source,), (declaration,) = fences("python"), fences("toml")
     points = tomllib.loads(declaration)["project"]["entry-points"][ENTRY_POINT_GROUP]
     install("letter-kinds", points, letter_kinds=source)
@@ -195,7 +190,7 @@ def register(registry):
 BROKEN = {
     "absent": ("nowhere:register", "", "ModuleNotFoundError"),
     "no_attribute": ("no_attribute:register", "", "AttributeError"),
-    "no_function": ("no_function:register", "register = 7", "is no function"),
+    "no_function": ("no_function:register", "register = 7", "must be a function"),
     "syntax": ("syntax:register", "def register(:", "SyntaxError"),
     "at_import": ("at_import:register", "raise OSError('disk')", "OSError: disk"),
     "at_registering": ("at_registering:register", "def register(registry): 1 / 0", "ZeroDivisionError"),
@@ -209,7 +204,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_package_that_cannot_be_used_is_named_with_the_reason(install: Install, name: str) -> None:
+def test_broken_package_is_reported_with_the_reason(install: Install, name: str) -> None:
     value, source, reason = BROKEN[name]
     install("some-kinds", {name: value}, **({name: source} if source or name == "no_attribute" else {}))
 
@@ -219,19 +214,19 @@ def test_package_that_cannot_be_used_is_named_with_the_reason(install: Install, 
     assert reason in error.fields[f"{name} (some-kinds 0.1.0)"]
 
 
-def test_all_packages_that_cannot_be_used_are_named_at_once(install: Install) -> None:
+def test_all_broken_packages_are_reported_together(install: Install) -> None:
     install("good-kinds", {"letters": "letters:register"}, letters=KIND)
     install("bad-kinds", {"a": "nowhere:register", "b": "elsewhere:register"})
 
     assert refusal().fields.keys() == {"a (bad-kinds 0.1.0)", "b (bad-kinds 0.1.0)"}
 
 
-def test_two_packages_with_one_kind_are_refused(install: Install) -> None:
+def test_two_packages_cannot_declare_the_same_kind(install: Install) -> None:
     install("some-kinds", {"letters": "letters:register"}, letters=KIND)
     install("other-kinds", {"posts": "posts:register"}, posts=KIND)
 
     error = refusal()
 
     assert error.fields == {
-        "posts (other-kinds 0.1.0)": "kind.duplicate: there is a kind send_letter already"
+        "posts (other-kinds 0.1.0)": "kind.duplicate: Work kind send_letter is already declared."
     }

@@ -1,4 +1,4 @@
-"""The registry: which work can be asked for, what its payload may be, who does it."""
+"""Registration of kinds and handlers, and payload validation."""
 
 import json
 from collections.abc import Callable
@@ -42,7 +42,7 @@ async def send_otherwise(context: HandlerContext[Letter]) -> None:
 
 @pytest.fixture
 def registry() -> KindRegistry:
-    """One with a kind of its own and the kind's handler."""
+    """Return a registry with one custom kind and its handler."""
     registry = KindRegistry()
     registry.declare(SEND)
     registry.add(send)
@@ -55,7 +55,7 @@ def refused(act: Callable[[], object]) -> Invalid:
     return caught.value
 
 
-def test_documented_kinds_are_known_and_nothing_does_their_work() -> None:
+def test_built_in_kinds_have_no_handlers() -> None:
     registry = KindRegistry()
 
     assert {kind.name for kind in registry.kinds} == {kind.name for kind in BUILT_IN_KINDS}
@@ -63,7 +63,7 @@ def test_documented_kinds_are_known_and_nothing_does_their_work() -> None:
         assert refused(partial(registry.check, kind.name, {})).code == "kind.no_handler"
 
 
-def test_package_brings_the_handler_of_a_documented_kind() -> None:
+def test_handler_can_be_added_for_a_built_in_kind() -> None:
     @handler(RENDER_DOC)
     async def render(context: HandlerContext[Document]) -> None:
         await context.progress(context.item.payload.doc_id)
@@ -78,14 +78,14 @@ def test_package_brings_the_handler_of_a_documented_kind() -> None:
 @pytest.mark.parametrize(
     "name", ["", "send_letters", "SEND_LETTER", "'; DROP TABLE work_items", "x" * 10_000]
 )
-def test_unknown_kind_is_refused_and_not_repeated_at_length(registry: KindRegistry, name: str) -> None:
+def test_unknown_kind_is_rejected_with_a_short_message(registry: KindRegistry, name: str) -> None:
     error = refused(lambda: registry.check(name, {}))
 
     assert error.code == "kind.unknown"
     assert len(error.detail) < 200
 
 
-def test_second_kind_of_a_name_is_refused(registry: KindRegistry) -> None:
+def test_duplicate_kind_name_is_rejected(registry: KindRegistry) -> None:
     other = WorkKind(name="send_letter", payload=Postcard)
 
     assert refused(lambda: registry.declare(other)).code == "kind.duplicate"
@@ -96,7 +96,7 @@ def test_second_kind_of_a_name_is_refused(registry: KindRegistry) -> None:
     assert registry.kind("send_letter") is SEND
 
 
-def test_second_handler_of_a_kind_is_refused_with_both_places(registry: KindRegistry) -> None:
+def test_duplicate_handler_error_names_both_functions(registry: KindRegistry) -> None:
     error = refused(lambda: registry.add(send_otherwise))
 
     assert error.code == "kind.duplicate_handler"
@@ -105,11 +105,11 @@ def test_second_handler_of_a_kind_is_refused_with_both_places(registry: KindRegi
     assert registry.handler("send_letter") is send
 
 
-def test_handler_of_a_kind_that_nobody_declared_is_refused() -> None:
+def test_handler_of_an_undeclared_kind_is_rejected() -> None:
     assert refused(lambda: KindRegistry().add(send)).code == "kind.unknown"
 
 
-def test_handler_of_another_kind_of_the_same_name_is_refused(registry: KindRegistry) -> None:
+def test_handler_of_a_different_kind_with_the_same_name_is_rejected(registry: KindRegistry) -> None:
     async def run(context: HandlerContext[Postcard]) -> None:
         await context.progress(context.item.payload.to)
 
@@ -118,7 +118,7 @@ def test_handler_of_another_kind_of_the_same_name_is_refused(registry: KindRegis
     assert refused(lambda: registry.add(other)).code == "kind.duplicate"
 
 
-def test_handler_that_is_no_async_function_of_its_context_is_refused() -> None:
+def test_handler_must_be_async_with_one_argument() -> None:
     def plain(_context: HandlerContext[Letter]) -> None: ...
 
     async def of_two(_context: HandlerContext[Letter], _more: str) -> None: ...
@@ -129,7 +129,7 @@ def test_handler_that_is_no_async_function_of_its_context_is_refused() -> None:
         assert refused(partial(handler(SEND), cast("HandlerFunction[Letter]", run))).code == "kind.handler"
 
 
-def test_payload_is_kept_as_it_was_said_with_its_keys_in_order(registry: KindRegistry) -> None:
+def test_payload_is_serialized_with_sorted_keys_and_no_defaults(registry: KindRegistry) -> None:
     said = registry.check("send_letter", {"to": "Zoë", "copies": 2})
     model = registry.check("send_letter", Letter(copies=2, to="Zoë"))
 
@@ -138,7 +138,7 @@ def test_payload_is_kept_as_it_was_said_with_its_keys_in_order(registry: KindReg
     assert registry.parse_payload("send_letter", said.payload) == Letter(to="Zoë", copies=2)
 
 
-def test_all_faults_of_a_payload_are_told_at_once(registry: KindRegistry) -> None:
+def test_all_payload_errors_are_reported_together(registry: KindRegistry) -> None:
     payload = {"copies": "2", "pages": ["first", "second page", 3], "weight": 20}
 
     error = refused(lambda: registry.check("send_letter", payload))
@@ -147,7 +147,7 @@ def test_all_faults_of_a_payload_are_told_at_once(registry: KindRegistry) -> Non
     assert error.fields.keys() == {"to", "copies", "pages.1", "pages.2", "weight"}
 
 
-def test_payload_of_thousands_of_faults_is_answered_in_short(registry: KindRegistry) -> None:
+def test_payload_error_report_is_bounded(registry: KindRegistry) -> None:
     error = refused(lambda: registry.check("send_letter", {f"{n}-{'x' * 1_000}": n for n in range(150)}))
 
     assert len(error.fields) == MAX_ERRORS
@@ -155,7 +155,7 @@ def test_payload_of_thousands_of_faults_is_answered_in_short(registry: KindRegis
     assert len(error.detail) < 1_500
 
 
-def test_payload_is_refused_by_its_size_in_bytes(registry: KindRegistry) -> None:
+def test_payload_size_limit_counts_bytes(registry: KindRegistry) -> None:
     frame = len('{"to":""}')
     most = "é" * ((MAX_PAYLOAD_BYTES - frame) // 2)
 
@@ -193,21 +193,19 @@ def deep() -> object:
     ],
 )
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_payload_that_cannot_be_stored_or_read_again_is_refused(
-    registry: KindRegistry, payload: object
-) -> None:
+def test_unstorable_payload_is_rejected(registry: KindRegistry, payload: object) -> None:
     error = refused(lambda: registry.check("send_letter", payload))  # type: ignore[arg-type]  # hostile
 
     assert error.code == "work.payload"
 
 
-def test_text_that_only_looks_like_a_nul_is_taken(registry: KindRegistry) -> None:
+def test_literal_nul_escape_sequence_is_accepted(registry: KindRegistry) -> None:
     checked = registry.check("send_letter", {"to": "\\u0000"})
 
     assert registry.parse_payload("send_letter", checked.payload) == Letter(to="\\u0000")
 
 
-def test_stored_payload_that_no_longer_fits_is_told(registry: KindRegistry) -> None:
+def test_outdated_stored_payload_is_rejected(registry: KindRegistry) -> None:
     assert refused(lambda: registry.parse_payload("send_letter", '{"street":"x"}')).fields.keys() == {
         "to",
         "street",

@@ -1,4 +1,4 @@
-"""Rules of the work queue: what is tried again and when, what a payload may be, what follows what."""
+"""Property tests for error classification, retry delays, payloads and follow-ups."""
 
 import json
 from datetime import timedelta
@@ -22,7 +22,7 @@ PHRASES = st.sampled_from(
         *("StorageError::Conflict", "StorageError::ConnectionError", "PipelineError::LeaseConflict"),
     ]
 )
-"""Source: Work queue, Retry with Exponential Backoff."""
+"""Source: work queue specification, "Retry with Exponential Backoff"."""
 
 WORD = st.characters(categories=["L", "N"]) | st.just("_")
 APART = st.sampled_from(["", " ", "\n", "(", '"', "[E7] ", "... ", "– "])
@@ -66,7 +66,7 @@ def registry() -> KindRegistry:
 
 
 @given(PHRASES, APART, APART, st.booleans())
-def test_phrase_of_the_document_is_transient_wherever_it_stands_by_itself(
+def test_specified_phrase_is_transient_as_whole_words(
     phrase: str, before: str, behind: str, is_upper: bool
 ) -> None:
     text = f"{before}{phrase.upper() if is_upper else phrase}{behind[::-1]}"
@@ -75,7 +75,7 @@ def test_phrase_of_the_document_is_transient_wherever_it_stands_by_itself(
 
 
 @given(PHRASES, st.text(WORD, max_size=5), st.text(WORD, max_size=5))
-def test_phrase_inside_of_longer_words_says_nothing(phrase: str, before: str, behind: str) -> None:
+def test_phrase_inside_a_longer_word_is_ignored(phrase: str, before: str, behind: str) -> None:
     assume(before or behind)
     assume(not (phrase == "rate limit" and not before and behind.lower() in ("ed", "ing", "s")))
 
@@ -83,14 +83,12 @@ def test_phrase_inside_of_longer_words_says_nothing(phrase: str, before: str, be
 
 
 @given(PHRASES, st.sampled_from([ValueError, TypeError, KeyError, AssertionError]), st.text(max_size=20))
-def test_phrase_in_an_error_about_what_was_said_is_not_read(
-    phrase: str, kind: type[Exception], text: str
-) -> None:
+def test_phrase_in_a_programming_error_is_ignored(phrase: str, kind: type[Exception], text: str) -> None:
     assert not classify(kind(f"{text} {phrase}")).is_transient
 
 
 @given(st.text(max_size=200), st.booleans())
-def test_any_error_has_a_verdict_and_the_same_each_time(text: str, is_wrapped: bool) -> None:
+def test_classification_is_deterministic_for_any_message(text: str, is_wrapped: bool) -> None:
     error: BaseException = RuntimeError(text)
     if is_wrapped:
         error = BaseExceptionGroup("all", [error])
@@ -99,9 +97,7 @@ def test_any_error_has_a_verdict_and_the_same_each_time(text: str, is_wrapped: b
 
 
 @given(st.integers(1, 10**9), st.text(max_size=40), st.timedeltas(timedelta(0), timedelta(days=30)))
-def test_pause_is_between_a_first_and_a_longest_one_or_what_was_asked(
-    failures: int, seed: str, asked: timedelta
-) -> None:
+def test_retry_delay_stays_within_its_bounds(failures: int, seed: str, asked: timedelta) -> None:
     documented = min(BASE_DELAY * 2 ** min(failures - 1, 30), MAX_DELAY)
 
     pause, longer = retry_delay(failures, seed), retry_delay(failures, seed, asked)
@@ -111,7 +107,7 @@ def test_pause_is_between_a_first_and_a_longest_one_or_what_was_asked(
 
 
 @given(st.lists(st.sampled_from(list(WorkVerb)), max_size=30))
-def test_no_way_leads_out_of_done_or_cancelled_and_none_but_a_reset_out_of_failed(
+def test_only_a_manual_retry_leaves_an_ended_status(
     verbs: list[WorkVerb],
 ) -> None:
     status = WORK_ITEMS.initial
@@ -124,10 +120,10 @@ def test_no_way_leads_out_of_done_or_cancelled_and_none_but_a_reset_out_of_faile
 
 
 @given(JSON, st.none() | st.text())
-def test_payload_is_stored_as_it_was_said_or_refused(value: object, note: str | None) -> None:
+def test_payload_is_stored_unchanged_or_rejected(value: object, note: str | None) -> None:
     payload = {"value": value} if note is None else {"value": value, "note": note}
     if not is_storable(payload):
-        with pytest.raises(Invalid, match="does not fit anything"):
+        with pytest.raises(Invalid, match="Invalid payload for anything"):
             registry().check("anything", payload)
         return
 
@@ -139,7 +135,7 @@ def test_payload_is_stored_as_it_was_said_or_refused(value: object, note: str | 
 
 
 def is_storable(value: object) -> bool:
-    """Whether PostgreSQL gives it back: no NUL, no half of a surrogate pair, no NaN, no more than 64 bits."""
+    """Return whether the value is free of NUL, lone surrogates, non-finite numbers and huge integers."""
     match value:
         case int():
             return -(2**63) <= value < 2**63
@@ -156,7 +152,7 @@ def is_storable(value: object) -> bool:
 
 
 @given(st.lists(st.lists(st.integers(0, 30), max_size=4), max_size=12))
-def test_follow_ups_wait_only_for_what_is_written_before_them(wishes: list[list[int]]) -> None:
+def test_follow_ups_depend_only_on_earlier_follow_ups(wishes: list[list[int]]) -> None:
     effects = AttemptEffects(registry())
     for wish in wishes:
         earlier = effects.follow_ups
@@ -170,7 +166,7 @@ def test_follow_ups_wait_only_for_what_is_written_before_them(wishes: list[list[
 
 
 @pytest.mark.parametrize("deep", [16, 17, 300, 2_000])
-def test_payload_of_a_handler_is_as_deep_as_one_from_outside_may_be(deep: int) -> None:
+def test_payload_nesting_is_limited_to_sixteen_levels(deep: int) -> None:
     value: object = 1
     for _ in range(deep - 1):  # the payload itself is the first level
         value = [value]
@@ -182,9 +178,9 @@ def test_payload_of_a_handler_is_as_deep_as_one_from_outside_may_be(deep: int) -
         registry().check("anything", {"value": value})
 
 
-def test_every_number_that_would_not_come_back_is_told_by_its_place() -> None:
-    with pytest.raises(Invalid) as refused:
+def test_every_oversized_integer_is_reported_with_its_path() -> None:
+    with pytest.raises(Invalid) as raised:
         registry().check("anything", Anything(value={"a": [1, 2**63], "b": 10**400}))
 
     said = "Integers must fit in 64 bits."
-    assert refused.value.fields == {"value.a.1": said, "value.b": said}
+    assert raised.value.fields == {"value.a.1": said, "value.b": said}

@@ -1,4 +1,4 @@
-"""Room of a worker: what is kept for extraction is kept, and nothing is given twice."""
+"""Division of a worker's slots between the extraction and general lanes."""
 
 import pytest
 from hypothesis import given
@@ -11,7 +11,7 @@ TOTALS = st.integers(1, 40)
 
 
 @given(total=TOTALS, data=st.data())
-def test_both_rooms_together_are_what_is_free(total: int, data: st.DataObject) -> None:
+def test_lane_capacities_add_up_to_the_free_slots(total: int, data: st.DataObject) -> None:
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     extracting = data.draw(st.integers(0, total))
     others = data.draw(st.integers(0, total - extracting))
@@ -21,7 +21,7 @@ def test_both_rooms_together_are_what_is_free(total: int, data: st.DataObject) -
 
 
 @given(total=TOTALS, data=st.data())
-def test_other_work_never_finds_room_in_what_is_kept_for_extraction(total: int, data: st.DataObject) -> None:
+def test_general_work_never_uses_reserved_slots(total: int, data: st.DataObject) -> None:
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     others = 0
     while room := slots.capacity("general", 0, others):
@@ -30,14 +30,14 @@ def test_other_work_never_finds_room_in_what_is_kept_for_extraction(total: int, 
 
 
 @pytest.mark.parametrize(("total", "extraction"), [(1, 1), (4, 4), (4, 5), (4, -1)])
-def test_slots_of_which_none_is_left_for_other_work_are_refused(total: int, extraction: int) -> None:
-    with pytest.raises(Invalid, match="nothing is left") as refused:
+def test_out_of_range_reservation_is_rejected(total: int, extraction: int) -> None:
+    with pytest.raises(Invalid, match="Cannot reserve") as raised:
         WorkerSlots(total, extraction)
-    assert refused.value.code == "work.slots"
+    assert raised.value.code == "work.slots"
 
 
 @given(total=TOTALS, data=st.data())
-def test_slots_without_a_process_are_no_room(total: int, data: st.DataObject) -> None:
+def test_slots_without_a_process_add_no_capacity(total: int, data: st.DataObject) -> None:
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     alive, extracting = data.draw(st.integers(0, total)), data.draw(st.integers(0, total))
     others = data.draw(st.integers(0, total - extracting))
@@ -47,5 +47,5 @@ def test_slots_without_a_process_are_no_room(total: int, data: st.DataObject) ->
 
 
 @pytest.mark.parametrize("alive", [1, 2, 3, 4])
-def test_last_processes_are_not_all_kept_for_extraction(alive: int) -> None:
+def test_one_live_process_always_stays_unreserved(alive: int) -> None:
     assert WorkerSlots(8, 3).capacity("general", 0, 0, alive) == 1

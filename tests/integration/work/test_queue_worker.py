@@ -1,4 +1,4 @@
-"""Work workers on real servers: what is enqueued is done, idle lanes sleep, a lost worker loses nothing."""
+"""The complete queue worker against real PostgreSQL and Temporal servers."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 @pytest_asyncio.fixture
 async def core(settings: Settings) -> AsyncIterator[Client]:
-    """What runs workflows."""
+    """Run the workflow worker and yield a Temporal client."""
     stop = asyncio.Event()
     running = asyncio.create_task(run_core(settings, stop))
     yield await connect_temporal(settings)
@@ -34,7 +34,7 @@ async def core(settings: Settings) -> AsyncIterator[Client]:
 
 @asynccontextmanager
 async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
-    """A work worker in this process."""
+    """Run a queue worker in this process."""
     stop = asyncio.Event()
     values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
     running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
@@ -47,7 +47,7 @@ async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A work worker as an operator starts it."""
+    """Run a queue worker as a subprocess, through the CLI."""
     environment = {
         "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
@@ -67,7 +67,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
 
 
 async def last_of(client: Client, lane: str) -> tuple[str, int]:
-    """The newest execution of a lane's workflow once that has ended, and how long its history is."""
+    """Wait for a lane's workflow to complete, and return its run id and history length."""
     handle = client.get_workflow_handle(names.work_lane_workflow_id(lane))
 
     async def has_ended() -> bool:
@@ -79,12 +79,12 @@ async def last_of(client: Client, lane: str) -> tuple[str, int]:
     return str(found.run_id), found.history_length
 
 
-async def test_what_is_enqueued_is_done_in_both_lanes_also_when_its_time_has_come_only_later(
+async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:
-    early = [await works.ask("note"), await works.ask("note", kind="read")]
+    early = [await works.ask("succeed"), await works.ask("succeed", kind="read")]
     async with working(settings):
-        later = [await works.ask("note"), await works.ask("note", delay=timedelta(seconds=1))]
+        later = [await works.ask("succeed"), await works.ask("succeed", delay=timedelta(seconds=1))]
         follows = await works.ask("follow", after=(later[1],))
         for item in [*early, *later, follows]:
             await works.becomes(item, "done")
@@ -97,28 +97,28 @@ async def test_what_is_enqueued_is_done_in_both_lanes_also_when_its_time_has_com
 
 
 @pytest.mark.slow
-async def test_idle_lane_sleeps_and_what_is_enqueued_wakes_it_alone(
+async def test_idle_lane_is_woken_only_by_its_own_due_items(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:
     async with working(settings, work_slots=3):
         begun = [await works.ask("hang"), await works.ask("hang"), await works.ask("hang", kind="read")]
         await works.noted("begin", 3)
         await works.queue.cancel(*begun)
-        await works.becomes(await works.ask("note", kind="read"), "done")
+        await works.becomes(await works.ask("succeed", kind="read"), "done")
         reading, others = await last_of(core, "extraction"), await last_of(core, "general")
         for _ in range(20):
             await works.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
-        await works.ask("note", delay=timedelta(days=1))
-        await works.ask("note", kind="render_doc", payload='{"doc_id": "a"}')
-        await works.becomes(await works.ask("note"), "done")
-        assert await last_of(core, "extraction") == reading, "it has nothing to do, and has done nothing"
+        await works.ask("succeed", delay=timedelta(days=1))
+        await works.ask("succeed", kind="render_doc", payload='{"doc_id": "a"}')
+        await works.becomes(await works.ask("succeed"), "done")
+        assert await last_of(core, "extraction") == reading, "the idle lane must not run"
         assert (await last_of(core, "general"))[0] != others[0]
     claims = await works.pool.fetchval("SELECT count(*) FROM work_attempts")
-    assert claims == 5, "nothing but what was due, and can be done here, was claimed"
+    assert claims == 5, "only due items with a handler may be claimed"
 
 
 @pytest.mark.slow
-async def test_items_of_a_killed_worker_are_done_by_another_and_its_processes_are_gone(
+async def test_items_of_a_killed_worker_are_completed_by_another(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:
     item = await works.ask("block")
@@ -136,7 +136,7 @@ async def test_items_of_a_killed_worker_are_done_by_another_and_its_processes_ar
 
 
 @pytest.mark.slow
-async def test_worker_that_is_stopped_gives_back_what_it_has_and_ends_orderly(
+async def test_worker_releases_its_items_on_sigterm(
     works: WorkWorld, settings: Settings, core: Client
 ) -> None:
     item = await works.ask("hang")
@@ -148,7 +148,7 @@ async def test_worker_that_is_stopped_gives_back_what_it_has_and_ends_orderly(
     assert await works.queue.outcomes(item) == ["released"]
 
 
-async def test_worker_without_handlers_asks_nothing_of_servers_and_ends_when_told(settings: Settings) -> None:
+async def test_worker_without_handlers_connects_to_no_server(settings: Settings) -> None:
     nowhere = {"temporal_address": "127.0.0.1:1", "database_system_url": "postgresql://127.0.0.1:1/none"}
     stop = asyncio.Event()
     running = asyncio.create_task(run_queue_worker(settings.model_copy(update=nowhere), stop))

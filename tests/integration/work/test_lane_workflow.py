@@ -1,4 +1,4 @@
-"""The workflow of a lane goes on without a gap, however many pumps it has begun."""
+"""The lane workflow keeps polling without a gap across continue-as-new."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ LONG_S = 3_600.0
 
 
 class Counting(WorkExecutor):
-    """A host with nothing to do, which counts how often a pump looks for room."""
+    """An idle executor that counts its capacity checks."""
 
     looks = 0
 
@@ -39,7 +39,7 @@ class Counting(WorkExecutor):
 
 @dataclass(frozen=True, slots=True)
 class Lane:
-    """A lane of its own on real servers, whose executions begin two pumps each."""
+    """A uniquely named lane whose workflow continues as new after two polls."""
 
     pool: Pool
     temporal: Client
@@ -47,7 +47,7 @@ class Lane:
 
     @asynccontextmanager
     async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, Counting, WorkActivities]]:
-        """A worker whose pumps last so long."""
+        """Run a worker whose polls end after `idle_s`."""
         host = Counting(self.pool, ExecutorConfig("w1", KindRegistry(), WorkerSlots(1, 0), {}))
         activities = WorkActivities(host, max_duration_s=LONG_S, idle_s=idle_s)
         queue = names.work_queue(uuid4().hex)
@@ -72,7 +72,7 @@ async def lane(pool: Pool, settings: Settings) -> AsyncIterator[Lane]:
         yield Lane(pool, client)
 
 
-async def test_worker_is_pumped_while_the_last_pump_of_a_full_execution_goes_on(lane: Lane) -> None:
+async def test_long_poll_does_not_block_other_workers_at_continue_as_new(lane: Lane) -> None:
     async with lane.worker(idle_s=0) as (short, idle, _):
         async with lane.worker(idle_s=LONG_S) as (long, _, busy):
             await lane.ask(long)
@@ -81,11 +81,11 @@ async def test_worker_is_pumped_while_the_last_pump_of_a_full_execution_goes_on(
                 idle.looks = 0
                 handle = await lane.ask(short)
                 await until(lambda: idle.looks)
-                await until(partial(busy.is_polling, lane.name))  # nobody has asked for it again
+                await until(partial(busy.is_polling, lane.name))  # without a new request
         assert await asyncio.wait_for(handle.result(), WAIT_S) <= 8, "the history stays small"
 
 
-async def test_pump_takes_the_place_of_the_one_before_it(lane: Lane) -> None:
+async def test_new_poll_supersedes_the_previous_one(lane: Lane) -> None:
     async with lane.worker(idle_s=LONG_S) as (long, host, activities), lane.worker(idle_s=0) as (short, _, _):
         handle = await lane.ask(long)
         await until(partial(activities.is_polling, lane.name))

@@ -1,4 +1,4 @@
-"""Jobs and commands that were put off for longer than anything is: a clock had jumped."""
+"""Recovery of jobs and commands that a clock jump scheduled far in the future."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
@@ -22,16 +22,16 @@ NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 
 
 async def waiting(pool: Pool, workspace_id: UUID) -> UUID:
-    """A run with a job that was dispatched, on a target of its own."""
+    """Create a run with one dispatched job on its own target."""
     run = await dispatched_run(pool, workspace_id)
     await pool.execute("UPDATE targets SET value = id::text")
     return run.run_id
 
 
-async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due_and_its_run_looks(
+async def test_job_due_in_a_year_is_rescheduled_and_its_run_nudged(
     sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
-    """Nothing noticed it: it was pending, its run was open and had a live job."""
+    """No other sweep finds this run, because it is open and has a pending job."""
     await enroll(sweeps.pool, workspace_id)
     run_id = await waiting(sweeps.pool, workspace_id)
     await sweeps.pool.execute(PUT_OFF, timedelta(days=365))
@@ -43,7 +43,7 @@ async def test_job_that_was_put_off_for_a_year_by_a_clock_that_had_jumped_is_due
     assert await sweeps.pool.fetchval(NUDGED, run_id)
 
 
-async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
+async def test_job_delayed_by_backoff_or_blackout_is_not_rescheduled(
     sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
     pool, now = sweeps.pool, datetime.now(UTC)
@@ -61,19 +61,18 @@ async def test_job_in_its_back_off_or_held_by_an_open_window_stays_where_it_is(
     for run_id in (backing_off, held.run_id):
         assert not await pool.fetchval(DUE, run_id)
         assert not await pool.fetchval(NUDGED, run_id)
-    await pool.execute(
-        "UPDATE blackout_windows SET ends_at = clock_timestamp()"
-    )  # open in that other time only
+    # After the clock is corrected, the window is no longer open.
+    await pool.execute("UPDATE blackout_windows SET ends_at = clock_timestamp()")
     after = await sweeps.sweep(SweepPart.FAR_FUTURE)
 
     assert (report, after) == (SweepCounts(1, 0), SweepCounts(1, 1))
     assert await pool.fetchval(DUE, held.run_id)
 
 
-async def test_command_that_was_put_off_for_a_year_is_told_and_a_delivery_of_tomorrow_is_not(
+async def test_far_future_commands_are_rescheduled_except_deliveries(
     sweeps: SweepHarness, workspace_id: UUID
 ) -> None:
-    """A start that waits like this was none that is lost, so no run of it began."""
+    """The lost-workflow sweep skips a run while its start command is pending, however late it is due."""
     await sweeps.pool.execute(
         """INSERT INTO commands (workspace_id, kind, workflow_id, due_at)
            SELECT $1, kind, kind || '/1', clock_timestamp() + wait::interval

@@ -1,4 +1,4 @@
-"""The order in which items of one call are written, for any way in which they wait for each other."""
+"""Property tests for the ordering and deduplication of an enqueued batch."""
 
 import pytest
 from hypothesis import given
@@ -20,7 +20,7 @@ def made(edges: list[list[int]]) -> list[NewItem]:
 
 
 def can_be_worked_off(edges: list[list[int]]) -> bool:
-    """Whether all can be done one after the other, each after those that it waits for."""
+    """Return whether the items can be ordered with each after its dependencies."""
     done: set[int] = set()
     while ready := [place for place, after in enumerate(edges) if place not in done and done >= set(after)]:
         done.update(ready)
@@ -28,7 +28,7 @@ def can_be_worked_off(edges: list[list[int]]) -> bool:
 
 
 @given(edges=EDGES)
-def test_what_is_waited_for_comes_first_and_what_can_never_begin_is_refused(edges: list[list[int]]) -> None:
+def test_plan_orders_dependencies_first_or_rejects_the_cycle(edges: list[list[int]]) -> None:
     if not can_be_worked_off(edges):
         with pytest.raises(Invalid, match=r"wait"):
             make_plan(made(edges))
@@ -41,7 +41,7 @@ def test_what_is_waited_for_comes_first_and_what_can_never_begin_is_refused(edge
 
 
 @given(keys=st.lists(st.sampled_from(["a", "b", None]), min_size=1, max_size=8))
-def test_one_key_is_one_item_wherever_it_is_named(keys: list[str | None]) -> None:
+def test_items_with_the_same_key_are_deduplicated(keys: list[str | None]) -> None:
     items = [NewItem("k", "general", 5, "{}", key=key) for key in keys]
 
     plan = make_plan(items)

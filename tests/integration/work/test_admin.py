@@ -1,6 +1,7 @@
-"""What people do to work items: cancel, retry, look; and what time does: archive."""
+"""Cancelling, retrying, archiving and reading work items."""
 
 from collections.abc import AsyncIterator
+from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 from uuid import UUID, uuid4
@@ -36,7 +37,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
 
 @pytest_asyncio.fixture
 async def api_pool(settings: Settings) -> AsyncIterator[Pool]:
-    """Connections of the API, bound by row-level security."""
+    """Yield a pool with the API's role, which is subject to row-level security."""
     opened = await open_pool(settings.database_api_url, size=2, at_once=0)
     yield opened
     await opened.close()
@@ -48,11 +49,11 @@ async def failed_item(queue: Queue, **changes: object) -> UUID:
     return added
 
 
-async def test_cancel_ends_what_waits_and_what_runs_and_leaves_the_rest(queue: Queue) -> None:
+async def test_cancel_affects_only_unfinished_items(queue: Queue) -> None:
     running, done, pending, runnable = await queue.add(
         item(priority=9), item(priority=8), item(after=(0,)), item()
     )
-    held, finished = (each.ref for each in await queue.claim(2))
+    held, finished = (claim.ref for claim in await queue.claim(2))
     await queue.complete(finished)
 
     assert await queue.cancel(running, done, pending, runnable) == sorted([running, pending, runnable])
@@ -69,7 +70,7 @@ async def test_cancel_ends_what_waits_and_what_runs_and_leaves_the_rest(queue: Q
     assert await queue.cancel(running, done, pending, runnable) == []
 
 
-async def test_cancel_by_filter_takes_a_portion_and_only_of_its_workspace(
+async def test_cancel_by_filter_works_in_chunks_within_one_workspace(
     queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 3)
@@ -86,7 +87,7 @@ async def test_cancel_by_filter_takes_a_portion_and_only_of_its_workspace(
     assert ids_of(await queue.claim(10)) != []
 
 
-async def test_act_of_a_person_is_on_the_trail_without_secrets(queue: Queue, pool: Pool) -> None:
+async def test_cancel_is_audited_with_secrets_masked(queue: Queue, pool: Pool) -> None:
     one, first, second = await queue.add(item(), item(source="s"), item(source="s"))
     async with pool.acquire() as conn, conn.transaction():
         await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(one,)), PERSON)
@@ -105,17 +106,15 @@ async def test_act_of_a_person_is_on_the_trail_without_secrets(queue: Queue, poo
     assert await queue.status(first, second) == ["cancelled", "cancelled"]
 
 
-async def test_act_on_everything_must_be_asked_for_by_something(queue: Queue, pool: Pool) -> None:
+async def test_bulk_action_rejects_an_empty_filter(queue: Queue, pool: Pool) -> None:
     async with pool.acquire() as conn:
         for act in (cancel_items, retry_items):
-            with pytest.raises(Invalid) as refused:
+            with pytest.raises(Invalid) as raised:
                 await act(conn, queue.workspace_id, ItemSelector(), AuditContext())
-            assert refused.value.code == "filter.empty"
+            assert raised.value.code == "filter.empty"
 
 
-async def test_failed_item_that_is_retried_begins_anew_with_its_whole_budget(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_manual_retry_resets_the_failure_count(queue: Queue, pool: Pool) -> None:
     (added, waiting) = await queue.add(item(), item(after=(0,)))
     old = await queue.claim_one()
     await queue.fail(old, transient=True, max_attempts=1)
@@ -137,7 +136,7 @@ async def test_failed_item_that_is_retried_begins_anew_with_its_whole_budget(
 
 
 @pytest.mark.parametrize("status", ["pending", "runnable", "running", "done", "cancelled"])
-async def test_only_a_failed_item_is_retried(queue: Queue, status: str) -> None:
+async def test_only_a_failed_item_can_be_retried(queue: Queue, status: str) -> None:
     first, second = await queue.add(item(), item(after=(0,)))
     if status in {"running", "done"}:
         held = await queue.claim_one()
@@ -145,35 +144,33 @@ async def test_only_a_failed_item_is_retried(queue: Queue, status: str) -> None:
     if status == "cancelled":
         await queue.cancel(first)
 
-    with pytest.raises(Conflict) as refused:
+    with pytest.raises(Conflict) as raised:
         await queue.retry(second if status == "pending" else first)
 
-    assert (refused.value.code, refused.value.status) == ("work.not_failed", 409)
+    assert (raised.value.code, raised.value.status) == ("work.not_failed", 409)
 
 
-async def test_item_of_another_workspace_is_neither_retried_nor_cancelled_nor_seen(
-    queue: Queue, pool: Pool, api_pool: Pool
-) -> None:
+async def test_item_of_another_workspace_is_inaccessible(queue: Queue, pool: Pool, api_pool: Pool) -> None:
     other = await another_workspace(pool)
     theirs = await failed_item(other)
 
-    with pytest.raises(NotFound) as refused:
+    with pytest.raises(NotFound) as raised:
         await queue.retry(theirs)
-    assert refused.value.code == "work_item.not_found"
+    assert raised.value.code == "work_item.not_found"
     assert await queue.cancel(theirs) == []
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         with pytest.raises(NotFound):
             await work_queries.get_item(conn, queue.workspace_id, theirs)
-        with pytest.raises(NotFound):  # the rows are hidden even from who says the other workspace
+        with pytest.raises(NotFound):  # Row-level security hides it even with the right id.
             await work_queries.get_item(conn, other.workspace_id, theirs)
 
 
-async def test_many_failed_items_are_retried_a_portion_at_a_time(
+async def test_retry_by_filter_works_in_chunks(
     queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
     await queue.add(*(item(n) for n in range(3)), item(kind=OTHER))
-    await queue.fail(*(each.ref for each in await queue.claim(4)))
+    await queue.fail(*(claim.ref for claim in await queue.claim(4)))
 
     async def next_portion() -> int:
         async with pool.acquire() as conn, conn.transaction():
@@ -183,9 +180,7 @@ async def test_many_failed_items_are_retried_a_portion_at_a_time(
     assert len(await queue.claim(10)) == 3
 
 
-async def test_archived_item_keeps_its_place_and_comes_back_whole(
-    queue: Queue, pool: Pool, api_pool: Pool
-) -> None:
+async def test_retry_restores_an_archived_item_completely(queue: Queue, pool: Pool, api_pool: Pool) -> None:
     failed = await failed_item(queue, payload='{"a": [1, null]}', key="k")
     (waiting,) = await queue.add(item(after=(failed,)))
     before = await shown(api_pool, queue, failed)
@@ -212,14 +207,12 @@ async def test_archived_item_keeps_its_place_and_comes_back_whole(
 
 async def shown(api_pool: Pool, queue: Queue, item_id: UUID) -> dict[str, Any]:
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
-        return await work_queries.get_item(conn, queue.workspace_id, item_id)
+        return asdict(await work_queries.get_item(conn, queue.workspace_id, item_id))
 
 
-async def test_archive_takes_what_ended_in_portions_and_nothing_that_is_under_way(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_archiving_works_in_chunks_and_skips_unfinished_items(queue: Queue, pool: Pool) -> None:
     await queue.add(*(item(n) for n in range(5)), item("waits"))
-    await queue.complete(*(each.ref for each in await queue.claim(3)))
+    await queue.complete(*(claim.ref for claim in await queue.claim(3)))
     await queue.cancel(*ids_of(await queue.claim(1)))
     await queue.claim(1)
 
@@ -227,7 +220,7 @@ async def test_archive_takes_what_ended_in_portions_and_nothing_that_is_under_wa
     assert await pool.fetchval("SELECT count(*) FROM work_item_details") == 2
 
 
-async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(queue: Queue, api_pool: Pool) -> None:
+async def test_item_details_include_history_but_no_lease_token(queue: Queue, api_pool: Pool) -> None:
     failed = await failed_item(queue, payload='{"doc": 1}', source="doc/1")
     held_by = (await queue.row(failed))["lease_token"]
     (waiting,) = await queue.add(item(after=(failed,)))
@@ -242,9 +235,9 @@ async def test_item_is_shown_with_all_that_is_known_of_it_and_no_token(queue: Qu
     assert str(held_by) not in str(found)
 
 
-async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_pool: Pool) -> None:
+async def test_paginated_list_includes_the_last_error(queue: Queue, api_pool: Pool) -> None:
     await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER, lane="extraction"))
-    await queue.fail(*(each.ref for each in await queue.claim(3)))
+    await queue.fail(*(claim.ref for claim in await queue.claim(3)))
     await queue.archive(limit=1)
     wanted = ItemFilter(
         ItemSelector(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1")
@@ -262,12 +255,12 @@ async def test_lists_go_page_by_page_and_say_why_items_failed(queue: Queue, api_
 
     found = first.items + second.items
     assert (len(first.items), len(second.items), second.next) == (2, 1, None)
-    assert [row["last_error"] for row in found] == ["it broke"] * 3
+    assert [row.last_error for row in found] == ["it broke"] * 3
     assert (len(everything.items), chosen.items) == (6, [])
-    assert "lease_token" not in found[0]
+    assert "lease_token" not in asdict(found[0])
 
 
-async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Pool) -> None:
+async def test_counts_and_metrics_are_exact(queue: Queue, pool: Pool) -> None:
     other = await another_workspace(pool)
     await other.add(item())
     await queue.add(
@@ -280,7 +273,7 @@ async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Po
         ours = await work_queries.count_items(conn, queue.workspace_id)
         everywhere = render_metrics(await work_metrics(conn)).decode().splitlines()
 
-    assert [(row["lane"], row["items"], row["due"]) for row in ours if row["status"] == "runnable"] == [
+    assert [(row.lane, row.items, row.due) for row in ours if row.status == "runnable"] == [
         ("extraction", 1, 1), ("general", 22, 21),
     ]  # fmt: skip
     assert set(everywhere) >= {
@@ -292,9 +285,7 @@ async def test_what_waits_for_a_worker_is_counted_exactly(queue: Queue, pool: Po
     }
 
 
-async def test_api_enqueues_retries_and_cancels_in_its_own_workspace_only(
-    queue: Queue, pool: Pool, api_pool: Pool
-) -> None:
+async def test_api_role_can_write_only_in_its_own_workspace(queue: Queue, pool: Pool, api_pool: Pool) -> None:
     other = await another_workspace(pool)
     failed = await failed_item(queue)
     await queue.archive()

@@ -1,4 +1,4 @@
-"""Handlers in real processes: their items stay theirs, however they behave, and each end is written once."""
+"""The executor with real handler processes: leases, failures, cancellation and draining."""
 
 import asyncio
 import os
@@ -15,8 +15,8 @@ from tests.support.work.work_runner_harness import WorkWorld
 pytestmark = pytest.mark.integration
 
 
-async def test_handler_does_its_work_and_the_item_is_done(works: WorkWorld) -> None:
-    item = await works.ask("note")
+async def test_successful_handler_completes_its_item(works: WorkWorld) -> None:
+    item = await works.ask("succeed")
     async with works.host() as host:
         assert await host.claim("general") == 1
         await works.becomes(item, "done")
@@ -25,7 +25,7 @@ async def test_handler_does_its_work_and_the_item_is_done(works: WorkWorld) -> N
     assert await works.queue.outcomes(item) == ["done"]
 
 
-async def test_lease_of_a_handler_that_blocks_its_loop_is_renewed_until_it_ends(works: WorkWorld) -> None:
+async def test_lease_is_renewed_while_a_handler_blocks_its_loop(works: WorkWorld) -> None:
     item = await works.ask("block")
     works = WorkWorld(
         works.pool, works.workspace_id, works.registry, works.folder, lease=timedelta(seconds=0.6)
@@ -47,7 +47,7 @@ async def test_lease_of_a_handler_that_blocks_its_loop_is_renewed_until_it_ends(
     assert len(works.notes("begin")) == len(works.notes("end")) == 1
 
 
-async def test_item_whose_process_is_killed_is_tried_again_and_fails_when_its_budget_is_spent(
+async def test_crashing_item_is_retried_until_its_attempts_are_used_up(
     works: WorkWorld,
 ) -> None:
     item = await works.ask("die")
@@ -63,20 +63,20 @@ async def test_item_whose_process_is_killed_is_tried_again_and_fails_when_its_bu
     assert "signal 9" in (await works.details(item))["last_error"]
 
 
-async def test_another_process_takes_the_place_of_one_that_was_killed(works: WorkWorld) -> None:
+async def test_killed_process_is_replaced(works: WorkWorld) -> None:
     async with works.host() as host:
         await works.ask("hang")
         await host.claim("general")
         (begun,) = await works.noted("begin")
         os.kill(int(begun.split()[1]), signal.SIGKILL)
         await until(lambda: host.capacity("general"))
-        item = await works.ask("note")
+        item = await works.ask("succeed")
         await host.claim("general")
         await works.becomes(item, "done")
 
 
-async def test_attempt_that_takes_too_long_fails_for_good_and_its_process_is_gone(works: WorkWorld) -> None:
-    item = await works.ask("hang", kind="short_deed")
+async def test_timeout_fails_the_item_and_kills_its_process(works: WorkWorld) -> None:
+    item = await works.ask("hang", kind="short_script")
     async with works.host() as host:
         await host.claim("general")
         row = await works.becomes(item, "failed")
@@ -93,12 +93,12 @@ async def test_cancelled_item_stops_its_handler_without_waiting_for_a_renewal(wo
         (begun,) = await works.noted("begin")
         await works.queue.cancel(item)
         await until(lambda: host.capacity("general"))
-        assert lives(int(begun.split()[1])), "it stopped when it was asked"
+        assert lives(int(begun.split()[1])), "a cooperative handler must not be killed"
     assert works.notes("end") == []
     assert await works.queue.status(item) == ["cancelled"]
 
 
-async def test_handler_that_does_not_stop_when_asked_is_killed(works: WorkWorld) -> None:
+async def test_handler_that_ignores_a_stop_request_is_killed(works: WorkWorld) -> None:
     item = await works.ask("block")
     async with works.host(stop_grace=timedelta(milliseconds=200)) as host:
         await host.claim("general")
@@ -108,8 +108,8 @@ async def test_handler_that_does_not_stop_when_asked_is_killed(works: WorkWorld)
         assert not lives(int(begun.split()[1]))
 
 
-async def test_transient_failure_waits_and_a_permanent_one_fails_at_once(works: WorkWorld) -> None:
-    busy, wrong = await works.ask("break"), await works.ask("fall")
+async def test_only_a_transient_failure_is_retried_with_backoff(works: WorkWorld) -> None:
+    busy, wrong = await works.ask("fail_transiently"), await works.ask("fail_permanently")
     async with works.host(total=2) as host:
         assert await host.claim("general") == 2
         row = await works.becomes(busy, "runnable")
@@ -120,14 +120,14 @@ async def test_transient_failure_waits_and_a_permanent_one_fails_at_once(works: 
         busy,
     )
     assert row["failures"] == 1
-    assert 7.9 <= float(waits) <= 10.1  # the documented pause, up to a fifth shorter
+    assert 7.9 <= float(waits) <= 10.1  # 10 s, minus up to 20% jitter
     details = await works.details(wrong)
     assert "there is no such thing" in details["last_error"]
     assert "sample_handlers.py" in details["last_error"]
     assert details["usage"] == {"tokens": 7}
 
 
-async def test_follow_ups_are_there_with_the_end_of_their_parent(works: WorkWorld) -> None:
+async def test_follow_ups_are_enqueued_when_their_parent_completes(works: WorkWorld) -> None:
     item = await works.ask("follow")
     async with works.host() as host:
         await host.claim("general")
@@ -141,8 +141,8 @@ async def test_follow_ups_are_there_with_the_end_of_their_parent(works: WorkWorl
     assert (await works.details(item))["usage"] == {"tokens": 5}
 
 
-async def test_follow_up_that_cannot_be_fails_its_parent_and_no_other(works: WorkWorld) -> None:
-    wrong, right = await works.ask("follow_wrongly"), await works.ask("note")
+async def test_invalid_follow_up_fails_only_its_parent(works: WorkWorld) -> None:
+    wrong, right = await works.ask("invalid_follow_up"), await works.ask("succeed")
     async with works.host(total=2) as host:
         await host.claim("general")
         await works.becomes(wrong, "failed")
@@ -150,8 +150,8 @@ async def test_follow_up_that_cannot_be_fails_its_parent_and_no_other(works: Wor
     assert "work.dependency_unknown" in (await works.details(wrong))["last_error"]
 
 
-async def test_progress_is_written_and_a_lease_is_extended_when_asked(works: WorkWorld) -> None:
-    item = await works.ask("tell")
+async def test_handler_can_report_progress_and_extend_its_lease(works: WorkWorld) -> None:
+    item = await works.ask("extend")
     async with works.host() as host:
         await host.claim("general")
         assert [line.split()[0] for line in await works.noted("held")] == ["True"]
@@ -170,26 +170,26 @@ async def test_progress_does_not_wait_for_the_next_renewal(works: WorkWorld) -> 
     assert (await works.details(item))["progress"] == {"note": "under way"}
 
 
-async def test_room_for_extraction_stays_free_and_extraction_uses_the_rest_too(works: WorkWorld) -> None:
+async def test_extraction_has_reserved_slots_and_may_use_the_others(works: WorkWorld) -> None:
     async with works.host(total=3, extraction=1) as host:
         for _ in range(4):
             await works.ask("hang")
-        assert await host.claim("general") == 2, "the third slot is kept"
+        assert await host.claim("general") == 2, "the third slot is reserved"
         for _ in range(2):
             await works.ask("hang", kind="read")
         assert await host.claim("extraction") == 1
         assert (host.capacity("general"), host.capacity("extraction")) == (0, 0)
     async with works.host(total=3, extraction=1, worker="w2") as host:
         await works.pool.execute(
-            "UPDATE work_items SET run_after = now() + interval '1 day' WHERE kind = 'deed'"
+            "UPDATE work_items SET run_after = now() + interval '1 day' WHERE kind = 'script'"
         )
         await works.ask("hang", kind="read")
         await works.ask("hang", kind="read")
         assert await host.claim("general") == 2
-        assert await host.claim("general") == 1, "what is reserved has its due"
+        assert await host.claim("general") == 1, "running extraction items count toward the reservation"
 
 
-async def test_drain_lets_handlers_end_and_gives_back_the_rest_uncharged(works: WorkWorld) -> None:
+async def test_drain_releases_unfinished_items_without_counting_a_failure(works: WorkWorld) -> None:
     ends, stays = await works.ask("block"), await works.ask("hang")
     async with works.host(total=2) as host:
         await host.claim("general")
@@ -197,15 +197,15 @@ async def test_drain_lets_handlers_end_and_gives_back_the_rest_uncharged(works: 
         works.gate.touch()
         await works.becomes(ends, "done")
         await host.drain(timedelta(milliseconds=100))
-        await works.ask("note")
+        await works.ask("succeed")
         assert await host.claim("general") == 0
     row = await works.queue.row(stays)
     assert (row["status"], row["failures"]) == ("runnable", 0)
     assert await works.queue.outcomes(stays) == ["released"]
 
 
-async def test_what_is_claimed_is_worked_on_though_whoever_asked_is_cancelled(works: WorkWorld) -> None:
-    item = await works.ask("note")
+async def test_claimed_item_runs_even_if_the_caller_is_cancelled(works: WorkWorld) -> None:
+    item = await works.ask("succeed")
 
     async def ask(host: WorkExecutor) -> None:
         await host.claim("general")
@@ -217,20 +217,20 @@ async def test_what_is_claimed_is_worked_on_though_whoever_asked_is_cancelled(wo
         await works.becomes(item, "done")
 
 
-async def test_late_end_counts_when_nobody_has_claimed_the_item_since(works: WorkWorld) -> None:
+async def test_late_result_is_accepted_if_the_item_was_not_claimed_again(works: WorkWorld) -> None:
     item = await works.ask("block")
     async with works.host() as host:
         await host.claim("general")
         await works.noted("begin")
         await works.queue.let_leases_run_out()
-        assert await works.queue.claim(worker="w2") == [], "that one cannot do it, and gives it back"
+        assert await works.queue.claim(worker="w2") == [], "w2 recovers the lease but lacks the kind"
         assert await works.queue.status(item) == ["runnable"]
         works.gate.touch()
         await works.becomes(item, "done")
     assert await works.queue.outcomes(item) == ["late_done"]
 
 
-async def test_end_of_an_attempt_is_refused_when_another_worker_has_the_item(works: WorkWorld) -> None:
+async def test_late_result_is_rejected_after_another_worker_claims_the_item(works: WorkWorld) -> None:
     item = await works.ask("block")
     async with works.host() as slow, works.host(worker="w2") as other:
         await slow.claim("general")
@@ -245,7 +245,7 @@ async def test_end_of_an_attempt_is_refused_when_another_worker_has_the_item(wor
     assert await works.queue.outcomes(item) == ["expired", "done"]
 
 
-async def test_processes_of_handlers_and_what_they_started_end_with_the_host(works: WorkWorld) -> None:
+async def test_closing_the_executor_kills_handlers_and_their_children(works: WorkWorld) -> None:
     await works.ask("start")
     async with works.host() as host:
         await host.claim("general")

@@ -1,4 +1,4 @@
-"""What a worker says of an item that it has, had, or never had: complete, fail, renew, release."""
+"""Completing, failing, renewing and releasing items with valid and stale claims."""
 
 import asyncio
 from datetime import timedelta
@@ -26,9 +26,9 @@ async def details(pool: Pool, item_id: UUID) -> dict[str, Any]:
     return dict(row)
 
 
-async def test_completed_item_lets_those_go_on_that_wait_for_nothing_else(queue: Queue) -> None:
+async def test_completion_unblocks_dependents_with_no_other_dependency(queue: Queue) -> None:
     a, b, both, after_a = await queue.add(item("a"), item("b"), item(after=(0, 1)), item(after=(0,)))
-    held = {each.ref.id: each.ref for each in await queue.claim(2)}
+    held = {claim.id: claim.ref for claim in await queue.claim(2)}
 
     (verdict,) = await queue.complete(held[a])
 
@@ -40,19 +40,17 @@ async def test_completed_item_lets_those_go_on_that_wait_for_nothing_else(queue:
     assert await queue.outcomes(a) == ["done"]
 
 
-async def test_two_dependencies_that_end_at_once_do_not_leave_their_dependent_waiting(queue: Queue) -> None:
+async def test_concurrent_completions_unblock_shared_dependents(queue: Queue) -> None:
     ids = await queue.add(*(item(n) for n in range(20)))
     waiting = await queue.add(*(item(f"w{n}", after=tuple(ids)) for n in range(10)))
-    held = [each.ref for each in await queue.claim(20)]
+    held = [claim.ref for claim in await queue.claim(20)]
 
     await asyncio.gather(*(queue.complete(each) for each in held))
 
     assert await queue.status(*waiting) == ["runnable"] * 10
 
 
-async def test_second_word_that_it_is_done_is_answered_alike_and_changes_nothing(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_completion_is_idempotent(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     await queue.complete(held, usage={"tokens": 5}, follow_ups=(item("next"),))
@@ -65,13 +63,11 @@ async def test_second_word_that_it_is_done_is_answered_alike_and_changes_nothing
     assert await queue.events(added) == ["done"]
 
 
-async def test_late_finish_of_a_lease_that_was_taken_back_counts_while_nobody_has_the_item(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_late_completion_is_accepted_before_another_claim(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one("slow")
     await queue.let_leases_run_out()
-    assert await queue.claim(0) == []  # takes it back, and claims nothing
+    assert await queue.claim(0) == []  # Recovers the lease without claiming.
     assert await queue.status(added) == ["runnable"]
 
     (verdict,) = await queue.complete(held)
@@ -82,7 +78,7 @@ async def test_late_finish_of_a_lease_that_was_taken_back_counts_while_nobody_ha
     assert await queue.events(added) == ["released", "done"]
 
 
-async def test_late_finish_is_refused_once_somebody_else_has_the_item_or_had_it(queue: Queue) -> None:
+async def test_late_completion_is_rejected_after_another_claim(queue: Queue) -> None:
     (added,) = await queue.add(item())
     slow = await queue.claim_one("slow")
     await queue.let_leases_run_out()
@@ -98,11 +94,11 @@ async def test_late_finish_is_refused_once_somebody_else_has_the_item_or_had_it(
     assert await queue.outcomes(added) == ["expired", "late_done"]
 
 
-async def test_word_about_what_was_cancelled_retried_or_never_claimed_is_refused_with_its_reason(
+async def test_stale_or_unknown_claim_is_rejected_with_a_reason(
     queue: Queue,
 ) -> None:
     await queue.add(item("cancelled"), item("retried"), item("again"), item("failed"))
-    cancelled, retried, again, failed = (each.ref for each in await queue.claim(4))
+    cancelled, retried, again, failed = (claim.ref for claim in await queue.claim(4))
     await queue.cancel(cancelled.id)
     await queue.fail(retried)
     await queue.retry(retried.id)
@@ -116,19 +112,19 @@ async def test_word_about_what_was_cancelled_retried_or_never_claimed_is_refused
     expected = [
         RejectionReason.CANCELLED, RejectionReason.RESET, RejectionReason.ENDED, RejectionReason.FAILED, RejectionReason.UNKNOWN, RejectionReason.UNKNOWN,
         RejectionReason.UNKNOWN,
-    ]  # fmt: skip
+    ]
     assert [each.rejection for each in await queue.complete(*said)] == expected
     assert [each.rejection for each in await queue.fail(*said)] == expected
     assert await queue.renew(*said) == set()
     assert await queue.release(*said) == set()
     assert await queue.status(cancelled.id, retried.id, again.id, failed.id) == [
         "cancelled", "runnable", "runnable", "failed",
-    ]  # fmt: skip
+    ]
 
 
-async def test_one_bad_word_among_many_leaves_the_others_alone(queue: Queue) -> None:
+async def test_rejected_report_does_not_affect_the_rest_of_its_batch(queue: Queue) -> None:
     await queue.add(item(1), item(2))
-    good, lost = (each.ref for each in await queue.claim(2))
+    good, lost = (claim.ref for claim in await queue.claim(2))
     await queue.cancel(lost.id)
 
     verdicts = await queue.complete(lost, good)
@@ -136,9 +132,9 @@ async def test_one_bad_word_among_many_leaves_the_others_alone(queue: Queue) -> 
     assert [each.outcome for each in verdicts] == [ReportOutcome.REJECTED, ReportOutcome.DONE]
 
 
-async def test_what_follows_is_enqueued_with_the_completion(queue: Queue, pool: Pool) -> None:
+async def test_follow_ups_are_enqueued_with_the_completion(queue: Queue, pool: Pool) -> None:
     await queue.add(item("one"), item("two"))
-    held = [each.ref for each in await queue.claim(2)]
+    held = [claim.ref for claim in await queue.claim(2)]
     follow_ups = (item("render"), item("read", after=(0,), key=None), item("own", after=(held[0].id,)))
 
     first, second = await queue.complete(*held, follow_ups=follow_ups)
@@ -152,13 +148,13 @@ async def test_what_follows_is_enqueued_with_the_completion(queue: Queue, pool: 
         assert [row["dep_id"] for row in edges] == [render]
 
 
-async def test_more_follow_ups_than_one_call_takes_are_enqueued_in_several(
+async def test_follow_ups_beyond_the_batch_limit_are_enqueued_in_chunks(
     queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.enqueue.MAX_ITEMS", 5)
     monkeypatch.setattr("runlane.work.completion.MAX_ITEMS", 5)
     await queue.add(*(item(n) for n in range(4)))
-    held = [each.ref for each in await queue.claim(4)]
+    held = [claim.ref for claim in await queue.claim(4)]
 
     verdicts = await queue.complete(*held, follow_ups=(item("a"), item("b", after=(0,))))
 
@@ -166,21 +162,19 @@ async def test_more_follow_ups_than_one_call_takes_are_enqueued_in_several(
     assert len({each.id for verdict in verdicts for each in verdict.enqueued}) == 8
 
 
-async def test_follow_up_that_cannot_be_undoes_the_whole_completion(queue: Queue, pool: Pool) -> None:
+async def test_invalid_follow_up_rolls_back_the_completion(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         await queue.complete(held, follow_ups=(item("fine"), item(after=(uuid4(),))))
 
-    assert refused.value.code == "work.dependency_unknown"
+    assert raised.value.code == "work.dependency_unknown"
     assert await queue.status(added) == ["running"]
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 1
 
 
-async def test_transient_failure_is_repeated_later_until_the_budget_is_spent(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_transient_failure_is_dead_lettered_after_the_last_attempt(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     for failures in (1, 2):
         (verdict,) = await queue.fail(await queue.claim_one(), transient=True, delay=timedelta(hours=1))
@@ -202,7 +196,7 @@ async def test_transient_failure_is_repeated_later_until_the_budget_is_spent(
     assert tuple(letter) == (added, 0, 3, "render_doc", "budget", "it broke")
 
 
-async def test_permanent_failure_is_final_and_a_barrier_for_what_waits(queue: Queue, pool: Pool) -> None:
+async def test_permanent_failure_blocks_dependents(queue: Queue, pool: Pool) -> None:
     added, waiting = await queue.add(item(), item(after=(0,)))
 
     (verdict,) = await queue.fail(await queue.claim_one(), reason="timeout", error="after 30 minutes")
@@ -215,7 +209,7 @@ async def test_permanent_failure_is_final_and_a_barrier_for_what_waits(queue: Qu
     assert await queue.claim(1) == []
 
 
-async def test_loss_of_a_lease_and_a_drain_cost_nothing_of_the_budget(queue: Queue) -> None:
+async def test_expired_and_released_leases_do_not_count_as_failures(queue: Queue) -> None:
     (added,) = await queue.add(item())
     await queue.claim_one()
     await queue.let_leases_run_out()
@@ -228,9 +222,7 @@ async def test_loss_of_a_lease_and_a_drain_cost_nothing_of_the_budget(queue: Que
     assert await queue.outcomes(added) == ["expired", "released", "retried"]
 
 
-async def test_error_is_kept_without_its_secrets_and_without_what_cannot_be_stored(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_stored_error_is_masked_sanitized_and_truncated(queue: Queue, pool: Pool) -> None:
     await queue.add(item())
     held = await queue.claim_one()
 
@@ -241,7 +233,7 @@ async def test_error_is_kept_without_its_secrets_and_without_what_cannot_be_stor
     assert 1_000 < len(kept) <= 4_000
 
 
-async def test_usage_of_all_attempts_adds_up_and_nonsense_does_not_count(queue: Queue, pool: Pool) -> None:
+async def test_valid_usage_accumulates_across_attempts(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     await queue.fail(await queue.claim_one(), transient=True, usage={"tokens": 10, "usd": 0.5})
     await queue.make_due()
@@ -252,7 +244,7 @@ async def test_usage_of_all_attempts_adds_up_and_nonsense_does_not_count(queue: 
     assert [row["usage"] for row in used] == [{"tokens": 10, "usd": 0.5}, {"tokens": 5, "calls": 1}]
 
 
-async def test_renewed_lease_holds_and_is_never_shortened(queue: Queue, pool: Pool) -> None:
+async def test_renewal_extends_but_never_shortens_a_lease(queue: Queue, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     before = (await queue.row(added))["lease_expires_at"]
@@ -267,7 +259,7 @@ async def test_renewed_lease_holds_and_is_never_shortened(queue: Queue, pool: Po
     assert (await details(pool, added))["progress"] == {"note": "half", "done": 1}
 
 
-async def test_progress_is_there_for_the_next_attempt(queue: Queue) -> None:
+async def test_progress_is_passed_to_the_next_attempt(queue: Queue) -> None:
     await queue.add(item())
     held = await queue.claim_one()
     await queue.renew(held, progress={"page": 3})
@@ -280,7 +272,7 @@ async def test_progress_is_there_for_the_next_attempt(queue: Queue) -> None:
     assert claimed.progress == {"page": 3}
 
 
-async def test_item_that_a_worker_gives_back_is_another_ones_at_once(queue: Queue) -> None:
+async def test_released_item_can_be_claimed_immediately(queue: Queue) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
 
@@ -291,7 +283,7 @@ async def test_item_that_a_worker_gives_back_is_another_ones_at_once(queue: Queu
     assert await queue.events(added) == ["released"]
 
 
-async def test_what_was_given_back_and_done_all_the_same_counts_while_nobody_has_it(queue: Queue) -> None:
+async def test_released_item_can_be_completed_before_another_claim(queue: Queue) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     await queue.release(held)

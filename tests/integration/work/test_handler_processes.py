@@ -1,4 +1,4 @@
-"""Whatever a handler does to its process, or others do to that, costs its own item at most."""
+"""A misbehaving or killed handler process affects only its own item."""
 
 import gc
 import os
@@ -30,7 +30,7 @@ async def first_pid(works: WorkWorld, what: str) -> int:
     return int((await works.noted(what))[0].split()[-1])
 
 
-async def test_garbage_on_the_pipe_of_a_child_costs_its_item_and_no_other(works: WorkWorld) -> None:
+async def test_protocol_violation_fails_only_its_own_item(works: WorkWorld) -> None:
     beside = await works.ask("block")
     async with works.host(total=2) as host:
         await host.claim("general")
@@ -39,32 +39,32 @@ async def test_garbage_on_the_pipe_of_a_child_costs_its_item_and_no_other(works:
             item = await works.ask(garbage)
             await until(lambda: host.claim("general"))
             await works.becomes(item, "failed")
-            assert "the process of the handler ended" in (await works.details(item))["last_error"], garbage
+            assert "handler process exited unexpectedly" in (await works.details(item))["last_error"], garbage
 
         works.gate.touch()
         await works.becomes(beside, "done")
     assert await works.queue.outcomes(beside) == ["done"]
 
 
-async def test_host_whose_children_end_at_their_start_does_not_open_and_leaks_nothing(
+async def test_executor_leaks_nothing_when_its_processes_fail_to_start(
     works: WorkWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", "false")
 
-    for _ in range(10):  # which of them is cancelled where is a race
-        with pytest.raises(Unavailable, match="does not start"):
+    for _ in range(10):  # Repeated because the point of cancellation varies.
+        with pytest.raises(Unavailable, match="failed to start"):
             async with works.host(total=4):
                 pass
 
-    gc.collect()  # what was left open warns
+    gc.collect()  # A leaked transport raises a ResourceWarning here.
 
 
-async def test_child_that_cannot_be_started_costs_room_and_no_item(works: WorkWorld) -> None:
-    first = await works.ask("note")
+async def test_failed_process_start_reduces_capacity_without_failing_items(works: WorkWorld) -> None:
+    first = await works.ask("succeed")
     async with works.host() as host:
         await host.claim("general")
         await works.becomes(first, "done")
-        item = await works.ask("note")
+        item = await works.ask("succeed")
 
         with capture_logs() as lines, pytest.MonkeyPatch.context() as patch:
             patch.setattr(sys, "executable", str(works.folder / "missing"))
@@ -77,7 +77,7 @@ async def test_child_that_cannot_be_started_costs_room_and_no_item(works: WorkWo
     assert await works.queue.outcomes(item) == ["done"]
 
 
-async def test_signals_that_stop_a_service_leave_its_handlers_to_the_drain(works: WorkWorld) -> None:
+async def test_handler_process_ignores_stop_signals(works: WorkWorld) -> None:
     item = await works.ask("block")
     async with works.host() as host:
         await host.claim("general")
@@ -89,7 +89,7 @@ async def test_signals_that_stop_a_service_leave_its_handlers_to_the_drain(works
         await works.becomes(item, "done")
 
 
-async def test_handler_does_not_hang_on_a_fork_that_it_has_terminated(works: WorkWorld) -> None:
+async def test_handler_can_terminate_its_own_fork(works: WorkWorld) -> None:
     item = await works.ask("terminate")
     async with works.host() as host:
         await host.claim("general")
@@ -97,33 +97,33 @@ async def test_handler_does_not_hang_on_a_fork_that_it_has_terminated(works: Wor
         await works.becomes(item, "done")
 
 
-@pytest.mark.parametrize("deed", ["stray", "stray_without_environment"])
-async def test_stray_does_not_outlive_its_attempt(works: WorkWorld, deed: str) -> None:
+@pytest.mark.parametrize("deed", ["orphan", "orphan_without_environment"])
+async def test_orphan_process_is_killed_when_the_attempt_ends(works: WorkWorld, deed: str) -> None:
     item = await works.ask(deed)
     async with works.host() as host:
         await host.claim("general")
         await works.becomes(item, "done")
 
-        stray = await first_pid(works, "stray")
-        await until(lambda: not lives(stray))
+        orphan = await first_pid(works, "orphan")
+        await until(lambda: not lives(orphan))
         assert lives(await first_pid(works, "begin"))
 
 
-async def test_stray_does_not_outlive_a_child_that_is_killed(works: WorkWorld) -> None:
-    item = await works.ask("stray_and_block")
+async def test_orphan_process_is_killed_with_its_handler_process(works: WorkWorld) -> None:
+    item = await works.ask("orphan_and_block")
     async with works.host() as host:
         await host.claim("general")
-        stray = await first_pid(works, "stray")
-        assert lives(stray)
+        orphan = await first_pid(works, "orphan")
+        assert lives(orphan)
 
         os.kill(await first_pid(works, "begin"), signal.SIGKILL)
         await works.becomes(item, "failed")
         await until(lambda: host.capacity("general"))
 
-        await until(lambda: not lives(stray))
+        await until(lambda: not lives(orphan))
 
 
-async def test_what_a_handler_prints_is_not_lost(
+async def test_handler_output_goes_to_stderr(
     works: WorkWorld, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
@@ -133,11 +133,11 @@ async def test_what_a_handler_prints_is_not_lost(
         await host.claim("general")
         await works.becomes(item, "done")
 
-    assert "a word of the handler" in capfd.readouterr().err
+    assert "handler output" in capfd.readouterr().err
 
 
-async def test_follow_up_of_a_wrong_type_is_not_taken_for_a_crash(works: WorkWorld) -> None:
-    item = await works.ask("follow_by_halves")
+async def test_mistyped_follow_up_is_a_permanent_failure(works: WorkWorld) -> None:
+    item = await works.ask("mistyped_follow_up")
 
     async with works.host() as host:
         await host.claim("general")
@@ -148,8 +148,8 @@ async def test_follow_up_of_a_wrong_type_is_not_taken_for_a_crash(works: WorkWor
     assert "priority" in details["last_error"]
 
 
-async def test_log_names_the_ids_that_the_rows_have(works: WorkWorld) -> None:
-    item = await works.ask("note")
+async def test_work_ended_log_event_matches_the_items_row(works: WorkWorld) -> None:
+    item = await works.ask("succeed")
 
     with capture_logs() as lines:
         async with works.host() as host:

@@ -1,4 +1,4 @@
-"""Screenshots that no row refers to any more leave the bucket; what is young or referred to stays."""
+"""The sweep that deletes unreferenced screenshots."""
 
 import json
 from datetime import UTC, datetime, timedelta
@@ -19,14 +19,14 @@ pytestmark = pytest.mark.integration
 
 
 def age_screenshot(stack: Stack, key: str, age: timedelta) -> None:
-    """Makes the object storage believe that a screenshot is older."""
+    """Backdate a screenshot in the object store's metadata."""
     sidecar = stack.folder / "s3" / "data" / names.SCREENSHOTS_BUCKET / ".nanio-meta" / f"{key}.json"
     known = json.loads(sidecar.read_text())
     known["last_modified"] = (datetime.now(UTC) - age).isoformat()
     sidecar.write_text(json.dumps(known))
 
 
-async def test_screenshots_without_a_row_are_removed_but_young_ones_stay(
+async def test_only_old_unreferenced_screenshots_are_deleted(
     sweeps: SweepHarness, stack: Stack, pool: Pool
 ) -> None:
     world = await MergeHarness.create(pool)

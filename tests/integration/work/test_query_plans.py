@@ -1,4 +1,4 @@
-"""The statements of the work queue use the indexes that they name, however much has ended."""
+"""Work queue statements use their intended indexes on large tables."""
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -17,10 +17,8 @@ from runlane.work.states import WorkStatus
 from tests.support.databases import Database
 from tests.support.work.work_queue_harness import KIND
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.breaks_invariants,
-]  # rows without events, pytest.mark.slow]
+# The rows are inserted without their events.
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
 
 DONE = 20_000
 BACKLOG = 5_000
@@ -35,7 +33,7 @@ async def plan(pool: Pool, sql: str, *args: object) -> str:
 
 
 async def blocks_read(pool: Pool, sql: str, *args: object) -> int:
-    """Pages that a statement looks at; what it does is undone."""
+    """Run a statement, roll it back, and return the number of pages it read."""
     async with pool.acquire() as conn:
         transaction = conn.transaction()
         await transaction.start()
@@ -48,7 +46,7 @@ async def blocks_read(pool: Pool, sql: str, *args: object) -> int:
 
 @pytest_asyncio.fixture
 async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
-    """A workspace with much that has ended and a long backlog, and many others with three items each."""
+    """Create one workspace with many done items and a long backlog, and 50 with three items each."""
     await pool.execute(
         "INSERT INTO workspaces (name) SELECT 'w' || n FROM generate_series(1, $1) n", WORKSPACES
     )
@@ -79,17 +77,17 @@ async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
 CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"])
 
 
-async def test_claim_reads_the_first_of_each_queue_and_no_backlog(pool: Pool, crowded: UUID) -> None:
+async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID) -> None:
     found = await plan(pool, claims._CLAIM, *CLAIM)
 
     assert "work_items_runnable" in found
     assert "work_items_leases" in found
     assert "Seq Scan on work_items" not in found
-    # sixteen items of fifty queues; the backlog alone has ten times as many entries as there are pages read
+    # Claiming 16 items from 50 queues must not read the backlog.
     assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 3_000
 
 
-async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, crowded: UUID) -> None:
+async def test_claim_cost_does_not_grow_with_the_backlog(pool: Pool, crowded: UUID) -> None:
     before = await blocks_read(pool, claims._CLAIM, *CLAIM)
     await pool.execute(
         """WITH more AS (
@@ -105,7 +103,7 @@ async def test_claim_does_not_cost_more_the_longer_the_backlog_is(pool: Pool, cr
     assert await blocks_read(pool, claims._CLAIM, *CLAIM) < 1.3 * before
 
 
-async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, crowded: UUID) -> None:
+async def test_recovery_and_archiving_use_their_indexes(pool: Pool, crowded: UUID) -> None:
     recovery = await plan(pool, claims._CLAIM, *CLAIM)
     archival = await plan(pool, sweeps._FIND_ARCHIVABLE, 0, uuid4(), 10) + await plan(
         pool, sweeps._ARCHIVE, 0, [uuid4()]
@@ -117,14 +115,14 @@ async def test_recovery_looks_at_leases_and_archival_at_what_ended(pool: Pool, c
     assert "Seq Scan on work_items" not in recovery + archival
 
 
-async def test_aging_reads_nothing_that_has_ended(pool: Pool, crowded: UUID) -> None:
+async def test_aging_does_not_read_ended_items(pool: Pool, crowded: UUID) -> None:
     found = await plan(pool, sweeps._FIND_OVERDUE, 60, 10, UUID(int=0), 1_000)
 
     assert "work_items_list" in found
     assert "Seq Scan on work_items" not in found
 
 
-async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Database, crowded: UUID) -> None:
+async def test_next_due_query_uses_only_partial_indexes(database: Database, crowded: UUID) -> None:
     async with await open_pool(database.system, size=1, planner=claims.PLANNER_SETTINGS) as own:
         found = await plan(own, claims._NEXT_DUE, ["general"], [KIND], timedelta(0), "w")
 
@@ -134,7 +132,7 @@ async def test_worker_that_sleeps_looks_at_what_is_runnable_only(database: Datab
     assert "work_items_pkey" not in found
 
 
-async def test_words_of_workers_go_by_id(pool: Pool, crowded: UUID) -> None:
+async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) -> None:
     found = "".join(
         [
             await plan(pool, completion._LOCK_WITH_DEPENDENTS, [], []),
@@ -150,7 +148,7 @@ async def test_words_of_workers_go_by_id(pool: Pool, crowded: UUID) -> None:
     assert "Seq Scan on work_items" not in found
 
 
-async def test_keys_and_dependents_are_looked_up(pool: Pool, crowded: UUID) -> None:
+async def test_key_and_dependent_lookups_use_their_indexes(pool: Pool, crowded: UUID) -> None:
     await pool.execute(
         """INSERT INTO work_item_edges (workspace_id, item_id, dep_id, satisfied_at)
            SELECT workspace_id, id, (SELECT id FROM work_items WHERE status = 'done' LIMIT 1), now()
@@ -164,7 +162,7 @@ async def test_keys_and_dependents_are_looked_up(pool: Pool, crowded: UUID) -> N
     assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY_EDGES, [crowded], [uuid4()])
 
 
-async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, settings: Settings) -> None:
+async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, settings: Settings) -> None:
     reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     try:
         by_status = await _rows_read(reader, crowded, ItemSelector(status=WorkStatus.DONE))
@@ -181,15 +179,16 @@ async def test_lists_and_counts_read_what_they_show(pool: Pool, crowded: UUID, s
     assert "work_items_runnable" in counts
 
 
-async def test_list_of_a_time_reads_nothing_that_came_before_or_after(
+async def test_time_filter_reads_no_rows_outside_its_range(
     pool: Pool, crowded: UUID, settings: Settings
 ) -> None:
-    """Ids say when an item came: what lies outside is not read row by row to see that it does not fit."""
+    """UUIDv7 ids encode their time, so the filter becomes a range on the primary key."""
     reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     now = datetime.now(UTC)
     wanted = (
-        work_queries.ItemFilter(since=now + timedelta(days=1)), work_queries.ItemFilter(until=now - timedelta(days=1)),
-    )  # fmt: skip
+        work_queries.ItemFilter(since=now + timedelta(days=1)),
+        work_queries.ItemFilter(until=now - timedelta(days=1)),
+    )
     try:
         read = [await _read_by(reader, crowded, each) for each in wanted]
     finally:
@@ -198,7 +197,7 @@ async def test_list_of_a_time_reads_nothing_that_came_before_or_after(
     assert read == [(0, 0), (0, 0)]
 
 
-async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, settings: Settings) -> None:
+async def test_dead_letter_list_avoids_a_full_scan(pool: Pool, crowded: UUID, settings: Settings) -> None:
     await pool.execute(
         """INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
            SELECT workspace_id, id, 0, 1, kind, 'permanent', 'no' FROM work_items WHERE status = 'done'"""
@@ -208,9 +207,7 @@ async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, 
     try:
         async with workspace_transaction(reader, crowded) as conn:
             before = await conn.fetchval(_READS)
-            page = await dead_letters.list_dead_letters(
-                conn, crowded, dead_letters.WorkLetters(), PageRequest(limit=50)
-            )
+            page = await dead_letters.list_dead_letters(conn, crowded, PageRequest(limit=50))
             after = await conn.fetchval(_READS)
     finally:
         await reader.close()
@@ -222,14 +219,14 @@ async def test_dead_letters_are_listed_by_their_time(pool: Pool, crowded: UUID, 
 async def _rows_read(
     reader: Pool, workspace_id: UUID, which: ItemSelector, since: datetime | None = None
 ) -> int:
-    """Rows and entries that a page of a list reads, as the server's own counters say."""
+    """Return the number of rows read for a non-empty page, from the server's statistics."""
     read, shown = await _read_by(reader, workspace_id, work_queries.ItemFilter(which, since=since))
     assert shown
     return read
 
 
 async def _read_by(reader: Pool, workspace_id: UUID, wanted: work_queries.ItemFilter) -> tuple[int, int]:
-    """The same, and how many items there were on the page."""
+    """List one page and return the numbers of rows read and items returned."""
     async with workspace_transaction(reader, workspace_id) as conn:
         before = await conn.fetchval(_READS)
         page = await work_queries.list_items(conn, workspace_id, wanted, PageRequest(limit=50))

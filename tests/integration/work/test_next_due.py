@@ -1,4 +1,4 @@
-"""When a worker may claim again: it sleeps until then, so nothing that it can do may be overlooked."""
+"""The time until a worker's next claim, which determines how long it may sleep."""
 
 from datetime import timedelta
 from uuid import UUID
@@ -20,9 +20,7 @@ async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta 
         return await time_until_due(conn, "w1", lane, [kind])
 
 
-async def test_nothing_is_due_for_a_worker_that_can_do_nothing_of_what_waits(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_items_the_worker_cannot_claim_are_never_due(pool: Pool, workspace_id: UUID) -> None:
     queue = Queue(pool, workspace_id)
     assert await due(pool) is None
     first = await queue.add(item())
@@ -31,7 +29,7 @@ async def test_nothing_is_due_for_a_worker_that_can_do_nothing_of_what_waits(
     assert await due(pool, lane="extraction") is None
 
 
-async def test_what_can_be_claimed_is_due_now_also_of_the_other_lane(pool: Pool, workspace_id: UUID) -> None:
+async def test_claimable_extraction_item_is_due_in_both_lanes(pool: Pool, workspace_id: UUID) -> None:
     queue = Queue(pool, workspace_id)
     await queue.add(item(run_after=None, delay=HOUR))
     waits = await due(pool)
@@ -41,7 +39,7 @@ async def test_what_can_be_claimed_is_due_now_also_of_the_other_lane(pool: Pool,
     assert await due(pool) == await due(pool, lane="extraction") == timedelta(0)
 
 
-async def test_lease_of_a_lost_worker_is_due_after_its_grace(pool: Pool, workspace_id: UUID) -> None:
+async def test_expired_lease_is_due_after_the_grace_period(pool: Pool, workspace_id: UUID) -> None:
     queue = Queue(pool, workspace_id)
     await queue.add(item())
     await queue.claim_one()
@@ -54,9 +52,7 @@ async def test_lease_of_a_lost_worker_is_due_after_its_grace(pool: Pool, workspa
     assert overdue < timedelta(0)
 
 
-async def test_worker_asks_for_no_pump_for_a_suspect_that_it_may_not_take(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_suspect_item_is_not_due_while_the_worker_runs_another(pool: Pool, workspace_id: UUID) -> None:
     queue = Queue(pool, workspace_id)
     await queue.add(item(), item())
     for life in ("a", "b"):

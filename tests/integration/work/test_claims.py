@@ -1,4 +1,4 @@
-"""Claim: the right item to one worker, and back again when that worker is heard of no more."""
+"""Claim order, lease recovery and quarantine."""
 
 import asyncio
 from collections import Counter
@@ -21,7 +21,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
     return Queue(pool, workspace_id)
 
 
-async def test_claim_gives_the_item_with_all_that_its_work_needs(queue: Queue) -> None:
+async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: Queue) -> None:
     (added,) = await queue.enqueue(item(7, key="k", source="doc/1", provenance={"by": "test"}))
 
     (claimed,) = await queue.claim(5, worker="host/1")
@@ -36,13 +36,13 @@ async def test_claim_gives_the_item_with_all_that_its_work_needs(queue: Queue) -
     assert await queue.claim(5) == []
 
 
-async def test_higher_priority_goes_first_and_then_what_has_waited_longest(queue: Queue) -> None:
+async def test_items_are_claimed_by_priority_then_age(queue: Queue) -> None:
     old, young, urgent, idle = await queue.add(item(1), item(2), item(3, priority=10), item(4, priority=-1))
 
     assert ids_of(await queue.claim(10)) == [urgent, old, young, idle]
 
 
-async def test_workspace_with_a_backlog_keeps_no_other_waiting(queue: Queue, pool: Pool) -> None:
+async def test_backlog_of_one_workspace_does_not_starve_another(queue: Queue, pool: Pool) -> None:
     other = await another_workspace(pool)
     ours = await queue.add(*(item(n) for n in range(50)))
     theirs = await other.add(*(item(n) for n in range(3)))
@@ -64,7 +64,7 @@ async def test_workspace_with_fewer_running_items_goes_first(queue: Queue, pool:
     assert ids_of(await queue.claim(3)) == [theirs[0], theirs[1], ours[0]]
 
 
-async def test_no_workspace_delays_a_higher_priority_of_another(queue: Queue, pool: Pool) -> None:
+async def test_priority_takes_precedence_over_workspace_fairness(queue: Queue, pool: Pool) -> None:
     other = await another_workspace(pool)
     await other.add(item(priority=1))
     urgent = await queue.add(*(item(n, priority=2) for n in range(5)))
@@ -72,7 +72,7 @@ async def test_no_workspace_delays_a_higher_priority_of_another(queue: Queue, po
     assert ids_of(await queue.claim(5)) == urgent
 
 
-async def test_room_of_a_lane_is_for_that_lane_and_what_is_left_of_it_is_taken_by_all(queue: Queue) -> None:
+async def test_general_capacity_accepts_items_of_any_lane(queue: Queue) -> None:
     general = await queue.add(*(item(n, priority=10) for n in range(3)))
     extraction = await queue.add(*(item(n, kind=OTHER, lane="extraction") for n in range(5)))
 
@@ -83,7 +83,7 @@ async def test_room_of_a_lane_is_for_that_lane_and_what_is_left_of_it_is_taken_b
     assert rest == [general[2], *extraction[2:]]
 
 
-async def test_lane_without_room_waits_and_so_does_a_worker_without_any(queue: Queue) -> None:
+async def test_nothing_is_claimed_without_capacity_for_its_lane(queue: Queue) -> None:
     await queue.add(item())
 
     assert await queue.claim(0, extraction=5) == []
@@ -91,7 +91,7 @@ async def test_lane_without_room_waits_and_so_does_a_worker_without_any(queue: Q
     assert await queue.claim(0) == []
 
 
-async def test_worker_is_given_no_kind_that_it_cannot_do(queue: Queue) -> None:
+async def test_worker_claims_only_kinds_it_can_handle(queue: Queue) -> None:
     _, other = await queue.add(item(priority=9), item(kind=OTHER))
     offer = WorkClaimRequest("w", {"general": 5}, {OTHER: timedelta(seconds=900)})
 
@@ -103,7 +103,7 @@ async def test_worker_is_given_no_kind_that_it_cannot_do(queue: Queue) -> None:
     assert timedelta(seconds=890) < claimed.lease_expires_at - now <= timedelta(seconds=900)
 
 
-async def test_workers_that_claim_at_once_have_no_item_twice_and_none_is_left(queue: Queue) -> None:
+async def test_concurrent_workers_claim_each_item_exactly_once(queue: Queue) -> None:
     ids = await queue.add(*(item(n, priority=n % 3) for n in range(200)))
 
     async def drain(worker: str) -> list[UUID]:
@@ -118,7 +118,7 @@ async def test_workers_that_claim_at_once_have_no_item_twice_and_none_is_left(qu
     assert max(Counter(each for part in found for each in part).values()) == 1
 
 
-async def test_item_that_somebody_has_locked_is_passed_over(queue: Queue) -> None:
+async def test_claim_skips_locked_items(queue: Queue) -> None:
     first, second = await queue.add(item(1), item(2))
 
     async with queue.pool.acquire() as conn, conn.transaction():
@@ -128,7 +128,7 @@ async def test_item_that_somebody_has_locked_is_passed_over(queue: Queue) -> Non
     assert ids_of(await queue.claim(1)) == [first]
 
 
-async def test_item_of_a_worker_that_is_gone_comes_back_after_the_grace_and_not_before(queue: Queue) -> None:
+async def test_expired_lease_is_recovered_only_after_the_grace_period(queue: Queue) -> None:
     (added,) = await queue.add(item())
     await queue.claim_one("dead")
     await queue.let_leases_run_out(GRACE - timedelta(seconds=5))
@@ -142,9 +142,7 @@ async def test_item_of_a_worker_that_is_gone_comes_back_after_the_grace_and_not_
     assert await queue.events(added) == ["released"]
 
 
-async def test_item_that_ends_three_lives_of_workers_in_a_row_is_quarantined(
-    queue: Queue, pool: Pool
-) -> None:
+async def test_item_lost_by_three_workers_in_a_row_is_quarantined(queue: Queue, pool: Pool) -> None:
     poison, waiting = await queue.add(item(priority=9), item(after=(0,)))
     for life in range(3):
         assert ids_of(await queue.claim(1, f"life {life}")) == [poison]
@@ -165,7 +163,7 @@ async def test_item_that_ends_three_lives_of_workers_in_a_row_is_quarantined(
     )
 
 
-async def test_what_ran_beside_an_item_that_ends_workers_is_not_quarantined_with_it(queue: Queue) -> None:
+async def test_items_running_beside_a_poison_item_are_not_quarantined(queue: Queue) -> None:
     added = await queue.add(item(), item("poison"), item())
 
     for life in range(6):
@@ -173,12 +171,12 @@ async def test_what_ran_beside_an_item_that_ends_workers_is_not_quarantined_with
         if added[1] in ids_of(claimed):
             await queue.let_leases_run_out()
         else:
-            await queue.complete(*(each.ref for each in claimed))
+            await queue.complete(*(claim.ref for claim in claimed))
 
     assert await queue.status(*added) == ["done", "failed", "done"]
 
 
-async def test_item_that_one_life_of_a_worker_loses_again_and_again_is_no_poison(queue: Queue) -> None:
+async def test_quarantine_counts_distinct_workers(queue: Queue) -> None:
     (added,) = await queue.add(item())
     for worker in ("a", "a", "b", "b"):
         await queue.claim_one(worker)
@@ -193,7 +191,7 @@ async def test_item_that_one_life_of_a_worker_loses_again_and_again_is_no_poison
     assert await queue.status(added) == ["failed"]
 
 
-async def test_word_of_a_worker_ends_the_row_of_losses(queue: Queue) -> None:
+async def test_release_resets_the_loss_count(queue: Queue) -> None:
     (added,) = await queue.add(item())
     for worker in ("a", "b"):
         await queue.claim_one(worker)
@@ -209,9 +207,7 @@ async def test_word_of_a_worker_ends_the_row_of_losses(queue: Queue) -> None:
     assert (await queue.complete(held))[0].outcome is ReportOutcome.DONE
 
 
-async def test_recovery_of_many_leases_takes_a_portion_at_a_time(
-    queue: Queue, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_expired_leases_are_recovered_in_chunks(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runlane.work.claims.MAX_RECOVERED_PER_CLAIM", 4)
     await queue.add(*(item(n) for n in range(10)))
     await queue.claim(10, "dead")
@@ -220,7 +216,7 @@ async def test_recovery_of_many_leases_takes_a_portion_at_a_time(
     assert [len(await queue.claim(10, "w2")) for _ in range(4)] == [4, 4, 2, 0]
 
 
-async def test_payload_comes_back_as_it_was(queue: Queue) -> None:
+async def test_claimed_payload_is_unchanged(queue: Queue) -> None:
     payload = {"a": [1, None, "ä\u2028"], "b": {"c": 1.5, "": True}}
     await queue.add(item(payload=encode_json(payload)))
 
