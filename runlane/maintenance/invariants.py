@@ -358,7 +358,8 @@ INVARIANTS: Final = (
         "A work item has one terminal event if it has ended, plus one for each manual retry.",
         f"""
         SELECT w.id AS offender FROM work_items w
-        LEFT JOIN outbox o ON o.subject = '{names.WORK_PREFIX}' || w.id AND o.type IN ({_TERMINAL_WORK_EVENTS})
+        LEFT JOIN outbox o ON o.subject = '{names.WORK_PREFIX}' || w.id
+          AND o.type IN ({_TERMINAL_WORK_EVENTS})
         WHERE w.created_at > clock_timestamp() - interval '{OUTBOX_DAYS} days'
         GROUP BY w.id, w.status, w.epoch
         HAVING count(o.id) <> w.epoch + (w.status IN ({_ENDED_WORK}))::int
@@ -424,7 +425,7 @@ async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0)
 
 async def _check_one(conn: Connection, invariant: Invariant) -> list[Violation]:
     rows = await conn.fetch(
-        f"SELECT offender::text, count(*) OVER () AS total FROM ({invariant.sql}) AS broken LIMIT {SAMPLE_SIZE}"
+        f"SELECT offender::text, count(*) OVER () AS total FROM ({invariant.sql}) AS v LIMIT {SAMPLE_SIZE}"
     )
     if not rows:
         return []

@@ -33,7 +33,8 @@ _MATCHES_SELECTOR: Final = """
 
 _CANCEL: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT w.workspace_id, w.id FROM work_items w WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.CANCEL, "w")}
+  SELECT w.workspace_id, w.id FROM work_items w
+  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.CANCEL, "w")}
   ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
 ), moved AS (
   UPDATE work_items w
@@ -96,7 +97,8 @@ async def cancel_items(
 
 _RESET: Final = f"""
 WITH chosen AS MATERIALIZED (
-  SELECT w.workspace_id, w.id FROM work_items w WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")}
+  SELECT w.workspace_id, w.id FROM work_items w
+  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")}
   ORDER BY w.id LIMIT $7 FOR NO KEY UPDATE
 )
 UPDATE work_items w

@@ -35,7 +35,8 @@ ORDER BY owed.id LIMIT $4
 
 _AGE: Final = f"""
 WITH owed AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w WHERE w.id = ANY($3::uuid[]) AND {_SHOULD_RISE}
+  SELECT w.workspace_id, w.id, {_GAIN} AS gain FROM work_items w
+  WHERE w.id = ANY($3::uuid[]) AND {_SHOULD_RISE}
   FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE work_items w SET priority = w.priority + o.gain, aged = w.aged + o.gain

@@ -24,7 +24,7 @@ from tests.chaos.work_accounts import Note, read_diary, work_faults
 from tests.e2e.installation import REST_LIMIT_S, lasting
 from tests.support.waiting import lives, until
 from tests.support.work.kind_packages import install_module
-from tests.support.work.work_queue_harness import Queue
+from tests.support.work.work_queue_harness import QueueHarness
 
 ITEMS: Final = 5_000
 KILLS: Final = 21
@@ -104,7 +104,7 @@ class _Storm:
     def __init__(self, platform: Platform, pool: Pool, folder: Path) -> None:
         self._stack = platform.stack
         self._pool = pool
-        self._queue = Queue(pool, platform.workspace_id)
+        self._queue = QueueHarness(pool, platform.workspace_id)
         self._folder = folder
         self._killed: list[str] = []
         self._outcome = WorkOutcome()

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.work.kind_packages import EXAMPLE, Install, install_example, installing
+from tests.support.work.kind_packages import EXAMPLE, Install, install_example, package_installer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-install = pytest.fixture(installing)
+install = pytest.fixture(package_installer)
 
 
 def test_readme_of_the_example_seals_a_folder_after_a_retry(install: Install, tmp_path: Path) -> None:

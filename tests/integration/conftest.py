@@ -21,7 +21,7 @@ from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.schedule_harness import ScheduleHarness, open_schedule_harness
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
-from tests.support.work.work_runner_harness import WorkWorld, installed_kinds
+from tests.support.work.work_runner_harness import RunnerHarness, installed_kinds
 
 
 @pytest_asyncio.fixture
@@ -55,10 +55,10 @@ async def ways(settings: Settings, pool: Pool, workspace_id: UUID) -> AsyncItera
 
 
 @pytest.fixture
-def works(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[WorkWorld]:
+def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[RunnerHarness]:
     """Work items of the test's workspace, and handlers of them that processes can import."""
     with installed_kinds(tmp_path) as registry:
-        yield WorkWorld(pool, workspace_id, registry, tmp_path)
+        yield RunnerHarness(pool, workspace_id, registry, tmp_path)
 
 
 @pytest_asyncio.fixture

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from uuid import UUID, uuid4
 
 from tests.support.api_harness import ApiWorld, Caller
-from tests.support.work.work_queue_harness import Queue, item
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
     "slug": "tenant-echo",
@@ -105,7 +105,7 @@ async def _found(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
 
 async def _failed_work(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
     """Two work items that have failed."""
-    queue = Queue(world.pool, workspace_id)
+    queue = QueueHarness(world.pool, workspace_id)
     one, other = await queue.add(item(1), item(2))
     await queue.fail(*(each.ref for each in await queue.claim(2)))
     return {"item_id": str(one), "other_item_id": str(other)}

@@ -20,7 +20,7 @@ from runlane.db.connection import Pool, encode_json
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, open_api, served
 from tests.support.waiting import WAIT_S
-from tests.support.work.work_queue_harness import Queue, item
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
@@ -52,8 +52,8 @@ async def url(api: ApiWorld) -> AsyncIterator[str]:
 
 
 @pytest.fixture
-def queue(pool: Pool, caller: Caller) -> Queue:
-    return Queue(pool, caller.workspace_id)
+def queue(pool: Pool, caller: Caller) -> QueueHarness:
+    return QueueHarness(pool, caller.workspace_id)
 
 
 @asynccontextmanager
@@ -83,7 +83,7 @@ async def refusal(client: Client, tool: str, **arguments: object) -> dict[str, A
     return problem
 
 
-async def failed_item(queue: Queue, **changes: object) -> str:
+async def failed_item(queue: QueueHarness, **changes: object) -> str:
     (added,) = await queue.add(item(**changes))
     await queue.fail(await queue.claim_one(), error="disk is full")
     return str(added)
@@ -91,7 +91,7 @@ async def failed_item(queue: Queue, **changes: object) -> str:
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
 async def test_failed_work_is_found_looked_at_and_retried(
-    url: str, caller: Caller, queue: Queue, mode: Literal["auto", "legacy"]
+    url: str, caller: Caller, queue: QueueHarness, mode: Literal["auto", "legacy"]
 ) -> None:
     failed = await failed_item(queue)
     await queue.add(item())
@@ -111,7 +111,7 @@ async def test_failed_work_is_found_looked_at_and_retried(
 
 
 async def test_retry_by_an_agent_is_on_the_trail_as_one_by_a_route(
-    url: str, caller: Caller, queue: Queue, pool: Pool
+    url: str, caller: Caller, queue: QueueHarness, pool: Pool
 ) -> None:
     first, second = [await failed_item(queue) for _ in range(2)]
 
@@ -129,7 +129,7 @@ async def test_retry_by_an_agent_is_on_the_trail_as_one_by_a_route(
 
 
 async def test_list_is_filtered_as_the_route_and_goes_page_by_page(
-    url: str, caller: Caller, queue: Queue
+    url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     added = [str(each) for each in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
 
@@ -143,7 +143,7 @@ async def test_list_is_filtered_as_the_route_and_goes_page_by_page(
 
 
 async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
-    url: str, caller: Caller, queue: Queue
+    url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     error = "no room. " * 400
     (large,) = await queue.add(item(payload=encode_json({"text": "x" * 200_000})))
@@ -165,11 +165,11 @@ async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
 
 
 async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
-    api: ApiWorld, url: str, caller: Caller, queue: Queue
+    api: ApiWorld, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     (waits,) = await queue.add(item())
     async with api.caller("others") as stranger:
-        foreign = await failed_item(Queue(queue.pool, stranger.workspace_id), priority=9)
+        foreign = await failed_item(QueueHarness(queue.pool, stranger.workspace_id), priority=9)
 
     async with agent(caller.key, url) as client:
         refused = [
@@ -218,7 +218,7 @@ async def test_tools_say_what_they_take_and_whether_they_change_anything(url: st
 
 
 async def test_each_tool_takes_the_scope_of_its_route(
-    api: ApiWorld, url: str, caller: Caller, queue: Queue
+    api: ApiWorld, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     failed = await failed_item(queue)
     async with (
@@ -300,7 +300,7 @@ async def test_unexpected_error_says_nothing_of_the_inside_to_an_agent(
 
 
 async def test_of_many_agents_that_retry_an_item_one_has_done_it(
-    url: str, caller: Caller, queue: Queue, pool: Pool
+    url: str, caller: Caller, queue: QueueHarness, pool: Pool
 ) -> None:
     failed = await failed_item(queue)
 
@@ -317,7 +317,12 @@ async def test_of_many_agents_that_retry_an_item_one_has_done_it(
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
 async def test_any_replica_answers_any_request_of_an_agent(
-    settings: Settings, pool: Pool, url: str, caller: Caller, queue: Queue, mode: Literal["auto", "legacy"]
+    settings: Settings,
+    pool: Pool,
+    url: str,
+    caller: Caller,
+    queue: QueueHarness,
+    mode: Literal["auto", "legacy"],
 ) -> None:
     failed = await failed_item(queue)
 

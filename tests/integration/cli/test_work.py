@@ -12,14 +12,14 @@ from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, open_api
 from tests.support.cli import Terminal
-from tests.support.work.kind_packages import Install, install_example, installing
-from tests.support.work.work_queue_harness import Queue, item
+from tests.support.work.kind_packages import Install, install_example, package_installer
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
 PAYLOAD = '{"folder": "mail"}'
 
-install = pytest.fixture(installing)
+install = pytest.fixture(package_installer)
 
 
 @pytest_asyncio.fixture
@@ -32,8 +32,8 @@ async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator
 
 
 @pytest.fixture
-def queue(pool: Pool, caller: Caller) -> Queue:
-    return Queue(pool, caller.workspace_id)
+def queue(pool: Pool, caller: Caller) -> QueueHarness:
+    return QueueHarness(pool, caller.workspace_id)
 
 
 async def made(terminal: Terminal, *arguments: str) -> list[dict[str, str]]:
@@ -44,7 +44,7 @@ async def made(terminal: Terminal, *arguments: str) -> list[dict[str, str]]:
     return items
 
 
-async def failed_item(queue: Queue, **changes: object) -> str:
+async def failed_item(queue: QueueHarness, **changes: object) -> str:
     (added,) = await queue.add(item(**changes))
     await queue.fail(await queue.claim_one())
     return str(added)
@@ -108,7 +108,7 @@ async def test_what_cannot_be_enqueued_is_said(
     assert said in done.err
 
 
-async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Queue) -> None:
+async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: QueueHarness) -> None:
     one = await failed_item(queue, source="doc/1")
     other = await failed_item(queue, source="doc/2")
 
@@ -127,7 +127,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
 
 
-async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal, queue: Queue) -> None:
+async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal, queue: QueueHarness) -> None:
     one, two, three = await queue.add(item(1), item(2), item(3))
 
     of_one = await terminal.run("work", "cancel", str(one), "--json")
@@ -142,7 +142,7 @@ async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal,
     assert await queue.status(one, two, three) == ["cancelled"] * 3
 
 
-async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: Queue) -> None:
+async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: QueueHarness) -> None:
     await queue.add(item(1), item(2, after=(0,)))
 
     counts = await terminal.run("work", "counts")
@@ -160,7 +160,7 @@ async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: Queue) -> 
     assert set(payloads["seal_folder"]["properties"]) == {"folder"}
 
 
-async def test_wait_ends_at_a_barrier_and_at_its_limit(terminal: Terminal, queue: Queue) -> None:
+async def test_wait_ends_at_a_barrier_and_at_its_limit(terminal: Terminal, queue: QueueHarness) -> None:
     first, second = await queue.add(item(), item(after=(0,)))
 
     early = await terminal.run("work", "wait", str(second), "--timeout", "0", "--json")

@@ -79,7 +79,7 @@ INSERT INTO outbox (workspace_id, event_id, type, subject, data, bus_seq)
     AS e (id, type, seq);
 """
 
-BREACHES = {
+VIOLATIONS = {
     "I1.one_attempt": """
         UPDATE job_attempts SET ended_at = NULL, outcome = NULL, charged = false WHERE job_id = '{first}'
         """,
@@ -147,7 +147,7 @@ BREACHES = {
         """,
     "I9.tools": "UPDATE tools SET workspace_id = '{other}' WHERE id = 'dnsprobe'",
 }
-WORK_BREACHES = {
+WORK_VIOLATIONS = {
     "I10.one_holder": """
         UPDATE work_attempts SET lease_until = now() WHERE item_id = '{done}' AND attempt = 1
         """,
@@ -165,7 +165,7 @@ WORK_BREACHES = {
         UPDATE work_items SET status = 'runnable', open_deps = 0, run_after = now() WHERE id = '{waiting}'
         """,
 }
-BREACHES |= WORK_BREACHES
+VIOLATIONS |= WORK_VIOLATIONS
 ROLES = (
     "w",
     "other",
@@ -184,7 +184,7 @@ ROLES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class InvariantHarness:
     """A healthy database and stream, with the ids of their rows."""
 
     conn: Connection
@@ -195,7 +195,7 @@ class Scene:
         """Execute SQL after replacing each `{role}` with its id."""
         await self.conn.execute(sql.format(**self.ids))
 
-    async def broken(self, *, at_rest: bool = True, dead_letters: int = 0) -> set[str]:
+    async def violations(self, *, at_rest: bool = True, dead_letters: int = 0) -> set[str]:
         """Return the names of the violated invariants."""
         found = await check(self.conn, self.redis, at_rest=at_rest, dead_letters=dead_letters)
         assert all(violation.count >= len(violation.sample) > 0 for violation in found)
@@ -203,10 +203,10 @@ class Scene:
 
 
 @pytest_asyncio.fixture
-async def scene(pool: Pool, redis: Redis) -> AsyncIterator[Scene]:
+async def healthy(pool: Pool, redis: Redis) -> AsyncIterator[InvariantHarness]:
     async with pool.acquire() as conn:
-        scene = Scene(conn, redis, {role: uuid4() for role in ROLES})
-        await scene.plant(HEALTHY)
+        healthy = InvariantHarness(conn, redis, {role: uuid4() for role in ROLES})
+        await healthy.plant(HEALTHY)
         for sequence in range(1, 14):
             await redis.xadd(names.EVENT_STREAM, {"sequence": f"{sequence:020d}"}, id=f"{sequence}-0")
         for lane in Lane:
@@ -215,11 +215,11 @@ async def scene(pool: Pool, redis: Redis) -> AsyncIterator[Scene]:
             )
             await redis.xgroup_create(names.EVENT_STREAM, lane.value, "0")
             await redis.xreadgroup(lane.value, lane.value, {names.EVENT_STREAM: ">"}, noack=True)
-        yield scene
+        yield healthy
 
 
-async def test_healthy_database_has_no_violations(scene: Scene) -> None:
-    assert await check(scene.conn, scene.redis, at_rest=True) == []
+async def test_healthy_database_has_no_violations(healthy: InvariantHarness) -> None:
+    assert await check(healthy.conn, healthy.redis, at_rest=True) == []
 
 
 async def test_empty_database_has_no_violations(pool: Pool, redis: Redis) -> None:
@@ -227,27 +227,27 @@ async def test_empty_database_has_no_violations(pool: Pool, redis: Redis) -> Non
         assert await check(conn, redis, at_rest=True) == []
 
 
-@pytest.mark.parametrize("name", sorted(BREACHES))
-async def test_violation_is_detected(scene: Scene, name: str) -> None:
-    await scene.plant(BREACHES[name])
+@pytest.mark.parametrize("name", sorted(VIOLATIONS))
+async def test_violation_is_detected(healthy: InvariantHarness, name: str) -> None:
+    await healthy.plant(VIOLATIONS[name])
 
-    assert name in await scene.broken()
+    assert name in await healthy.violations()
 
 
 def test_every_invariant_has_a_violation_case() -> None:
-    assert {invariant.name for invariant in INVARIANTS} <= BREACHES.keys()
+    assert {invariant.name for invariant in INVARIANTS} <= VIOLATIONS.keys()
 
 
-async def test_violation_has_a_count_and_a_sample(scene: Scene) -> None:
-    await scene.plant("UPDATE bus_state SET published_seq = 0")
+async def test_violation_has_a_count_and_a_sample(healthy: InvariantHarness) -> None:
+    await healthy.plant("UPDATE bus_state SET published_seq = 0")
 
-    (violation,) = await check(scene.conn, scene.redis, at_rest=True)
+    (violation,) = await check(healthy.conn, healthy.redis, at_rest=True)
 
     assert (violation.name, violation.count, len(violation.sample)) == ("I7.all_published", 13, 5)
 
 
-async def test_run_in_progress_violates_only_at_rest_invariants(scene: Scene) -> None:
-    await scene.plant(
+async def test_run_in_progress_violates_only_at_rest_invariants(healthy: InvariantHarness) -> None:
+    await healthy.plant(
         """
         UPDATE job_histories SET status = 'running', closed_at = NULL;
         UPDATE run_steps SET status = 'running', closed_at = NULL WHERE step_id = 'b';
@@ -260,81 +260,81 @@ async def test_run_in_progress_violates_only_at_rest_invariants(scene: Scene) ->
         """
     )
 
-    assert await scene.broken(at_rest=False) == set()
-    assert {"I5.runs_close", "I7.all_published"} <= await scene.broken()
+    assert await healthy.violations(at_rest=False) == set()
+    assert {"I5.runs_close", "I7.all_published"} <= await healthy.violations()
 
 
-async def test_blocked_run_counts_as_at_rest(scene: Scene) -> None:
-    await scene.plant(
+async def test_blocked_run_counts_as_at_rest(healthy: InvariantHarness) -> None:
+    await healthy.plant(
         "UPDATE job_histories SET status = 'running', closed_at = NULL, blocked_reason = 'no worker'"
     )
 
-    assert await scene.broken() == set()
+    assert await healthy.violations() == set()
 
 
-async def test_terminal_event_of_an_unfinished_job_is_detected(scene: Scene) -> None:
-    await scene.plant(
+async def test_terminal_event_of_an_unfinished_job_is_detected(healthy: InvariantHarness) -> None:
+    await healthy.plant(
         """
         UPDATE job_histories SET status = 'running', closed_at = NULL;
         UPDATE jobs SET status = 'pending', completed_at = NULL WHERE id = '{failed}'
         """
     )
 
-    assert "I2.one_terminal_event" in await scene.broken(at_rest=False)
+    assert "I2.one_terminal_event" in await healthy.violations(at_rest=False)
 
 
-async def test_job_older_than_outbox_retention_needs_no_event(scene: Scene) -> None:
-    await scene.plant("UPDATE jobs SET completed_at = now() - interval '8 days' WHERE id = '{second}'")
-    await scene.plant("DELETE FROM outbox WHERE subject = 'job/{second}'")
+async def test_job_older_than_outbox_retention_needs_no_event(healthy: InvariantHarness) -> None:
+    await healthy.plant("UPDATE jobs SET completed_at = now() - interval '8 days' WHERE id = '{second}'")
+    await healthy.plant("DELETE FROM outbox WHERE subject = 'job/{second}'")
 
-    assert "I2.one_terminal_event" not in await scene.broken(at_rest=False)
-
-
-async def test_gap_in_the_stream_is_detected(scene: Scene) -> None:
-    await scene.redis.xdel(names.EVENT_STREAM, "5-0")
-
-    assert await scene.broken() == {"I7.stream_is_the_outbox"}
+    assert "I2.one_terminal_event" not in await healthy.violations(at_rest=False)
 
 
-async def test_lost_end_of_the_stream_is_detected(scene: Scene) -> None:
-    await scene.redis.xdel(names.EVENT_STREAM, "13-0")
+async def test_gap_in_the_stream_is_detected(healthy: InvariantHarness) -> None:
+    await healthy.redis.xdel(names.EVENT_STREAM, "5-0")
 
-    assert await scene.broken() == {"I7.stream_is_the_outbox"}
-
-
-async def test_entry_from_an_external_writer_is_detected(scene: Scene) -> None:
-    await scene.redis.xadd(names.EVENT_STREAM, {"type": "job.created"})
-    await scene.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, noack=True)
-
-    assert await scene.broken() == {"I7.stream_is_the_outbox"}
+    assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
-async def test_unacknowledged_entry_or_missing_group_is_detected(scene: Scene) -> None:
-    await scene.redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
-    await scene.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, count=1)
-    assert await scene.broken() == {"I8.nothing_pending"}
+async def test_lost_end_of_the_stream_is_detected(healthy: InvariantHarness) -> None:
+    await healthy.redis.xdel(names.EVENT_STREAM, "13-0")
 
-    await scene.redis.xgroup_destroy(names.EVENT_STREAM, "audit")
-    assert await scene.broken() == {"I8.nothing_pending"}
+    assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
-async def test_dead_letters_are_counted(scene: Scene) -> None:
-    await scene.redis.xadd(f"{names.DLQ_PREFIX}{scene.ids['w']}", {"type": "job.created"})
+async def test_entry_from_an_external_writer_is_detected(healthy: InvariantHarness) -> None:
+    await healthy.redis.xadd(names.EVENT_STREAM, {"type": "job.created"})
+    await healthy.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, noack=True)
 
-    assert await scene.broken() == {"I8.dead_letters"}
-    assert await scene.broken(dead_letters=1) == set()
+    assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
-async def test_stream_is_read_in_pages(scene: Scene) -> None:
+async def test_unacknowledged_entry_or_missing_group_is_detected(healthy: InvariantHarness) -> None:
+    await healthy.redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
+    await healthy.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, count=1)
+    assert await healthy.violations() == {"I8.nothing_pending"}
+
+    await healthy.redis.xgroup_destroy(names.EVENT_STREAM, "audit")
+    assert await healthy.violations() == {"I8.nothing_pending"}
+
+
+async def test_dead_letters_are_counted(healthy: InvariantHarness) -> None:
+    await healthy.redis.xadd(f"{names.DLQ_PREFIX}{healthy.ids['w']}", {"type": "job.created"})
+
+    assert await healthy.violations() == {"I8.dead_letters"}
+    assert await healthy.violations(dead_letters=1) == set()
+
+
+async def test_stream_is_read_in_pages(healthy: InvariantHarness) -> None:
     for sequence in range(14, 2_345):
-        await scene.redis.xadd(names.EVENT_STREAM, {"sequence": str(sequence)})
+        await healthy.redis.xadd(names.EVENT_STREAM, {"sequence": str(sequence)})
 
-    assert await scene.broken() == {"I7.stream_is_the_outbox"}  # It is longer than the outbox.
-    (violation,) = await check(scene.conn, scene.redis, at_rest=True)
+    assert await healthy.violations() == {"I7.stream_is_the_outbox"}  # It is longer than the outbox.
+    (violation,) = await check(healthy.conn, healthy.redis, at_rest=True)
     assert violation.sample == ("the stream ends at 2344, the outbox at 13",)
 
 
-async def test_stream_checks_are_skipped_without_redis(scene: Scene) -> None:
-    await scene.redis.delete(names.EVENT_STREAM)
+async def test_stream_checks_are_skipped_without_redis(healthy: InvariantHarness) -> None:
+    await healthy.redis.delete(names.EVENT_STREAM)
 
-    assert await check(scene.conn, None, at_rest=True) == []
+    assert await check(healthy.conn, None, at_rest=True) == []

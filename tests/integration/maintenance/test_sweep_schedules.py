@@ -42,14 +42,14 @@ RULES = build_prune_rules(Retention())
 @pytest_asyncio.fixture
 async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
     """Yield a harness, then delete its schedules because other tests share the server."""
-    async with open_sweep_harness(settings, pool) as world:
-        yield world
+    async with open_sweep_harness(settings, pool) as harness:
+        yield harness
         for sweep in SWEEPS.values():
-            await world.temporal.get_schedule_handle(names.sweep_schedule_id(sweep.name)).delete()
+            await harness.temporal.get_schedule_handle(names.sweep_schedule_id(sweep.name)).delete()
 
 
 @asynccontextmanager
-async def served(client: Client, activities: SweepActivities) -> AsyncIterator[None]:
+async def sweep_workers(client: Client, activities: SweepActivities) -> AsyncIterator[None]:
     """Run the workflow and activity workers for sweeps."""
     core = Worker(client, task_queue=names.CORE_QUEUE, workflows=[SweepWorkflow], workflow_runner=RUNNER)
     parts = Worker(client, task_queue=names.SWEEP_QUEUE, activities=[activities.sweep])
@@ -57,7 +57,7 @@ async def served(client: Client, activities: SweepActivities) -> AsyncIterator[N
         yield
 
 
-async def are_there(client: Client) -> bool:
+async def schedules_exist(client: Client) -> bool:
     return all([(await read_schedule(client, sweep)).exists for sweep in SWEEPS.values()])
 
 
@@ -79,7 +79,7 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     client = sweeps.temporal
     missing = await check_sweeps(settings)
     replicas = [asyncio.create_task(keep_schedules(settings)) for _ in range(2)]
-    await until(lambda: are_there(client))
+    await until(lambda: schedules_exist(client))
     for replica in replicas:
         replica.cancel()
     paused = client.get_schedule_handle(names.sweep_schedule_id("jobs"))
@@ -94,7 +94,7 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     assert described.policy.overlap is ScheduleOverlapPolicy.SKIP
     assert described.policy.catchup_window == SWEEPS["jobs"].every
     (found,) = await check_sweeps(settings)
-    assert {each.level for each in missing} == {found.level} == {CheckLevel.WARN}
+    assert {result.level for result in missing} == {found.level} == {CheckLevel.WARN}
     assert "paused: jobs (maintenance)" in found.detail
 
 
@@ -111,18 +111,18 @@ async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
 @pytest.mark.slow
 async def test_manual_sweep_reports_its_counts(sweeps: SweepHarness, settings: Settings) -> None:
     unknown, _ = await command(settings, "run", "floor")
-    unmade, _ = await command(settings, "run", "rows")
+    unscheduled, _ = await command(settings, "run", "rows")
     await ensure_schedules(sweeps.temporal)
     await sweeps.pool.execute(
         """INSERT INTO commands (kind, workflow_id, done_at)
            SELECT 'nudge', 'x', clock_timestamp() - interval '8 days' FROM generate_series(1, 1500)"""
     )
 
-    async with served(sweeps.temporal, sweeps.activities):
+    async with sweep_workers(sweeps.temporal, sweeps.activities):
         code, out = await command(settings, "run", "rows", "--json")
         _, listed = await command(settings, "list", "--json")
 
-    assert (unknown, unmade, code) == (ExitCode.NOT_FOUND, ExitCode.NOT_FOUND, ExitCode.OK)
+    assert (unknown, unscheduled, code) == (ExitCode.NOT_FOUND, ExitCode.NOT_FOUND, ExitCode.OK)
     expected = {"part": "old_rows", **asdict(PartReport(1500, 1500, 0, iterations=len(RULES) + 1))}
     assert json.loads(out) == {"name": "rows", "parts": [expected]}
     rows = {row["name"]: row for row in json.loads(listed)}
@@ -141,15 +141,15 @@ async def test_failed_part_fails_the_sweep_after_the_others_have_run(
     schedule = sweeps.temporal.get_schedule_handle(names.sweep_schedule_id("rows"))
     await schedule.update(lambda _: ScheduleUpdate(build_schedule(broken)))
 
-    async with served(sweeps.temporal, sweeps.activities):
+    async with sweep_workers(sweeps.temporal, sweeps.activities):
         handle = sweeps.temporal.get_workflow_handle(await run_now(sweeps.temporal, broken))
         with pytest.raises(WorkflowFailureError) as failure:
             await handle.result()
-        (said,) = await check_sweeps(settings)
+        (check,) = await check_sweeps(settings)
 
     assert "no_such_part" in str(failure.value.cause)
     assert "old_rows" not in str(failure.value.cause)
     history = await handle.fetch_history()
     done = [e for e in history.events if e.HasField("activity_task_completed_event_attributes")]
     assert len(done) == len(RULES)
-    assert said.detail == "not all was done the last time: rows"
+    assert check.detail == "not all was done the last time: rows"

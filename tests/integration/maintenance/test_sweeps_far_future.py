@@ -16,12 +16,12 @@ from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
 
-PUT_OFF = "UPDATE jobs SET dispatch_id = NULL, due_at = clock_timestamp() + $1::interval"
+POSTPONE = "UPDATE jobs SET dispatch_id = NULL, due_at = clock_timestamp() + $1::interval"
 DUE = "SELECT due_at <= clock_timestamp() FROM jobs WHERE run_id = $1"
 NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 
 
-async def waiting(pool: Pool, workspace_id: UUID) -> UUID:
+async def create_run(pool: Pool, workspace_id: UUID) -> UUID:
     """Create a run with one dispatched job on its own target."""
     run = await dispatched_run(pool, workspace_id)
     await pool.execute("UPDATE targets SET value = id::text")
@@ -33,8 +33,8 @@ async def test_job_due_in_a_year_is_rescheduled_and_its_run_nudged(
 ) -> None:
     """No other sweep finds this run, because it is open and has a pending job."""
     await enroll(sweeps.pool, workspace_id)
-    run_id = await waiting(sweeps.pool, workspace_id)
-    await sweeps.pool.execute(PUT_OFF, timedelta(days=365))
+    run_id = await create_run(sweeps.pool, workspace_id)
+    await sweeps.pool.execute(POSTPONE, timedelta(days=365))
 
     report, again = await sweeps.sweep(SweepPart.FAR_FUTURE), await sweeps.sweep(SweepPart.FAR_FUTURE)
 
@@ -48,8 +48,8 @@ async def test_job_delayed_by_backoff_or_blackout_is_not_rescheduled(
 ) -> None:
     pool, now = sweeps.pool, datetime.now(UTC)
     await enroll(pool, workspace_id)
-    backing_off = await waiting(pool, workspace_id)
-    await pool.execute(PUT_OFF, timedelta(seconds=144))
+    backing_off = await create_run(pool, workspace_id)
+    await pool.execute(POSTPONE, timedelta(seconds=144))
     held = await dispatched_run(pool, workspace_id)
     window = NewWindow(workspace_id, OneOffPeriod(now - timedelta(hours=1), now + timedelta(hours=9)))
     async with pool.acquire() as conn, conn.transaction():

@@ -23,15 +23,17 @@ from tests.support.scanner.scan_host import FakeResult, enroll
 pytestmark = pytest.mark.integration
 
 
-async def merge_fails(sweeps: SweepHarness, idle_harness: RunHarness, hosts: int = 1) -> DispatchedRun:
+async def create_failed_merges(
+    sweeps: SweepHarness, idle_harness: RunHarness, hosts: int = 1
+) -> DispatchedRun:
     """Create a run whose jobs failed because their results could not be merged."""
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     run = await dispatched_run(
         idle_harness.pool, idle_harness.workspace_id, RunShape("dnsprobe", jobs_each=hosts)
     )
     jobs = await claim_all(host, run)
-    said = [(job, FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
-    await host.stage(await host.delivery(run.dispatches[0], said))
+    results = [(job, FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])) for job in jobs]
+    await host.stage(await host.delivery(run.dispatches[0], results))
     await idle_harness.pool.execute("UPDATE job_attempts SET merge_failures = $1", MAX_MERGE_FAILURES - 1)
     async with idle_harness.broken_merge():
         batch = FinalizeInput([EndedBatch(str(run.dispatches[0]), BatchEnding.ENDED)])
@@ -42,7 +44,7 @@ async def merge_fails(sweeps: SweepHarness, idle_harness: RunHarness, hosts: int
 async def test_failed_merge_is_rerun_once_in_its_open_step(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
-    run = await merge_fails(sweeps, idle_harness)
+    run = await create_failed_merges(sweeps, idle_harness)
 
     report = await sweeps.sweep(SweepPart.FAILED_MERGES)
     again = await sweeps.sweep(SweepPart.FAILED_MERGES)
@@ -63,7 +65,7 @@ async def test_failed_merge_is_rerun_once_in_its_open_step(
 async def test_concurrent_sweeps_rerun_a_closed_runs_jobs_in_one_new_run(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
-    run = await merge_fails(sweeps, idle_harness, hosts=3)
+    run = await create_failed_merges(sweeps, idle_harness, hosts=3)
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await close_step(conn, run.run_id, "only")
         await close_run(conn, run.run_id, RunVerb.FAIL)
@@ -92,7 +94,7 @@ async def test_concurrent_sweeps_rerun_a_closed_runs_jobs_in_one_new_run(
 async def test_sweep_and_manual_remerge_lock_the_run_before_the_job(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
-    run = await merge_fails(sweeps, idle_harness)
+    run = await create_failed_merges(sweeps, idle_harness)
     job_id: UUID = await idle_harness.pool.fetchval("SELECT id FROM jobs")
 
     async def merged() -> None:
@@ -101,7 +103,9 @@ async def test_sweep_and_manual_remerge_lock_the_run_before_the_job(
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run.run_id)
-        others = [asyncio.create_task(each) for each in (sweeps.sweep(SweepPart.FAILED_MERGES), merged())]
+        others = [
+            asyncio.create_task(coroutine) for coroutine in (sweeps.sweep(SweepPart.FAILED_MERGES), merged())
+        ]
         await idle_harness.until(
             "SELECT count(*) = 2 FROM pg_stat_activity WHERE datname = current_database()"
             " AND wait_event_type = 'Lock'"
@@ -120,7 +124,7 @@ async def test_sweep_and_manual_remerge_lock_the_run_before_the_job(
 async def test_failed_merge_of_a_cancelled_run_or_step_is_not_rerun(
     sweeps: SweepHarness, idle_harness: RunHarness, step_id: str | None
 ) -> None:
-    run = await merge_fails(sweeps, idle_harness)
+    run = await create_failed_merges(sweeps, idle_harness)
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         if step_id is None:
             await cancel_run(conn, idle_harness.workspace_id, run.run_id)
@@ -134,7 +138,7 @@ async def test_failed_merge_of_a_cancelled_run_or_step_is_not_rerun(
 
 
 @pytest.mark.parametrize(
-    "why",
+    "statement",
     [
         "UPDATE jobs SET failures_before = 3",
         "UPDATE jobs SET target_id = NULL",
@@ -144,10 +148,10 @@ async def test_failed_merge_of_a_cancelled_run_or_step_is_not_rerun(
     ids=["budget spent", "no target", "target deleted", "not retryable"],
 )
 async def test_ineligible_failed_job_is_not_modified(
-    sweeps: SweepHarness, idle_harness: RunHarness, why: str
+    sweeps: SweepHarness, idle_harness: RunHarness, statement: str
 ) -> None:
-    await merge_fails(sweeps, idle_harness)
-    await idle_harness.pool.execute(why)
+    await create_failed_merges(sweeps, idle_harness)
+    await idle_harness.pool.execute(statement)
     before = await idle_harness.row("SELECT xmin::text, status FROM jobs")
 
     reports = [await sweeps.sweep(SweepPart.FAILED_MERGES) for _ in range(2)]

@@ -178,8 +178,8 @@ async def test_only_old_unreferenced_result_objects_are_deleted(
 ) -> None:
     run_id = await make_run(pool, workspace_id, is_closed=False)
     orphan, young, referred = [object_key(workspace_id, uuid4()) for _ in range(3)]
-    foreign = f"{workspace_id}/notes.txt"
-    for key in (orphan, young, referred, foreign):
+    unrelated = f"{workspace_id}/notes.txt"
+    for key in (orphan, young, referred, unrelated):
         await sweeps.buckets.results.put(key, b"x")
         age_object(stack, key, timedelta(days=29 if key == young else 31))
     await pool.execute(RESULT, workspace_id, run_id, referred, True, "1 day")
@@ -187,7 +187,7 @@ async def test_only_old_unreferenced_result_objects_are_deleted(
     report = await sweeps.sweep(SweepPart.STAGED_OBJECTS)
 
     left = set(await sweeps.buckets.results.keys(f"{workspace_id}/"))
-    assert left == {young, referred, foreign}
+    assert left == {young, referred, unrelated}
     assert (report.changed, report.failed) == (1, 0)
     cleaned = await pool.fetch("SELECT workspace_id, data FROM outbox WHERE type = 'job.result.cleaned'")
     assert [tuple(row) for row in cleaned] == [(workspace_id, {"result_ref": orphan, "run_id": None})]
@@ -224,21 +224,21 @@ async def test_old_audit_events_are_archived_and_deleted(
 
 
 def _read(client: Minio, key: str) -> bytes:
-    answer = client.get_object(bucket_name=names.AUDIT_BUCKET, object_name=key)
+    response = client.get_object(bucket_name=names.AUDIT_BUCKET, object_name=key)
     try:
-        return io.BytesIO(answer.read()).getvalue()
+        return io.BytesIO(response.read()).getvalue()
     finally:
-        answer.close()
-        answer.release_conn()
+        response.close()
+        response.release_conn()
 
 
 async def test_audit_events_are_kept_if_the_archive_cannot_be_written(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     await pool.execute(AUDITED, workspace_id)
-    away = settings.model_copy(update={"s3_endpoint": "http://127.0.0.1:1"})
+    offline = settings.model_copy(update={"s3_endpoint": "http://127.0.0.1:1"})
 
-    async with open_sweep_harness(away, pool) as sweeps:
+    async with open_sweep_harness(offline, pool) as sweeps:
         with pytest.raises(Exception, match="object storage"):
             await sweeps.sweep(SweepPart.AUDIT_EVENTS)
 

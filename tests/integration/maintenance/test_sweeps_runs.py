@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 AGE_RUN = "UPDATE job_histories SET created_at = created_at - $2::interval WHERE id = $1"
 
 
-async def see_streams(pool: Pool, *, for_s: float = 120) -> None:
+async def record_healthy_replica(pool: Pool, *, for_s: float = 120) -> None:
     """Record an API replica that has been healthy for `for_s` seconds."""
     async with pool.acquire() as conn:
         await record_replica_health(conn, "replica", for_s)
@@ -48,7 +48,7 @@ async def age(pool: Pool, run_id: UUID, by: timedelta) -> None:
     await pool.execute(AGE_RUN, run_id, by)
 
 
-async def several(idle_harness: RunHarness, count: int) -> list[UUID]:
+async def create_runs(idle_harness: RunHarness, count: int) -> list[UUID]:
     """Create `count` runs, each on its own target."""
     run_ids = []
     for _ in range(count):
@@ -65,7 +65,7 @@ async def test_job_of_a_silent_worker_is_completed_by_another(
         run_id = await idle_harness.start(graph(a=[]))
         await gate.entered()
         await silence(idle_harness.pool, host)
-        await see_streams(idle_harness.pool)
+        await record_healthy_replica(idle_harness.pool)
 
         report = await sweeps.sweep(SweepPart.SILENT_WORKERS)
         again = await sweeps.sweep(SweepPart.SILENT_WORKERS)
@@ -87,7 +87,7 @@ async def test_silent_worker_stays_online_without_a_healthy_api_replica(
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await silence(idle_harness.pool, host)
     if steady_s is not None:
-        await see_streams(idle_harness.pool, for_s=steady_s)
+        await record_healthy_replica(idle_harness.pool, for_s=steady_s)
 
     report = await sweeps.sweep(SweepPart.SILENT_WORKERS)
 
@@ -104,7 +104,7 @@ async def test_terminated_workflow_of_an_open_run_is_restarted(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:
     async with idle_harness.workers():
-        lost, healthy, young = await several(idle_harness, 3)
+        lost, healthy, young = await create_runs(idle_harness, 3)
         await sweeps.relay()
         for run_id in (lost, young):
             await idle_harness.handle(run_id).terminate("test")
@@ -130,17 +130,17 @@ async def test_lost_nudge_is_repeated_after_thirty_seconds(
     run_id = await idle_harness.begin(graph(a=[]))
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await commands.nudge(conn, [names.run_workflow_id(run_id)])
-    told = "UPDATE commands SET done_at = clock_timestamp() WHERE kind = 'nudge'"
+    mark_sent = "UPDATE commands SET done_at = clock_timestamp() WHERE kind = 'nudge'"
     late = "UPDATE job_histories SET nudged_at = nudged_at - interval '31 s'"
 
     await idle_harness.pool.execute(late)
-    untold = await sweeps.sweep(SweepPart.LATE_NUDGES)
-    await idle_harness.pool.execute(told)
+    unsent = await sweeps.sweep(SweepPart.LATE_NUDGES)
+    await idle_harness.pool.execute(mark_sent)
     first = await sweeps.sweep(SweepPart.LATE_NUDGES)
-    await idle_harness.pool.execute(told)
+    await idle_harness.pool.execute(mark_sent)
     at_once = await sweeps.sweep(SweepPart.LATE_NUDGES)
 
-    assert [untold.changed, first.changed, at_once.changed] == [0, 1, 0]
+    assert [unsent.changed, first.changed, at_once.changed] == [0, 1, 0]
     assert await idle_harness.value("SELECT count(*) FROM commands WHERE kind = 'nudge'") == 2
 
 
@@ -217,7 +217,7 @@ async def test_workflow_is_nudged_when_its_worker_goes_offline(
 
 
 async def test_only_recent_stalled_runs_are_nudged(sweeps: SweepHarness, idle_harness: RunHarness) -> None:
-    stalled, busy, fresh, ancient = await several(idle_harness, 4)
+    stalled, busy, fresh, ancient = await create_runs(idle_harness, 4)
     for run_id in (stalled, fresh, ancient):
         await idle_harness.pool.execute("DELETE FROM jobs WHERE run_id = $1", run_id)
     for run_id in (stalled, busy):

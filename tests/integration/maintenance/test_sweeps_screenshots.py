@@ -29,23 +29,23 @@ def age_screenshot(stack: Stack, key: str, age: timedelta) -> None:
 async def test_only_old_unreferenced_screenshots_are_deleted(
     sweeps: SweepHarness, stack: Stack, pool: Pool
 ) -> None:
-    world = await MergeHarness.create(pool)
+    harness = await MergeHarness.create(pool)
     scan = {"port": 8080, "protocol": "tcp", "address": "127.7.0.3", "banner": None, "tls": False}
-    await world.merge(PORTS, world.job(PORTS, scan))
-    taken = world.job(Category.SCREENSHOT, screenshot(URL))
-    await world.merge(Category.SCREENSHOT, taken)
+    await harness.merge(PORTS, harness.job(PORTS, scan))
+    taken = harness.job(Category.SCREENSHOT, screenshot(URL))
+    await harness.merge(Category.SCREENSHOT, taken)
     screenshots = sweeps.buckets.results.of_screenshots()
     await screenshots.ensure_bucket()
 
-    def key_of(job_id: UUID) -> str:
-        return names.screenshot_key(world.workspace_id, world.run_id, job_id, 1)
+    def build_key(job_id: UUID) -> str:
+        return names.screenshot_key(harness.workspace_id, harness.run_id, job_id, 1)
 
-    kept, orphan, young = key_of(taken.job_id), key_of(uuid4()), key_of(uuid4())
+    kept, orphan, young = build_key(taken.job_id), build_key(uuid4()), build_key(uuid4())
     for key in (kept, orphan, young):
         await screenshots.put(key, b"x")
         age_screenshot(stack, key, timedelta(days=29 if key == young else 31))
 
     report = await sweeps.sweep(SweepPart.SCREENSHOTS)
 
-    assert set(await screenshots.keys(f"{world.workspace_id}/")) == {kept, young}
+    assert set(await screenshots.keys(f"{harness.workspace_id}/")) == {kept, young}
     assert (report.changed, report.failed) == (1, 0)

@@ -23,16 +23,22 @@ from runlane.work.metrics import work_metrics
 from runlane.work.model import ItemSelector, RejectionReason, ReportOutcome
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
-from tests.support.work.work_queue_harness import OTHER, Queue, another_workspace, ids_of, item
+from tests.support.work.work_queue_harness import (
+    OTHER_KIND,
+    QueueHarness,
+    another_workspace,
+    claimed_ids,
+    item,
+)
 
 pytestmark = pytest.mark.integration
 
-PERSON = AuditContext(Actor("key/1", "api_key"), "Ann", "not wanted: password=hunter2hunter2")
+OPERATOR = AuditContext(Actor("key/1", "api_key"), "Ann", "not wanted: password=hunter2hunter2")
 
 
 @pytest.fixture
-def queue(pool: Pool, workspace_id: UUID) -> Queue:
-    return Queue(pool, workspace_id)
+def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
+    return QueueHarness(pool, workspace_id)
 
 
 @pytest_asyncio.fixture
@@ -43,17 +49,17 @@ async def api_pool(settings: Settings) -> AsyncIterator[Pool]:
     await opened.close()
 
 
-async def failed_item(queue: Queue, **changes: object) -> UUID:
+async def failed_item(queue: QueueHarness, **changes: object) -> UUID:
     (added,) = await queue.add(item(**changes))
     await queue.fail(await queue.claim_one(), usage={"tokens": 3})
     return added
 
 
-async def test_cancel_affects_only_unfinished_items(queue: Queue) -> None:
+async def test_cancel_affects_only_unfinished_items(queue: QueueHarness) -> None:
     running, done, pending, runnable = await queue.add(
         item(priority=9), item(priority=8), item(after=(0,)), item()
     )
-    held, finished = (claim.ref for claim in await queue.claim(2))
+    ref, finished = (claim.ref for claim in await queue.claim(2))
     await queue.complete(finished)
 
     assert await queue.cancel(running, done, pending, runnable) == sorted([running, pending, runnable])
@@ -65,56 +71,56 @@ async def test_cancel_affects_only_unfinished_items(queue: Queue) -> None:
         "cancelled",
     ]
     assert await queue.outcomes(running) == ["cancelled"]
-    assert [await queue.events(each) for each in (running, pending)] == [["cancelled"], ["cancelled"]]
-    assert (await queue.complete(held))[0].rejection is RejectionReason.CANCELLED
+    assert [await queue.events(item_id) for item_id in (running, pending)] == [["cancelled"], ["cancelled"]]
+    assert (await queue.complete(ref))[0].rejection is RejectionReason.CANCELLED
     assert await queue.cancel(running, done, pending, runnable) == []
 
 
 async def test_cancel_by_filter_works_in_chunks_within_one_workspace(
-    queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    queue: QueueHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 3)
     other = await another_workspace(pool)
-    (theirs,) = await other.add(item(source="doc/1"))
+    (other_item,) = await other.add(item(source="doc/1"))
     await queue.add(*(item(n, source="doc/1") for n in range(5)), item(source="doc/2"))
 
-    async def next_portion() -> int:
+    async def next_chunk() -> int:
         async with pool.acquire() as conn, conn.transaction():
-            return len(await cancel_items(conn, queue.workspace_id, ItemSelector(source="doc/1"), PERSON))
+            return len(await cancel_items(conn, queue.workspace_id, ItemSelector(source="doc/1"), OPERATOR))
 
-    assert [await next_portion() for _ in range(3)] == [3, 2, 0]
-    assert await other.status(theirs) == ["runnable"]
-    assert ids_of(await queue.claim(10)) != []
+    assert [await next_chunk() for _ in range(3)] == [3, 2, 0]
+    assert await other.status(other_item) == ["runnable"]
+    assert claimed_ids(await queue.claim(10)) != []
 
 
-async def test_cancel_is_audited_with_secrets_masked(queue: Queue, pool: Pool) -> None:
+async def test_cancel_is_audited_with_secrets_masked(queue: QueueHarness, pool: Pool) -> None:
     one, first, second = await queue.add(item(), item(source="s"), item(source="s"))
     async with pool.acquire() as conn, conn.transaction():
-        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(one,)), PERSON)
-        await cancel_items(conn, queue.workspace_id, ItemSelector(source="s"), PERSON)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(one,)), OPERATOR)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(source="s"), OPERATOR)
 
-    acts = await pool.fetch(
+    entries = await pool.fetch(
         "SELECT subject, data, attributes FROM outbox WHERE type = 'operator.acted' ORDER BY id"
     )
 
-    assert [act["subject"] for act in acts] == [f"work_item/{one}", f"workspace/{queue.workspace_id}"]
-    assert [act["data"]["value"] for act in acts] == ["render_doc", "2 items"]
-    assert {act["attributes"]["actorid"] for act in acts} == {"key/1"}
-    told = await pool.fetch("SELECT data::text, attributes FROM outbox WHERE type = 'work_item.cancelled'")
-    assert [row["attributes"].get("cause") for row in told] == [None, "bulk", "bulk"]
-    assert "hunter2" not in " ".join(row["data"] for row in told)
+    assert [entry["subject"] for entry in entries] == [f"work_item/{one}", f"workspace/{queue.workspace_id}"]
+    assert [entry["data"]["value"] for entry in entries] == ["render_doc", "2 items"]
+    assert {entry["attributes"]["actorid"] for entry in entries} == {"key/1"}
+    events = await pool.fetch("SELECT data::text, attributes FROM outbox WHERE type = 'work_item.cancelled'")
+    assert [row["attributes"].get("cause") for row in events] == [None, "bulk", "bulk"]
+    assert "hunter2" not in " ".join(row["data"] for row in events)
     assert await queue.status(first, second) == ["cancelled", "cancelled"]
 
 
-async def test_bulk_action_rejects_an_empty_filter(queue: Queue, pool: Pool) -> None:
+async def test_bulk_action_rejects_an_empty_filter(queue: QueueHarness, pool: Pool) -> None:
     async with pool.acquire() as conn:
-        for act in (cancel_items, retry_items):
+        for action in (cancel_items, retry_items):
             with pytest.raises(Invalid) as raised:
-                await act(conn, queue.workspace_id, ItemSelector(), AuditContext())
+                await action(conn, queue.workspace_id, ItemSelector(), AuditContext())
             assert raised.value.code == "filter.empty"
 
 
-async def test_manual_retry_resets_the_failure_count(queue: Queue, pool: Pool) -> None:
+async def test_manual_retry_resets_the_failure_count(queue: QueueHarness, pool: Pool) -> None:
     (added, waiting) = await queue.add(item(), item(after=(0,)))
     old = await queue.claim_one()
     await queue.fail(old, transient=True, max_attempts=1)
@@ -126,8 +132,8 @@ async def test_manual_retry_resets_the_failure_count(queue: Queue, pool: Pool) -
     assert (row["reason"], row["lease_token"], row["ended_at"]) == (None, None, None)
     assert await pool.fetchval("SELECT last_error FROM work_item_details WHERE item_id = $1", added) is None
     assert (await queue.complete(old))[0].rejection is RejectionReason.RESET
-    held = await queue.claim_one()
-    assert (await queue.fail(held, transient=True))[0].outcome is ReportOutcome.RETRIED
+    ref = await queue.claim_one()
+    assert (await queue.fail(ref, transient=True))[0].outcome is ReportOutcome.RETRIED
     await queue.make_due()
     await queue.complete(await queue.claim_one())
     assert await queue.status(added, waiting) == ["done", "runnable"]
@@ -136,11 +142,11 @@ async def test_manual_retry_resets_the_failure_count(queue: Queue, pool: Pool) -
 
 
 @pytest.mark.parametrize("status", ["pending", "runnable", "running", "done", "cancelled"])
-async def test_only_a_failed_item_can_be_retried(queue: Queue, status: str) -> None:
+async def test_only_a_failed_item_can_be_retried(queue: QueueHarness, status: str) -> None:
     first, second = await queue.add(item(), item(after=(0,)))
     if status in {"running", "done"}:
-        held = await queue.claim_one()
-        await (queue.complete(held) if status == "done" else queue.renew(held))
+        ref = await queue.claim_one()
+        await (queue.complete(ref) if status == "done" else queue.renew(ref))
     if status == "cancelled":
         await queue.cancel(first)
 
@@ -150,46 +156,50 @@ async def test_only_a_failed_item_can_be_retried(queue: Queue, status: str) -> N
     assert (raised.value.code, raised.value.status) == ("work.not_failed", 409)
 
 
-async def test_item_of_another_workspace_is_inaccessible(queue: Queue, pool: Pool, api_pool: Pool) -> None:
+async def test_item_of_another_workspace_is_inaccessible(
+    queue: QueueHarness, pool: Pool, api_pool: Pool
+) -> None:
     other = await another_workspace(pool)
-    theirs = await failed_item(other)
+    other_item = await failed_item(other)
 
     with pytest.raises(NotFound) as raised:
-        await queue.retry(theirs)
+        await queue.retry(other_item)
     assert raised.value.code == "work_item.not_found"
-    assert await queue.cancel(theirs) == []
+    assert await queue.cancel(other_item) == []
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         with pytest.raises(NotFound):
-            await work_queries.get_item(conn, queue.workspace_id, theirs)
+            await work_queries.get_item(conn, queue.workspace_id, other_item)
         with pytest.raises(NotFound):  # Row-level security hides it even with the right id.
-            await work_queries.get_item(conn, other.workspace_id, theirs)
+            await work_queries.get_item(conn, other.workspace_id, other_item)
 
 
 async def test_retry_by_filter_works_in_chunks(
-    queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    queue: QueueHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
-    await queue.add(*(item(n) for n in range(3)), item(kind=OTHER))
+    await queue.add(*(item(n) for n in range(3)), item(kind=OTHER_KIND))
     await queue.fail(*(claim.ref for claim in await queue.claim(4)))
 
-    async def next_portion() -> int:
+    async def next_chunk() -> int:
         async with pool.acquire() as conn, conn.transaction():
-            return len(await retry_items(conn, queue.workspace_id, ItemSelector(kind="render_doc"), PERSON))
+            return len(await retry_items(conn, queue.workspace_id, ItemSelector(kind="render_doc"), OPERATOR))
 
-    assert [await next_portion() for _ in range(3)] == [2, 1, 0]
+    assert [await next_chunk() for _ in range(3)] == [2, 1, 0]
     assert len(await queue.claim(10)) == 3
 
 
-async def test_retry_restores_an_archived_item_completely(queue: Queue, pool: Pool, api_pool: Pool) -> None:
+async def test_retry_restores_an_archived_item_completely(
+    queue: QueueHarness, pool: Pool, api_pool: Pool
+) -> None:
     failed = await failed_item(queue, payload='{"a": [1, null]}', key="k")
     (waiting,) = await queue.add(item(after=(failed,)))
-    before = await shown(api_pool, queue, failed)
+    before = await fetch_item(api_pool, queue, failed)
 
     assert await queue.archive(days=1) == 0
     assert await queue.archive() == 1
     assert await queue.archive() == 0
 
-    archived = await shown(api_pool, queue, failed)
+    archived = await fetch_item(api_pool, queue, failed)
     assert {name for name in before if before[name] != archived[name]} == {"archived_at"}
     assert await queue.status(failed, waiting) == ["failed", "pending"]
     assert await pool.fetchval("SELECT count(*) FROM work_attempts") == 0
@@ -200,53 +210,53 @@ async def test_retry_restores_an_archived_item_completely(queue: Queue, pool: Po
     (claimed,) = await queue.claim(1)
     assert (claimed.payload, claimed.attempt) == ({"a": [1, None]}, 2)
     await queue.complete(claimed.ref, usage={"tokens": 1})
-    assert (await shown(api_pool, queue, failed))["usage"] == {"tokens": 4}
+    assert (await fetch_item(api_pool, queue, failed))["usage"] == {"tokens": 4}
     assert await queue.outcomes(failed) == ["failed", "done"]
     assert await queue.status(waiting) == ["runnable"]
 
 
-async def shown(api_pool: Pool, queue: Queue, item_id: UUID) -> dict[str, Any]:
+async def fetch_item(api_pool: Pool, queue: QueueHarness, item_id: UUID) -> dict[str, Any]:
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
         return asdict(await work_queries.get_item(conn, queue.workspace_id, item_id))
 
 
-async def test_archiving_works_in_chunks_and_skips_unfinished_items(queue: Queue, pool: Pool) -> None:
+async def test_archiving_works_in_chunks_and_skips_unfinished_items(queue: QueueHarness, pool: Pool) -> None:
     await queue.add(*(item(n) for n in range(5)), item("waits"))
     await queue.complete(*(claim.ref for claim in await queue.claim(3)))
-    await queue.cancel(*ids_of(await queue.claim(1)))
+    await queue.cancel(*claimed_ids(await queue.claim(1)))
     await queue.claim(1)
 
     assert [await queue.archive(limit=3) for _ in range(3)] == [3, 1, 0]
     assert await pool.fetchval("SELECT count(*) FROM work_item_details") == 2
 
 
-async def test_item_details_include_history_but_no_lease_token(queue: Queue, api_pool: Pool) -> None:
+async def test_item_details_include_history_but_no_lease_token(queue: QueueHarness, api_pool: Pool) -> None:
     failed = await failed_item(queue, payload='{"doc": 1}', source="doc/1")
     held_by = (await queue.row(failed))["lease_token"]
     (waiting,) = await queue.add(item(after=(failed,)))
 
-    found = await shown(api_pool, queue, failed)
+    found = await fetch_item(api_pool, queue, failed)
 
     assert (found["status"], found["last_error"], found["payload"]) == ("failed", "it broke", {"doc": 1})
     assert [attempt["outcome"] for attempt in found["attempts"]] == ["failed"]
     assert [letter["reason"] for letter in found["dead_letters"]] == ["permanent"]
-    (dependency,) = (await shown(api_pool, queue, waiting))["dependencies"]
+    (dependency,) = (await fetch_item(api_pool, queue, waiting))["dependencies"]
     assert (dependency["id"], dependency["status"]) == (failed, "failed")
     assert str(held_by) not in str(found)
 
 
-async def test_paginated_list_includes_the_last_error(queue: Queue, api_pool: Pool) -> None:
-    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER, lane="extraction"))
+async def test_paginated_list_includes_the_last_error(queue: QueueHarness, api_pool: Pool) -> None:
+    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER_KIND, lane="extraction"))
     await queue.fail(*(claim.ref for claim in await queue.claim(3)))
     await queue.archive(limit=1)
-    wanted = ItemFilter(
+    filters = ItemFilter(
         ItemSelector(status=WorkStatus.FAILED, kind="render_doc", lane="general", source="doc/1")
     )
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
-        first = await work_queries.list_items(conn, queue.workspace_id, wanted, PageRequest(limit=2))
+        first = await work_queries.list_items(conn, queue.workspace_id, filters, PageRequest(limit=2))
         second = await work_queries.list_items(
-            conn, queue.workspace_id, wanted, PageRequest(limit=2, after=first.next)
+            conn, queue.workspace_id, filters, PageRequest(limit=2, after=first.next)
         )
         everything = await work_queries.list_items(conn, queue.workspace_id, ItemFilter(), PageRequest())
         chosen = await work_queries.list_items(
@@ -260,23 +270,25 @@ async def test_paginated_list_includes_the_last_error(queue: Queue, api_pool: Po
     assert "lease_token" not in asdict(found[0])
 
 
-async def test_counts_and_metrics_are_exact(queue: Queue, pool: Pool) -> None:
+async def test_counts_and_metrics_are_exact(queue: QueueHarness, pool: Pool) -> None:
     other = await another_workspace(pool)
     await other.add(item())
     await queue.add(
-        *(item(n) for n in range(30)), item(delay=timedelta(hours=1)), item(kind=OTHER, lane="extraction"),
+        *(item(n) for n in range(30)),
+        item(delay=timedelta(hours=1)),
+        item(kind=OTHER_KIND, lane="extraction"),
         item(after=(0,)),
-    )  # fmt: skip
+    )
     await queue.claim(10)
 
     async with pool.acquire() as conn:
-        ours = await work_queries.count_items(conn, queue.workspace_id)
-        everywhere = render_metrics(await work_metrics(conn)).decode().splitlines()
+        counts = await work_queries.count_items(conn, queue.workspace_id)
+        metric_lines = render_metrics(await work_metrics(conn)).decode().splitlines()
 
-    assert [(row.lane, row.items, row.due) for row in ours if row.status == "runnable"] == [
+    assert [(row.lane, row.items, row.due) for row in counts if row.status == "runnable"] == [
         ("extraction", 1, 1), ("general", 22, 21),
     ]  # fmt: skip
-    assert set(everywhere) >= {
+    assert set(metric_lines) >= {
         'runlane_work_due{lane="general"} 21.0',
         'runlane_work_due{lane="extraction"} 1.0',
         'runlane_work_delayed{lane="general"} 1.0',
@@ -285,17 +297,19 @@ async def test_counts_and_metrics_are_exact(queue: Queue, pool: Pool) -> None:
     }
 
 
-async def test_api_role_can_write_only_in_its_own_workspace(queue: Queue, pool: Pool, api_pool: Pool) -> None:
+async def test_api_role_can_write_only_in_its_own_workspace(
+    queue: QueueHarness, pool: Pool, api_pool: Pool
+) -> None:
     other = await another_workspace(pool)
     failed = await failed_item(queue)
     await queue.archive()
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:
-        (made,) = await enqueue(conn, queue.workspace_id, [item(key="k")])
-        await retry_item(conn, queue.workspace_id, failed, PERSON)
-        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(made.id,)), PERSON)
+        (created,) = await enqueue(conn, queue.workspace_id, [item(key="k")])
+        await retry_item(conn, queue.workspace_id, failed, OPERATOR)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(created.id,)), OPERATOR)
     with pytest.raises(Exception, match="row-level security"):
         async with workspace_transaction(api_pool, queue.workspace_id) as conn:
             await enqueue(conn, other.workspace_id, [item()])
 
-    assert await queue.status(made.id, failed) == ["cancelled", "runnable"]
+    assert await queue.status(created.id, failed) == ["cancelled", "runnable"]

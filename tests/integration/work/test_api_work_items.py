@@ -13,8 +13,8 @@ from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.work import queries as work_queries
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api
-from tests.support.work.kind_packages import Install, install_example, installing
-from tests.support.work.work_queue_harness import OTHER, Queue, item
+from tests.support.work.kind_packages import Install, install_example, package_installer
+from tests.support.work.work_queue_harness import OTHER_KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
@@ -27,52 +27,52 @@ FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
 async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
     """Start the API with the example's kinds and without Temporal."""
     install_example(install)
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(away, pool) as opened:
+    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(offline, pool) as opened:
         yield opened
 
 
-install = pytest.fixture(installing)
+install = pytest.fixture(package_installer)
 
 
 @pytest.fixture
-def queue(pool: Pool, caller: Caller) -> Queue:
-    return Queue(pool, caller.workspace_id)
+def queue(pool: Pool, caller: Caller) -> QueueHarness:
+    return QueueHarness(pool, caller.workspace_id)
 
 
-async def asked(caller: Caller, *items: dict[str, Any], **more: object) -> list[dict[str, Any]]:
+async def post_items(caller: Caller, *items: dict[str, Any], **more: object) -> list[dict[str, Any]]:
     """Enqueue items through the API and return the results."""
-    answer = await caller.http.post(PATH, json={"items": list(items), **more})
-    assert answer.status_code == 201, answer.text
-    made: list[dict[str, Any]] = answer.json()["items"]
-    return made
+    response = await caller.http.post(PATH, json={"items": list(items), **more})
+    assert response.status_code == 201, response.text
+    results: list[dict[str, Any]] = response.json()["items"]
+    return results
 
 
 async def read(caller: Caller, path: str = "", **query: str | int) -> Any:
     """GET a path under /v1/work-items and return the JSON body."""
-    answer = await caller.http.get(f"{PATH}{path}", params=query)
-    assert answer.status_code == 200, answer.text
-    return answer.json()
+    response = await caller.http.get(f"{PATH}{path}", params=query)
+    assert response.status_code == 200, response.text
+    return response.json()
 
 
-async def listed(caller: Caller, **query: str | int) -> list[str]:
-    return [each["id"] for each in (await read(caller, "", **query))["items"]]
+async def list_ids(caller: Caller, **query: str | int) -> list[str]:
+    return [entry["id"] for entry in (await read(caller, "", **query))["items"]]
 
 
-async def acts(pool: Pool) -> list[tuple[str, str | None]]:
+async def audit_entries(pool: Pool) -> list[tuple[str, str | None]]:
     """Return the action and value of every audit event."""
     rows = await pool.fetch("SELECT data FROM outbox WHERE type = 'operator.acted' ORDER BY id")
     return [(row["data"]["action"], row["data"]["value"]) for row in rows]
 
 
-async def failed_item(queue: Queue, **changes: object) -> str:
+async def failed_item(queue: QueueHarness, **changes: object) -> str:
     (added,) = await queue.add(item(**changes))
     await queue.fail(await queue.claim_one(), usage={"tokens": 3})
     return str(added)
 
 
 async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: Caller, pool: Pool) -> None:
-    file, folder, last = await asked(
+    file, folder, last = await post_items(
         caller,
         FILE,
         {**FOLDER, "after": [0], "source": "mail", "priority": 9},
@@ -80,22 +80,22 @@ async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: 
         reason="for the archive",
     )
 
-    assert [each["status"] for each in (file, folder, last)] == ["runnable", "pending", "pending"]
-    shown = await read(caller, f"/{folder['id']}")
-    assert (shown["kind"], shown["lane"], shown["priority"]) == ("seal_folder", "general", 9)
-    assert (shown["payload"], shown["source"]) == ({"folder": "mail"}, "mail")
-    assert [each["id"] for each in shown["dependencies"]] == [file["id"]]
-    assert [each["id"] for each in shown["dependents"]] == [last["id"]]
+    assert [entry["status"] for entry in (file, folder, last)] == ["runnable", "pending", "pending"]
+    detail = await read(caller, f"/{folder['id']}")
+    assert (detail["kind"], detail["lane"], detail["priority"]) == ("seal_folder", "general", 9)
+    assert (detail["payload"], detail["source"]) == ({"folder": "mail"}, "mail")
+    assert [entry["id"] for entry in detail["dependencies"]] == [file["id"]]
+    assert [entry["id"] for entry in detail["dependents"]] == [last["id"]]
     assert (await read(caller, f"/{file['id']}"))["priority"] == 4
-    assert await acts(pool) == [("work.enqueue", "3 items")]
+    assert await audit_entries(pool) == [("work.enqueue", "3 items")]
 
 
 async def test_item_ids_accept_the_work_item_prefix(caller: Caller) -> None:
-    (first,) = await asked(caller, FILE)
-    (second,) = await asked(caller, {**FOLDER, "after": [f"work_item:{first['id']}"]})
+    (first,) = await post_items(caller, FILE)
+    (second,) = await post_items(caller, {**FOLDER, "after": [f"work_item:{first['id']}"]})
 
-    shown = await read(caller, f"/work_item:{second['id']}")
-    assert [each["id"] for each in shown["blocked_by"]] == [first["id"]]
+    detail = await read(caller, f"/work_item:{second['id']}")
+    assert [entry["id"] for entry in detail["blocked_by"]] == [first["id"]]
 
 
 async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, pool: Pool) -> None:
@@ -121,7 +121,7 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
 
 
 @pytest.mark.parametrize(
-    ("asks", "code"),
+    ("request", "code"),
     [
         ([{"kind": "paint_fence"}], "kind.unknown"),
         ([{"kind": "render_doc"}], "kind.no_handler"),
@@ -137,25 +137,25 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
     ],
 )
 async def test_invalid_enqueue_request_returns_its_error_code(
-    caller: Caller, pool: Pool, asks: list[dict[str, object]], code: str
+    caller: Caller, pool: Pool, request: list[dict[str, object]], code: str
 ) -> None:
-    assert_problem(await caller.http.post(PATH, json={"items": asks}), 422, code)
+    assert_problem(await caller.http.post(PATH, json={"items": request}), 422, code)
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 0
 
 
 async def test_one_request_can_enqueue_a_thousand_items(caller: Caller, pool: Pool) -> None:
-    made = await asked(caller, *([FOLDER] * 1_000))
+    results = await post_items(caller, *([FOLDER] * 1_000))
 
-    assert len({each["id"] for each in made}) == 1_000
+    assert len({entry["id"] for entry in results}) == 1_000
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 1_000
 
 
 async def test_repeated_item_key_creates_no_item_or_audit_entry(caller: Caller, pool: Pool) -> None:
-    (first,) = await asked(caller, {**FILE, "key": "mail/a"})
-    (again,) = await asked(caller, {**FILE, "key": "mail/a"})
+    (first,) = await post_items(caller, {**FILE, "key": "mail/a"})
+    (again,) = await post_items(caller, {**FILE, "key": "mail/a"})
 
     assert (first["is_new"], again["is_new"], again["id"]) == (True, False, first["id"])
-    assert await acts(pool) == [("work.enqueue", "digest_file")]
+    assert await audit_entries(pool) == [("work.enqueue", "digest_file")]
 
 
 async def test_repeated_idempotency_key_enqueues_once(caller: Caller, pool: Pool) -> None:
@@ -168,30 +168,30 @@ async def test_repeated_idempotency_key_enqueues_once(caller: Caller, pool: Pool
     assert_problem(other, 422, "idempotency.body_mismatch")
 
 
-async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue) -> None:
+async def test_list_supports_filters_and_pagination(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue, source="doc/1")
-    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER, lane="extraction"))
+    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER_KIND, lane="extraction"))
     keyed, other = map(str, added)
     hour = timedelta(hours=1)
     now = datetime.now(UTC)
 
-    assert await listed(caller) == [other, keyed, failed]
-    assert await listed(caller, sort="created_at") == [failed, keyed, other]
-    assert await listed(caller, status="failed") == [failed]
-    assert await listed(caller, kind=OTHER) == [other]
-    assert await listed(caller, lane="extraction") == [other]
-    assert await listed(caller, source="doc/1") == [keyed, failed]
-    assert await listed(caller, key="k") == [keyed]
-    assert await listed(caller, since=(now - hour).isoformat(), until=(now + hour).isoformat()) == [
+    assert await list_ids(caller) == [other, keyed, failed]
+    assert await list_ids(caller, sort="created_at") == [failed, keyed, other]
+    assert await list_ids(caller, status="failed") == [failed]
+    assert await list_ids(caller, kind=OTHER_KIND) == [other]
+    assert await list_ids(caller, lane="extraction") == [other]
+    assert await list_ids(caller, source="doc/1") == [keyed, failed]
+    assert await list_ids(caller, key="k") == [keyed]
+    assert await list_ids(caller, since=(now - hour).isoformat(), until=(now + hour).isoformat()) == [
         other,
         keyed,
         failed,
     ]
-    assert await listed(caller, since=(now + hour).isoformat()) == []
-    assert await listed(caller, until=(now - hour).isoformat()) == []
+    assert await list_ids(caller, since=(now + hour).isoformat()) == []
+    assert await list_ids(caller, until=(now - hour).isoformat()) == []
     page = await read(caller, limit=2)
-    assert [each["id"] for each in page["items"]] == [other, keyed]
-    assert await listed(caller, limit=2, after=page["next"]) == [failed]
+    assert [entry["id"] for entry in page["items"]] == [other, keyed]
+    assert await list_ids(caller, limit=2, after=page["next"]) == [failed]
 
 
 @pytest.mark.parametrize(
@@ -209,43 +209,45 @@ async def test_list_rejects_invalid_parameters(caller: Caller, query: dict[str, 
     assert_problem(await caller.http.get(PATH, params=query), 422, code)
 
 
-async def test_item_history_is_the_same_after_archiving(caller: Caller, queue: Queue) -> None:
+async def test_item_history_is_the_same_after_archiving(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue)
     token = (await queue.row(UUID(failed)))["lease_token"]
 
-    shown = await read(caller, f"/{failed}")
+    detail = await read(caller, f"/{failed}")
     await queue.archive()
     archived = await read(caller, f"/{failed}")
 
-    assert (shown["status"], shown["last_error"], shown["usage"]) == ("failed", "it broke", {"tokens": 3})
-    (attempt,) = shown["attempts"]
+    assert (detail["status"], detail["last_error"], detail["usage"]) == ("failed", "it broke", {"tokens": 3})
+    (attempt,) = detail["attempts"]
     assert (attempt["worker"], attempt["outcome"], attempt["error"]) == ("w1", "failed", "it broke")
-    assert [each["reason"] for each in shown["dead_letters"]] == ["permanent"]
-    assert (shown["archived_at"], archived["archived_at"] is None) == (None, False)
+    assert [entry["reason"] for entry in detail["dead_letters"]] == ["permanent"]
+    assert (detail["archived_at"], archived["archived_at"] is None) == (None, False)
     moments = {"claimed_at", "lease_until", "ended_at"}
-    same = [{n: v for n, v in each["attempts"][0].items() if n not in moments} for each in (shown, archived)]
+    same = [
+        {n: v for n, v in entry["attempts"][0].items() if n not in moments} for entry in (detail, archived)
+    ]
     assert same[0] == same[1]
-    assert str(token) not in str(shown)
+    assert str(token) not in str(detail)
 
 
 async def test_item_archived_during_a_read_is_returned_complete(
-    caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
+    caller: Caller, queue: QueueHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed = await failed_item(queue)
-    look = work_queries._fetch_details
+    fetch_details = work_queries._fetch_details
 
     async def archived_first(*values: Any) -> dict[str, object]:
         assert await queue.archive() == 1
-        return await look(*values)
+        return await fetch_details(*values)
 
     monkeypatch.setattr(work_queries, "_fetch_details", archived_first)
-    shown = await read(caller, f"/{failed}")
+    detail = await read(caller, f"/{failed}")
 
-    assert (shown["archived_at"], shown["last_error"], len(shown["attempts"])) == (None, "it broke", 1)
+    assert (detail["archived_at"], detail["last_error"], len(detail["attempts"])) == (None, "it broke", 1)
 
 
 async def test_long_history_is_truncated_to_the_latest_attempts(
-    caller: Caller, queue: Queue, monkeypatch: pytest.MonkeyPatch
+    caller: Caller, queue: QueueHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.queries.MAX_LIST_LENGTH", 2)
     (added,) = await queue.add(item())
@@ -253,35 +255,35 @@ async def test_long_history_is_truncated_to_the_latest_attempts(
         await queue.release(await queue.claim_one())
     await queue.fail(await queue.claim_one())
 
-    shown = await read(caller, f"/{added}")
+    detail = await read(caller, f"/{added}")
     await queue.archive()
     archived = await read(caller, f"/{added}")
 
-    assert [each["attempt"] for each in shown["attempts"]] == [2, 3]
-    assert [each["attempt"] for each in archived["attempts"]] == [2, 3]
+    assert [entry["attempt"] for entry in detail["attempts"]] == [2, 3]
+    assert [entry["attempt"] for entry in archived["attempts"]] == [2, 3]
 
 
-async def test_blockers_are_found_through_pending_dependencies(caller: Caller, queue: Queue) -> None:
+async def test_blockers_are_found_through_pending_dependencies(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue)
     first, runnable = await queue.add(item(after=(UUID(failed),)), item())
     (last,) = await queue.add(item(after=(first, runnable)))
 
-    shown = await read(caller, f"/{last}")
+    detail = await read(caller, f"/{last}")
 
-    held_up = {each["id"]: each["status"] for each in shown["blocked_by"]}
+    held_up = {entry["id"]: entry["status"] for entry in detail["blocked_by"]}
     assert held_up == {failed: "failed", str(runnable): "runnable"}
     await queue.cancel(last)
     assert (await read(caller, f"/{last}"))["blocked_by"] == []
 
 
-async def test_barrier_is_listed_before_other_blockers(caller: Caller, queue: Queue) -> None:
+async def test_barrier_is_listed_before_other_blockers(caller: Caller, queue: QueueHarness) -> None:
     _, barrier, last = await queue.add(item(), item(), item(after=(0, 1)))
     await queue.cancel(barrier)
 
     assert (await read(caller, f"/{last}"))["blocked_by"][0]["id"] == str(barrier)
 
 
-async def test_blocker_search_visits_shared_dependencies_once(caller: Caller, queue: Queue) -> None:
+async def test_blocker_search_visits_shared_dependencies_once(caller: Caller, queue: QueueHarness) -> None:
     layers, width = 24, 3  # 3²⁴ paths from the last layer to the first
     waits = [
         item(n, after=tuple(range(first - width, first)) if (first := n - n % width) else ())
@@ -289,34 +291,34 @@ async def test_blocker_search_visits_shared_dependencies_once(caller: Caller, qu
     ]
     added = await queue.add(*waits)
 
-    shown = await read(caller, f"/{added[-1]}")
+    detail = await read(caller, f"/{added[-1]}")
 
-    assert {each["id"] for each in shown["blocked_by"]} == set(map(str, added[:width]))
+    assert {entry["id"] for entry in detail["blocked_by"]} == set(map(str, added[:width]))
 
 
-async def test_counts_distinguish_due_items(caller: Caller, queue: Queue) -> None:
+async def test_counts_distinguish_due_items(caller: Caller, queue: QueueHarness) -> None:
     await failed_item(queue)
     await queue.add(item(), item(), item(delay=timedelta(hours=1)), item(after=(0,)))
 
     found = (await read(caller, "/counts"))["items"]
 
-    assert {(each["status"], each["items"], each["due"]) for each in found} == {
+    assert {(entry["status"], entry["items"], entry["due"]) for entry in found} == {
         ("failed", 1, 0),
         ("pending", 1, 0),
         ("runnable", 3, 2),
     }
-    assert {(each["lane"], each["kind"]) for each in found} == {("general", "render_doc")}
+    assert {(entry["lane"], entry["kind"]) for entry in found} == {("general", "render_doc")}
 
 
 async def test_kinds_list_handlers_schemas_and_limits(caller: Caller) -> None:
-    found = {each["name"]: each for each in (await read(caller, "/kinds"))["items"]}
+    found = {entry["name"]: entry for entry in (await read(caller, "/kinds"))["items"]}
 
     assert (found["seal_folder"]["has_handler"], found["render_doc"]["has_handler"]) == (True, False)
     assert set(found["digest_file"]["payload"]["properties"]) == {"folder", "name"}
     assert (found["digest_file"]["timeout_s"], found["digest_file"]["max_attempts"]) == (600, 3)
 
 
-async def test_retry_makes_a_failed_item_runnable(caller: Caller, queue: Queue, pool: Pool) -> None:
+async def test_retry_makes_a_failed_item_runnable(caller: Caller, queue: QueueHarness, pool: Pool) -> None:
     failed = await failed_item(queue)
 
     done = await caller.http.post(f"{PATH}/work_item:{failed}/retry", json={"reason": "disk is fixed"})
@@ -324,63 +326,63 @@ async def test_retry_makes_a_failed_item_runnable(caller: Caller, queue: Queue, 
 
     assert done.json() == {"id": failed, "status": "runnable", "changed": True}
     assert_problem(again, 409, "work.not_failed")
-    shown = await read(caller, f"/{failed}")
-    assert (shown["status"], shown["last_error"], shown["failures"]) == ("runnable", None, 0)
-    assert (shown["lease_expires_at"], shown["epoch"]) == (None, 1)
-    assert await acts(pool) == [("work.retry", "render_doc")]
+    detail = await read(caller, f"/{failed}")
+    assert (detail["status"], detail["last_error"], detail["failures"]) == ("runnable", None, 0)
+    assert (detail["lease_expires_at"], detail["epoch"]) == (None, 1)
+    assert await audit_entries(pool) == [("work.retry", "render_doc")]
     assert_problem(await caller.http.post(f"{PATH}/{uuid4()}/retry"), 404, "work_item.not_found")
     assert_problem(await caller.http.post(f"{PATH}/work_item:x/retry"), 422, "request.invalid")
 
 
-async def test_running_item_cannot_be_retried(caller: Caller, queue: Queue) -> None:
+async def test_running_item_cannot_be_retried(caller: Caller, queue: QueueHarness) -> None:
     await queue.add(item())
-    held = await queue.claim_one()
+    ref = await queue.claim_one()
 
-    assert_problem(await caller.http.post(f"{PATH}/{held.id}/retry"), 409, "work.not_failed")
-    assert await queue.status(held.id) == ["running"]
+    assert_problem(await caller.http.post(f"{PATH}/{ref.id}/retry"), 409, "work.not_failed")
+    assert await queue.status(ref.id) == ["running"]
 
 
 async def test_bulk_retry_returns_the_number_of_items(
-    caller: Caller, queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    caller: Caller, queue: QueueHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
     failed = [await failed_item(queue, source="doc/1") for _ in range(3)]
     other = await failed_item(queue, source="doc/2")
 
-    asks = {"source": "doc/1", "reason": "fixed"}
-    done = [(await caller.http.post(f"{PATH}/retry", json=asks)).json()["items"] for _ in range(3)]
+    request = {"source": "doc/1", "reason": "fixed"}
+    done = [(await caller.http.post(f"{PATH}/retry", json=request)).json()["items"] for _ in range(3)]
 
     assert done == [2, 1, 0]
     assert await queue.status(*map(UUID, failed), UUID(other)) == ["runnable"] * 3 + ["failed"]
-    assert await acts(pool) == [("work.retry", "2 items"), ("work.retry", "render_doc")]
+    assert await audit_entries(pool) == [("work.retry", "2 items"), ("work.retry", "render_doc")]
 
 
-@pytest.mark.parametrize("act", ["retry", "cancel"])
-async def test_bulk_action_requires_a_filter(caller: Caller, queue: Queue, act: str) -> None:
+@pytest.mark.parametrize("action", ["retry", "cancel"])
+async def test_bulk_action_requires_a_filter(caller: Caller, queue: QueueHarness, action: str) -> None:
     (waits,) = await queue.add(item())
 
-    answer = await caller.http.post(f"{PATH}/{act}", json={"reason": "all of it"})
+    response = await caller.http.post(f"{PATH}/{action}", json={"reason": "all of it"})
 
-    assert_problem(answer, 422, "filter.empty")
-    assert (await caller.http.post(f"{PATH}/{act}", json={"ids": []})).json() == {"items": 0}
+    assert_problem(response, 422, "filter.empty")
+    assert (await caller.http.post(f"{PATH}/{action}", json={"ids": []})).json() == {"items": 0}
     assert await queue.status(waits) == ["runnable"]
 
 
 async def test_cancel_is_idempotent_but_rejects_a_failed_item(
-    caller: Caller, queue: Queue, pool: Pool
+    caller: Caller, queue: QueueHarness, pool: Pool
 ) -> None:
     failed = await failed_item(queue)
     (waits,) = await queue.add(item())
 
     done = [(await caller.http.post(f"{PATH}/{waits}/cancel")).json() for _ in range(2)]
 
-    assert [each["changed"] for each in done] == [True, False]
+    assert [entry["changed"] for entry in done] == [True, False]
     assert_problem(await caller.http.post(f"{PATH}/{failed}/cancel"), 409, "work.ended")
     assert_problem(await caller.http.post(f"{PATH}/{uuid4()}/cancel"), 404, "work_item.not_found")
-    assert await acts(pool) == [("work.cancel", "render_doc")]
+    assert await audit_entries(pool) == [("work.cancel", "render_doc")]
 
 
-async def test_bulk_cancel_skips_ended_items(caller: Caller, queue: Queue) -> None:
+async def test_bulk_cancel_skips_ended_items(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue)
     running, waits = await queue.add(item(priority=9), item())
     await queue.claim_one()
@@ -396,7 +398,7 @@ async def test_bulk_cancel_skips_ended_items(caller: Caller, queue: Queue) -> No
     assert await queue.status(running, waits, UUID(failed)) == ["cancelled", "cancelled", "failed"]
 
 
-async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: Queue) -> None:
+async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: QueueHarness) -> None:
     failed = await failed_item(queue)
     other = await failed_item(queue)
     await caller.http.post(f"{PATH}/{failed}/retry")
@@ -406,26 +408,28 @@ async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: 
     still_open = (await read(caller, "/dead-letters", open=True))["items"]
     closed = (await read(caller, "/dead-letters", open=False, kind="render_doc", reason="permanent"))["items"]
 
-    assert [(each["item_id"], each["epoch"]) for each in letters] == [(failed, 1), (other, 0), (failed, 0)]
-    assert [(each["item_id"], each["epoch"]) for each in still_open] == [(failed, 1), (other, 0)]
-    assert [(each["item_id"], each["is_open"]) for each in closed] == [(failed, False)]
+    assert [(entry["item_id"], entry["epoch"]) for entry in letters] == [(failed, 1), (other, 0), (failed, 0)]
+    assert [(entry["item_id"], entry["epoch"]) for entry in still_open] == [(failed, 1), (other, 0)]
+    assert [(entry["item_id"], entry["is_open"]) for entry in closed] == [(failed, False)]
     page = await read(caller, "/dead-letters", limit=1)
     rest = await read(caller, "/dead-letters", limit=2, after=page["next"])
     assert page["items"] + rest["items"] == letters
 
 
-async def test_work_item_routes_require_their_scopes(api: ApiWorld, caller: Caller, queue: Queue) -> None:
+async def test_work_item_routes_require_their_scopes(
+    api: ApiWorld, caller: Caller, queue: QueueHarness
+) -> None:
     failed = await failed_item(queue)
     async with (
         api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
         api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
-        api.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as stranger,
+        api.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as unrelated,
     ):
-        assert await listed(reader) == [failed]
+        assert await list_ids(reader) == [failed]
         assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.scope")
         assert_problem(await writer.http.get(PATH), 403, "key.scope")
-        assert_problem(await stranger.http.get(PATH), 403, "key.scope")
-        assert_problem(await stranger.http.post(PATH, json={"items": [FILE]}), 403, "key.scope")
+        assert_problem(await unrelated.http.get(PATH), 403, "key.scope")
+        assert_problem(await unrelated.http.post(PATH, json={"items": [FILE]}), 403, "key.scope")
         assert (await writer.http.post(f"{PATH}/{failed}/retry")).status_code == 200
 
 

@@ -13,7 +13,7 @@ from runlane.work.leases import find_lost_claims, release_leases, renew_leases
 from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
 from runlane.work.states import LEASE
 from tests.support.databases import Database
-from tests.support.work.work_queue_harness import LEASES, Queue, item
+from tests.support.work.work_queue_harness import LEASES, QueueHarness, item
 
 # The rows are inserted without their events.
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
@@ -29,7 +29,7 @@ _READ = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE r
 
 
 def pairs(count: int) -> Sequence[NewItem]:
-    return [item(after=(place - 1,) if place % 2 else ()) for place in range(count)]
+    return [item(after=(index - 1,) if index % 2 else ()) for index in range(count)]
 
 
 async def entries_read(conn: Connection) -> int:
@@ -38,20 +38,18 @@ async def entries_read(conn: Connection) -> int:
         before = await conn.fetchval(_READ)
         for lane in ("general", "extraction"):
             await time_until_due(conn, "w", lane, list(LEASES))
-        held = [
-            each.ref
-            for each in await claim_items(
-                conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES)
-            )
+        refs = [
+            ref.ref
+            for ref in await claim_items(conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES))
         ]
-        await renew_leases(conn, [LeaseRenewal(each, LEASE, {"note": "half"}) for each in held])
-        await find_lost_claims(conn, held)
-        follows = item(key=str(held[0].id), after=(held[1].id,))
-        await complete_items(conn, [AttemptSuccess(held[0], {"tokens": 1}, (follows,))])
+        await renew_leases(conn, [LeaseRenewal(ref, LEASE, {"note": "half"}) for ref in refs])
+        await find_lost_claims(conn, refs)
+        follows = item(key=str(refs[0].id), after=(refs[1].id,))
+        await complete_items(conn, [AttemptSuccess(refs[0], {"tokens": 1}, (follows,))])
         await fail_attempts(
-            conn, [AttemptFailure(each, "no", is_transient=False, max_attempts=1) for each in held[:2]]
+            conn, [AttemptFailure(ref, "no", is_transient=False, max_attempts=1) for ref in refs[:2]]
         )
-        await release_leases(conn, held[2:])
+        await release_leases(conn, refs[2:])
         return int(await conn.fetchval(_READ) - before)
 
 
@@ -63,7 +61,7 @@ async def entries_read(conn: Connection) -> int:
 async def test_cached_plans_do_not_scan_the_backlog_of_a_burst(
     pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
 ) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     await queue.add(*pairs(done or 0))
     while claimed := await queue.claim(1_000):
         await queue.complete(*(claim.ref for claim in claimed))

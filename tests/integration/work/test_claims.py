@@ -11,17 +11,25 @@ from runlane.db.connection import Pool, encode_json
 from runlane.work.claims import claim_items
 from runlane.work.model import ReportOutcome, WorkClaimRequest
 from runlane.work.states import GRACE, LEASE, QUARANTINED
-from tests.support.work.work_queue_harness import KIND, LEASES, OTHER, Queue, another_workspace, ids_of, item
+from tests.support.work.work_queue_harness import (
+    KIND,
+    LEASES,
+    OTHER_KIND,
+    QueueHarness,
+    another_workspace,
+    claimed_ids,
+    item,
+)
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def queue(pool: Pool, workspace_id: UUID) -> Queue:
-    return Queue(pool, workspace_id)
+def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
+    return QueueHarness(pool, workspace_id)
 
 
-async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: Queue) -> None:
+async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: QueueHarness) -> None:
     (added,) = await queue.enqueue(item(7, key="k", source="doc/1", provenance={"by": "test"}))
 
     (claimed,) = await queue.claim(5, worker="host/1")
@@ -36,54 +44,54 @@ async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: Queue) -
     assert await queue.claim(5) == []
 
 
-async def test_items_are_claimed_by_priority_then_age(queue: Queue) -> None:
+async def test_items_are_claimed_by_priority_then_age(queue: QueueHarness) -> None:
     old, young, urgent, idle = await queue.add(item(1), item(2), item(3, priority=10), item(4, priority=-1))
 
-    assert ids_of(await queue.claim(10)) == [urgent, old, young, idle]
+    assert claimed_ids(await queue.claim(10)) == [urgent, old, young, idle]
 
 
-async def test_backlog_of_one_workspace_does_not_starve_another(queue: Queue, pool: Pool) -> None:
+async def test_backlog_of_one_workspace_does_not_starve_another(queue: QueueHarness, pool: Pool) -> None:
     other = await another_workspace(pool)
-    ours = await queue.add(*(item(n) for n in range(50)))
-    theirs = await other.add(*(item(n) for n in range(3)))
+    own_items = await queue.add(*(item(n) for n in range(50)))
+    other_items = await other.add(*(item(n) for n in range(3)))
 
-    first = ids_of(await queue.claim(4))
-    second = ids_of(await queue.claim(4))
+    first = claimed_ids(await queue.claim(4))
+    second = claimed_ids(await queue.claim(4))
 
-    assert sorted(first) == sorted([*ours[:2], *theirs[:2]])
-    assert sorted(second) == sorted([*ours[2:5], theirs[2]])
+    assert sorted(first) == sorted([*own_items[:2], *other_items[:2]])
+    assert sorted(second) == sorted([*own_items[2:5], other_items[2]])
 
 
-async def test_workspace_with_fewer_running_items_goes_first(queue: Queue, pool: Pool) -> None:
+async def test_workspace_with_fewer_running_items_goes_first(queue: QueueHarness, pool: Pool) -> None:
     other = await another_workspace(pool)
     await queue.add(item(), item())
     await queue.claim(2)
-    ours = await queue.add(*(item(n) for n in range(3)))
-    theirs = await other.add(*(item(n) for n in range(3)))
+    own_items = await queue.add(*(item(n) for n in range(3)))
+    other_items = await other.add(*(item(n) for n in range(3)))
 
-    assert ids_of(await queue.claim(3)) == [theirs[0], theirs[1], ours[0]]
+    assert claimed_ids(await queue.claim(3)) == [other_items[0], other_items[1], own_items[0]]
 
 
-async def test_priority_takes_precedence_over_workspace_fairness(queue: Queue, pool: Pool) -> None:
+async def test_priority_takes_precedence_over_workspace_fairness(queue: QueueHarness, pool: Pool) -> None:
     other = await another_workspace(pool)
     await other.add(item(priority=1))
     urgent = await queue.add(*(item(n, priority=2) for n in range(5)))
 
-    assert ids_of(await queue.claim(5)) == urgent
+    assert claimed_ids(await queue.claim(5)) == urgent
 
 
-async def test_general_capacity_accepts_items_of_any_lane(queue: Queue) -> None:
+async def test_general_capacity_accepts_items_of_any_lane(queue: QueueHarness) -> None:
     general = await queue.add(*(item(n, priority=10) for n in range(3)))
-    extraction = await queue.add(*(item(n, kind=OTHER, lane="extraction") for n in range(5)))
+    extraction = await queue.add(*(item(n, kind=OTHER_KIND, lane="extraction") for n in range(5)))
 
-    claimed = ids_of(await queue.claim(2, extraction=2))
-    rest = ids_of(await queue.claim(4))
+    claimed = claimed_ids(await queue.claim(2, extraction=2))
+    rest = claimed_ids(await queue.claim(4))
 
     assert claimed == [*extraction[:2], *general[:2]]
     assert rest == [general[2], *extraction[2:]]
 
 
-async def test_nothing_is_claimed_without_capacity_for_its_lane(queue: Queue) -> None:
+async def test_nothing_is_claimed_without_capacity_for_its_lane(queue: QueueHarness) -> None:
     await queue.add(item())
 
     assert await queue.claim(0, extraction=5) == []
@@ -91,50 +99,50 @@ async def test_nothing_is_claimed_without_capacity_for_its_lane(queue: Queue) ->
     assert await queue.claim(0) == []
 
 
-async def test_worker_claims_only_kinds_it_can_handle(queue: Queue) -> None:
-    _, other = await queue.add(item(priority=9), item(kind=OTHER))
-    offer = WorkClaimRequest("w", {"general": 5}, {OTHER: timedelta(seconds=900)})
+async def test_worker_claims_only_kinds_it_can_handle(queue: QueueHarness) -> None:
+    _, other = await queue.add(item(priority=9), item(kind=OTHER_KIND))
+    request = WorkClaimRequest("w", {"general": 5}, {OTHER_KIND: timedelta(seconds=900)})
 
     async with queue.pool.acquire() as conn, conn.transaction():
-        (claimed,) = await claim_items(conn, offer)
+        (claimed,) = await claim_items(conn, request)
         now = await conn.fetchval("SELECT clock_timestamp()")
 
     assert claimed.ref.id == other
     assert timedelta(seconds=890) < claimed.lease_expires_at - now <= timedelta(seconds=900)
 
 
-async def test_concurrent_workers_claim_each_item_exactly_once(queue: Queue) -> None:
+async def test_concurrent_workers_claim_each_item_exactly_once(queue: QueueHarness) -> None:
     ids = await queue.add(*(item(n, priority=n % 3) for n in range(200)))
 
     async def drain(worker: str) -> list[UUID]:
         found: list[UUID] = []
         while claimed := await queue.claim(7, worker):
-            found += ids_of(claimed)
+            found += claimed_ids(claimed)
         return found
 
     found = await asyncio.gather(*(drain(f"w{n}") for n in range(6)))
 
-    assert sorted(each for part in found for each in part) == sorted(ids)
-    assert max(Counter(each for part in found for each in part).values()) == 1
+    assert sorted(item_id for part in found for item_id in part) == sorted(ids)
+    assert max(Counter(item_id for part in found for item_id in part).values()) == 1
 
 
-async def test_claim_skips_locked_items(queue: Queue) -> None:
+async def test_claim_skips_locked_items(queue: QueueHarness) -> None:
     first, second = await queue.add(item(1), item(2))
 
     async with queue.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM work_items WHERE id = $1 FOR UPDATE", first)
-        assert ids_of(await queue.claim(1)) == [second]
+        assert claimed_ids(await queue.claim(1)) == [second]
 
-    assert ids_of(await queue.claim(1)) == [first]
+    assert claimed_ids(await queue.claim(1)) == [first]
 
 
-async def test_expired_lease_is_recovered_only_after_the_grace_period(queue: Queue) -> None:
+async def test_expired_lease_is_recovered_only_after_the_grace_period(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     await queue.claim_one("dead")
-    await queue.let_leases_run_out(GRACE - timedelta(seconds=5))
+    await queue.expire_leases(GRACE - timedelta(seconds=5))
     assert await queue.claim(1, "w2") == []
 
-    await queue.let_leases_run_out(timedelta(seconds=10) - LEASE)
+    await queue.expire_leases(timedelta(seconds=10) - LEASE)
     (claimed,) = await queue.claim(1, "w2")
 
     assert (claimed.ref.id, claimed.attempt, claimed.failures) == (added, 2, 0)
@@ -142,11 +150,11 @@ async def test_expired_lease_is_recovered_only_after_the_grace_period(queue: Que
     assert await queue.events(added) == ["released"]
 
 
-async def test_item_lost_by_three_workers_in_a_row_is_quarantined(queue: Queue, pool: Pool) -> None:
+async def test_item_lost_by_three_workers_in_a_row_is_quarantined(queue: QueueHarness, pool: Pool) -> None:
     poison, waiting = await queue.add(item(priority=9), item(after=(0,)))
-    for life in range(3):
-        assert ids_of(await queue.claim(1, f"life {life}")) == [poison]
-        await queue.let_leases_run_out()
+    for incarnation in range(3):
+        assert claimed_ids(await queue.claim(1, f"life {incarnation}")) == [poison]
+        await queue.expire_leases()
 
     assert await queue.claim(1) == []
 
@@ -163,60 +171,62 @@ async def test_item_lost_by_three_workers_in_a_row_is_quarantined(queue: Queue, 
     )
 
 
-async def test_items_running_beside_a_poison_item_are_not_quarantined(queue: Queue) -> None:
+async def test_items_running_beside_a_poison_item_are_not_quarantined(queue: QueueHarness) -> None:
     added = await queue.add(item(), item("poison"), item())
 
-    for life in range(6):
-        claimed = await queue.claim(2, f"life {life}") + await queue.claim(2, f"life {life}")
-        if added[1] in ids_of(claimed):
-            await queue.let_leases_run_out()
+    for incarnation in range(6):
+        claimed = await queue.claim(2, f"life {incarnation}") + await queue.claim(2, f"life {incarnation}")
+        if added[1] in claimed_ids(claimed):
+            await queue.expire_leases()
         else:
             await queue.complete(*(claim.ref for claim in claimed))
 
     assert await queue.status(*added) == ["done", "failed", "done"]
 
 
-async def test_quarantine_counts_distinct_workers(queue: Queue) -> None:
+async def test_quarantine_counts_distinct_workers(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     for worker in ("a", "a", "b", "b"):
         await queue.claim_one(worker)
-        await queue.let_leases_run_out()
+        await queue.expire_leases()
     assert (await queue.claim(1, "b"))[0].attempt == 5
 
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
     assert (await queue.claim(1, "c"))[0].attempt == 6
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
 
     assert await queue.claim(1, "d") == []
     assert await queue.status(added) == ["failed"]
 
 
-async def test_release_resets_the_loss_count(queue: Queue) -> None:
+async def test_release_resets_the_loss_count(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     for worker in ("a", "b"):
         await queue.claim_one(worker)
-        await queue.let_leases_run_out()
+        await queue.expire_leases()
     await queue.release(await queue.claim_one("c"))
     for worker in ("d", "e"):
         await queue.claim_one(worker)
-        await queue.let_leases_run_out()
+        await queue.expire_leases()
 
-    held = await queue.claim_one("f")
+    ref = await queue.claim_one("f")
 
-    assert held.id == added
-    assert (await queue.complete(held))[0].outcome is ReportOutcome.DONE
+    assert ref.id == added
+    assert (await queue.complete(ref))[0].outcome is ReportOutcome.DONE
 
 
-async def test_expired_leases_are_recovered_in_chunks(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expired_leases_are_recovered_in_chunks(
+    queue: QueueHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("runlane.work.claims.MAX_RECOVERED_PER_CLAIM", 4)
     await queue.add(*(item(n) for n in range(10)))
     await queue.claim(10, "dead")
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
 
     assert [len(await queue.claim(10, "w2")) for _ in range(4)] == [4, 4, 2, 0]
 
 
-async def test_claimed_payload_is_unchanged(queue: Queue) -> None:
+async def test_claimed_payload_is_unchanged(queue: QueueHarness) -> None:
     payload = {"a": [1, None, "ä\u2028"], "b": {"c": 1.5, "": True}}
     await queue.add(item(payload=encode_json(payload)))
 

@@ -10,14 +10,14 @@ import pytest
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.work.model import ClaimRef, RejectionReason, ReportOutcome
-from tests.support.work.work_queue_harness import Queue, ids_of, item
+from tests.support.work.work_queue_harness import QueueHarness, claimed_ids, item
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def queue(pool: Pool, workspace_id: UUID) -> Queue:
-    return Queue(pool, workspace_id)
+def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
+    return QueueHarness(pool, workspace_id)
 
 
 async def details(pool: Pool, item_id: UUID) -> dict[str, Any]:
@@ -26,13 +26,13 @@ async def details(pool: Pool, item_id: UUID) -> dict[str, Any]:
     return dict(row)
 
 
-async def test_completion_unblocks_dependents_with_no_other_dependency(queue: Queue) -> None:
+async def test_completion_unblocks_dependents_with_no_other_dependency(queue: QueueHarness) -> None:
     a, b, both, after_a = await queue.add(item("a"), item("b"), item(after=(0, 1)), item(after=(0,)))
     held = {claim.id: claim.ref for claim in await queue.claim(2)}
 
-    (verdict,) = await queue.complete(held[a])
+    (result,) = await queue.complete(held[a])
 
-    assert (verdict.id, verdict.outcome, verdict.rejection) == (a, ReportOutcome.DONE, None)
+    assert (result.id, result.outcome, result.rejection) == (a, ReportOutcome.DONE, None)
     assert await queue.status(a, b, both, after_a) == ["done", "running", "pending", "runnable"]
     await queue.complete(held[b])
     assert await queue.status(both) == ["runnable"]
@@ -40,17 +40,17 @@ async def test_completion_unblocks_dependents_with_no_other_dependency(queue: Qu
     assert await queue.outcomes(a) == ["done"]
 
 
-async def test_concurrent_completions_unblock_shared_dependents(queue: Queue) -> None:
+async def test_concurrent_completions_unblock_shared_dependents(queue: QueueHarness) -> None:
     ids = await queue.add(*(item(n) for n in range(20)))
     waiting = await queue.add(*(item(f"w{n}", after=tuple(ids)) for n in range(10)))
     held = [claim.ref for claim in await queue.claim(20)]
 
-    await asyncio.gather(*(queue.complete(each) for each in held))
+    await asyncio.gather(*(queue.complete(entry) for entry in held))
 
     assert await queue.status(*waiting) == ["runnable"] * 10
 
 
-async def test_completion_is_idempotent(queue: Queue, pool: Pool) -> None:
+async def test_completion_is_idempotent(queue: QueueHarness, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     await queue.complete(held, usage={"tokens": 5}, follow_ups=(item("next"),))
@@ -63,28 +63,28 @@ async def test_completion_is_idempotent(queue: Queue, pool: Pool) -> None:
     assert await queue.events(added) == ["done"]
 
 
-async def test_late_completion_is_accepted_before_another_claim(queue: Queue, pool: Pool) -> None:
+async def test_late_completion_is_accepted_before_another_claim(queue: QueueHarness, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one("slow")
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
     assert await queue.claim(0) == []  # Recovers the lease without claiming.
     assert await queue.status(added) == ["runnable"]
 
-    (verdict,) = await queue.complete(held)
+    (result,) = await queue.complete(held)
 
-    assert verdict.outcome is ReportOutcome.LATE_DONE
+    assert result.outcome is ReportOutcome.LATE_DONE
     assert await queue.status(added) == ["done"]
     assert await queue.outcomes(added) == ["late_done"]
     assert await queue.events(added) == ["released", "done"]
 
 
-async def test_late_completion_is_rejected_after_another_claim(queue: Queue) -> None:
+async def test_late_completion_is_rejected_after_another_claim(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     slow = await queue.claim_one("slow")
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
     second = await queue.claim_one("second")
     assert (await queue.complete(slow))[0].rejection is RejectionReason.NEWER
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
     await queue.claim(0)
     assert await queue.status(added) == ["runnable"]
     assert (await queue.complete(slow))[0].rejection is RejectionReason.NEWER
@@ -95,7 +95,7 @@ async def test_late_completion_is_rejected_after_another_claim(queue: Queue) -> 
 
 
 async def test_stale_or_unknown_claim_is_rejected_with_a_reason(
-    queue: Queue,
+    queue: QueueHarness,
 ) -> None:
     await queue.add(item("cancelled"), item("retried"), item("again"), item("failed"))
     cancelled, retried, again, failed = (claim.ref for claim in await queue.claim(4))
@@ -108,31 +108,39 @@ async def test_stale_or_unknown_claim_is_rejected_with_a_reason(
     nowhere = ClaimRef(queue.workspace_id, uuid4(), uuid4())
     elsewhere = ClaimRef(uuid4(), cancelled.id, cancelled.token)
 
-    said = (cancelled, retried, again, failed, made_up, nowhere, elsewhere)
+    refs = (cancelled, retried, again, failed, made_up, nowhere, elsewhere)
     expected = [
-        RejectionReason.CANCELLED, RejectionReason.RESET, RejectionReason.ENDED, RejectionReason.FAILED, RejectionReason.UNKNOWN, RejectionReason.UNKNOWN,
+        RejectionReason.CANCELLED,
+        RejectionReason.RESET,
+        RejectionReason.ENDED,
+        RejectionReason.FAILED,
+        RejectionReason.UNKNOWN,
+        RejectionReason.UNKNOWN,
         RejectionReason.UNKNOWN,
     ]
-    assert [each.rejection for each in await queue.complete(*said)] == expected
-    assert [each.rejection for each in await queue.fail(*said)] == expected
-    assert await queue.renew(*said) == set()
-    assert await queue.release(*said) == set()
+    assert [entry.rejection for entry in await queue.complete(*refs)] == expected
+    assert [entry.rejection for entry in await queue.fail(*refs)] == expected
+    assert await queue.renew(*refs) == set()
+    assert await queue.release(*refs) == set()
     assert await queue.status(cancelled.id, retried.id, again.id, failed.id) == [
-        "cancelled", "runnable", "runnable", "failed",
+        "cancelled",
+        "runnable",
+        "runnable",
+        "failed",
     ]
 
 
-async def test_rejected_report_does_not_affect_the_rest_of_its_batch(queue: Queue) -> None:
+async def test_rejected_report_does_not_affect_the_rest_of_its_batch(queue: QueueHarness) -> None:
     await queue.add(item(1), item(2))
     good, lost = (claim.ref for claim in await queue.claim(2))
     await queue.cancel(lost.id)
 
-    verdicts = await queue.complete(lost, good)
+    results = await queue.complete(lost, good)
 
-    assert [each.outcome for each in verdicts] == [ReportOutcome.REJECTED, ReportOutcome.DONE]
+    assert [entry.outcome for entry in results] == [ReportOutcome.REJECTED, ReportOutcome.DONE]
 
 
-async def test_follow_ups_are_enqueued_with_the_completion(queue: Queue, pool: Pool) -> None:
+async def test_follow_ups_are_enqueued_with_the_completion(queue: QueueHarness, pool: Pool) -> None:
     await queue.add(item("one"), item("two"))
     held = [claim.ref for claim in await queue.claim(2)]
     follow_ups = (item("render"), item("read", after=(0,), key=None), item("own", after=(held[0].id,)))
@@ -140,29 +148,29 @@ async def test_follow_ups_are_enqueued_with_the_completion(queue: Queue, pool: P
     first, second = await queue.complete(*held, follow_ups=follow_ups)
 
     assert [len(first.enqueued), len(second.enqueued)] == [3, 3]
-    for verdict in (first, second):
-        render, read, own = (each.id for each in verdict.enqueued)
+    for result in (first, second):
+        render, read, own = (entry.id for entry in result.enqueued)
         assert await queue.status(render, read, own) == ["runnable", "pending", "runnable"]
-        assert (await details(pool, render))["provenance"] == {"parent": str(verdict.id)}
+        assert (await details(pool, render))["provenance"] == {"parent": str(result.id)}
         edges = await pool.fetch("SELECT dep_id FROM work_item_edges WHERE item_id = $1", read)
         assert [row["dep_id"] for row in edges] == [render]
 
 
 async def test_follow_ups_beyond_the_batch_limit_are_enqueued_in_chunks(
-    queue: Queue, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    queue: QueueHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.enqueue.MAX_ITEMS", 5)
     monkeypatch.setattr("runlane.work.completion.MAX_ITEMS", 5)
     await queue.add(*(item(n) for n in range(4)))
     held = [claim.ref for claim in await queue.claim(4)]
 
-    verdicts = await queue.complete(*held, follow_ups=(item("a"), item("b", after=(0,))))
+    results = await queue.complete(*held, follow_ups=(item("a"), item("b", after=(0,))))
 
-    assert [len(each.enqueued) for each in verdicts] == [2] * 4
-    assert len({each.id for verdict in verdicts for each in verdict.enqueued}) == 8
+    assert [len(entry.enqueued) for entry in results] == [2] * 4
+    assert len({entry.id for result in results for entry in result.enqueued}) == 8
 
 
-async def test_invalid_follow_up_rolls_back_the_completion(queue: Queue, pool: Pool) -> None:
+async def test_invalid_follow_up_rolls_back_the_completion(queue: QueueHarness, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
 
@@ -174,19 +182,21 @@ async def test_invalid_follow_up_rolls_back_the_completion(queue: Queue, pool: P
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 1
 
 
-async def test_transient_failure_is_dead_lettered_after_the_last_attempt(queue: Queue, pool: Pool) -> None:
+async def test_transient_failure_is_dead_lettered_after_the_last_attempt(
+    queue: QueueHarness, pool: Pool
+) -> None:
     (added,) = await queue.add(item())
     for failures in (1, 2):
-        (verdict,) = await queue.fail(await queue.claim_one(), transient=True, delay=timedelta(hours=1))
-        assert verdict.outcome is ReportOutcome.RETRIED
+        (result,) = await queue.fail(await queue.claim_one(), transient=True, delay=timedelta(hours=1))
+        assert result.outcome is ReportOutcome.RETRIED
         row = await queue.row(added)
         assert (row["status"], row["failures"], row["reason"]) == ("runnable", failures, None)
         assert await queue.claim(1) == []
         await queue.make_due()
 
-    (verdict,) = await queue.fail(await queue.claim_one(), transient=True)
+    (result,) = await queue.fail(await queue.claim_one(), transient=True)
 
-    assert verdict.outcome is ReportOutcome.FAILED
+    assert result.outcome is ReportOutcome.FAILED
     row = await queue.row(added)
     assert (row["status"], row["failures"], row["reason"], row["attempt"]) == ("failed", 3, "budget", 3)
     assert await queue.outcomes(added) == ["retried", "retried", "failed"]
@@ -196,12 +206,12 @@ async def test_transient_failure_is_dead_lettered_after_the_last_attempt(queue: 
     assert tuple(letter) == (added, 0, 3, "render_doc", "budget", "it broke")
 
 
-async def test_permanent_failure_blocks_dependents(queue: Queue, pool: Pool) -> None:
+async def test_permanent_failure_blocks_dependents(queue: QueueHarness, pool: Pool) -> None:
     added, waiting = await queue.add(item(), item(after=(0,)))
 
-    (verdict,) = await queue.fail(await queue.claim_one(), reason="timeout", error="after 30 minutes")
+    (result,) = await queue.fail(await queue.claim_one(), reason="timeout", error="after 30 minutes")
 
-    assert verdict.outcome is ReportOutcome.FAILED
+    assert result.outcome is ReportOutcome.FAILED
     row = await queue.row(added)
     assert (row["status"], row["failures"], row["reason"]) == ("failed", 0, "timeout")
     assert (await details(pool, added))["last_error"] == "after 30 minutes"
@@ -209,20 +219,20 @@ async def test_permanent_failure_blocks_dependents(queue: Queue, pool: Pool) -> 
     assert await queue.claim(1) == []
 
 
-async def test_expired_and_released_leases_do_not_count_as_failures(queue: Queue) -> None:
+async def test_expired_and_released_leases_do_not_count_as_failures(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     await queue.claim_one()
-    await queue.let_leases_run_out()
+    await queue.expire_leases()
     await queue.release(await queue.claim_one("w2"))
 
-    (verdict,) = await queue.fail(await queue.claim_one("w3"), transient=True)
+    (result,) = await queue.fail(await queue.claim_one("w3"), transient=True)
 
-    assert verdict.outcome is ReportOutcome.RETRIED
+    assert result.outcome is ReportOutcome.RETRIED
     assert (await queue.row(added))["failures"] == 1
     assert await queue.outcomes(added) == ["expired", "released", "retried"]
 
 
-async def test_stored_error_is_masked_sanitized_and_truncated(queue: Queue, pool: Pool) -> None:
+async def test_stored_error_is_masked_sanitized_and_truncated(queue: QueueHarness, pool: Pool) -> None:
     await queue.add(item())
     held = await queue.claim_one()
 
@@ -233,7 +243,7 @@ async def test_stored_error_is_masked_sanitized_and_truncated(queue: Queue, pool
     assert 1_000 < len(kept) <= 4_000
 
 
-async def test_valid_usage_accumulates_across_attempts(queue: Queue, pool: Pool) -> None:
+async def test_valid_usage_accumulates_across_attempts(queue: QueueHarness, pool: Pool) -> None:
     (added,) = await queue.add(item())
     await queue.fail(await queue.claim_one(), transient=True, usage={"tokens": 10, "usd": 0.5})
     await queue.make_due()
@@ -244,22 +254,22 @@ async def test_valid_usage_accumulates_across_attempts(queue: Queue, pool: Pool)
     assert [row["usage"] for row in used] == [{"tokens": 10, "usd": 0.5}, {"tokens": 5, "calls": 1}]
 
 
-async def test_renewal_extends_but_never_shortens_a_lease(queue: Queue, pool: Pool) -> None:
+async def test_renewal_extends_but_never_shortens_a_lease(queue: QueueHarness, pool: Pool) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     before = (await queue.row(added))["lease_expires_at"]
     assert await queue.renew(held, lease=timedelta(seconds=1)) == {added}
     assert (await queue.row(added))["lease_expires_at"] == before
 
-    await queue.let_leases_run_out(timedelta(seconds=30))
+    await queue.expire_leases(timedelta(seconds=30))
     assert await queue.renew(held, progress={"note": "half", "done": 1}) == {added}
-    await queue.let_leases_run_out(timedelta(seconds=30))
+    await queue.expire_leases(timedelta(seconds=30))
 
     assert await queue.claim(1, "w2") == []
     assert (await details(pool, added))["progress"] == {"note": "half", "done": 1}
 
 
-async def test_progress_is_passed_to_the_next_attempt(queue: Queue) -> None:
+async def test_progress_is_passed_to_the_next_attempt(queue: QueueHarness) -> None:
     await queue.add(item())
     held = await queue.claim_one()
     await queue.renew(held, progress={"page": 3})
@@ -272,18 +282,18 @@ async def test_progress_is_passed_to_the_next_attempt(queue: Queue) -> None:
     assert claimed.progress == {"page": 3}
 
 
-async def test_released_item_can_be_claimed_immediately(queue: Queue) -> None:
+async def test_released_item_can_be_claimed_immediately(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
 
     assert await queue.release(held) == {added}
 
-    assert ids_of(await queue.claim(1, "w2")) == [added]
+    assert claimed_ids(await queue.claim(1, "w2")) == [added]
     assert await queue.release(held) == set()
     assert await queue.events(added) == ["released"]
 
 
-async def test_released_item_can_be_completed_before_another_claim(queue: Queue) -> None:
+async def test_released_item_can_be_completed_before_another_claim(queue: QueueHarness) -> None:
     (added,) = await queue.add(item())
     held = await queue.claim_one()
     await queue.release(held)

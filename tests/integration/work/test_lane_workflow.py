@@ -27,18 +27,18 @@ pytestmark = pytest.mark.integration
 LONG_S = 3_600.0
 
 
-class Counting(WorkExecutor):
+class CountingExecutor(WorkExecutor):
     """An idle executor that counts its capacity checks."""
 
-    looks = 0
+    checks = 0
 
     def capacity(self, lane: str) -> int:
-        self.looks += 1
+        self.checks += 1
         return super().capacity(lane)
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
+class LaneHarness:
     """A uniquely named lane whose workflow continues as new after two polls."""
 
     pool: Pool
@@ -46,15 +46,15 @@ class Lane:
     name: str = field(default_factory=lambda: f"test-{uuid4().hex}")
 
     @asynccontextmanager
-    async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, Counting, WorkActivities]]:
+    async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, CountingExecutor, WorkActivities]]:
         """Run a worker whose polls end after `idle_s`."""
-        host = Counting(self.pool, ExecutorConfig("w1", KindRegistry(), WorkerSlots(1, 0), {}))
-        activities = WorkActivities(host, max_duration_s=LONG_S, idle_s=idle_s)
+        executor = CountingExecutor(self.pool, ExecutorConfig("w1", KindRegistry(), WorkerSlots(1, 0), {}))
+        activities = WorkActivities(executor, max_duration_s=LONG_S, idle_s=idle_s)
         queue = names.work_queue(uuid4().hex)
         async with Worker(self.temporal, task_queue=queue, activities=[activities.poll]):
-            yield queue, host, activities
+            yield queue, executor, activities
 
-    async def ask(self, queue: str) -> WorkflowHandle[WorkLane, int]:
+    async def request_poll(self, queue: str) -> WorkflowHandle[WorkLane, int]:
         return await self.temporal.start_workflow(
             WorkLane.run,
             WorkLaneInput(self.name, max_polls=2),
@@ -66,36 +66,39 @@ class Lane:
 
 
 @pytest_asyncio.fixture
-async def lane(pool: Pool, settings: Settings) -> AsyncIterator[Lane]:
+async def lane(pool: Pool, settings: Settings) -> AsyncIterator[LaneHarness]:
     client = await connect_temporal(settings)
     async with Worker(client, task_queue=names.CORE_QUEUE, workflows=[WorkLane]):
-        yield Lane(pool, client)
+        yield LaneHarness(pool, client)
 
 
-async def test_long_poll_does_not_block_other_workers_at_continue_as_new(lane: Lane) -> None:
+async def test_long_poll_does_not_block_other_workers_at_continue_as_new(lane: LaneHarness) -> None:
     async with lane.worker(idle_s=0) as (short, idle, _):
         async with lane.worker(idle_s=LONG_S) as (long, _, busy):
-            await lane.ask(long)
+            await lane.request_poll(long)
             await until(partial(busy.is_polling, lane.name))
             for _ in range(12):
-                idle.looks = 0
-                handle = await lane.ask(short)
-                await until(lambda: idle.looks)
+                idle.checks = 0
+                handle = await lane.request_poll(short)
+                await until(lambda: idle.checks)
                 await until(partial(busy.is_polling, lane.name))  # without a new request
         assert await asyncio.wait_for(handle.result(), WAIT_S) <= 8, "the history stays small"
 
 
-async def test_new_poll_supersedes_the_previous_one(lane: Lane) -> None:
-    async with lane.worker(idle_s=LONG_S) as (long, host, activities), lane.worker(idle_s=0) as (short, _, _):
-        handle = await lane.ask(long)
+async def test_new_poll_supersedes_the_previous_one(lane: LaneHarness) -> None:
+    async with (
+        lane.worker(idle_s=LONG_S) as (long, executor, activities),
+        lane.worker(idle_s=0) as (short, _, _),
+    ):
+        handle = await lane.request_poll(long)
         await until(partial(activities.is_polling, lane.name))
         first = (await handle.describe()).run_id
         for _ in range(2):
-            await lane.ask(short)
+            await lane.request_poll(short)
 
-        async def has_gone_on() -> bool:
+        async def has_continued() -> bool:
             return (await handle.describe()).run_id != first
 
-        await until(has_gone_on)
-        await until(lambda: len(host.notifier._subscribers) == 1)
+        await until(has_continued)
+        await until(lambda: len(executor.notifier._subscribers) == 1)
         assert activities.is_polling(lane.name)

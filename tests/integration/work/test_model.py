@@ -29,21 +29,27 @@ from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.model import NewItem
 from runlane.work.states import GRACE
 from tests.support.databases import Database
-from tests.support.work.work_model import Issued, Model
-from tests.support.work.work_overlaps import Word, explanations, overlap, words_about, words_under
-from tests.support.work.work_queue_harness import KIND, OTHER, Queue
+from tests.support.work.work_model import IssuedClaim, QueueModel
+from tests.support.work.work_overlaps import (
+    QueueOperation,
+    claim_operations,
+    item_operations,
+    matching_models,
+    overlap,
+)
+from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 T = TypeVar("T")
 
 STEPS: Final = int(os.environ.get("WORK_MODEL_STEPS", "300"))
-EACH: Final = 50
+STEPS_PER_EXAMPLE: Final = 50
 
 WORKERS: Final = st.sampled_from(["a", "b", "c", "d"])
 DRAFTS: Final = st.lists(
     st.tuples(
-        st.sampled_from([(KIND, "general"), (OTHER, "extraction")]),
+        st.sampled_from([(KIND, "general"), (OTHER_KIND, "extraction")]),
         st.integers(0, 2),  # priority
         st.sampled_from([None, None, None, "k1", "k2"]),
         st.lists(st.integers(0, 9), max_size=3),  # dependencies: earlier in the batch, or existing
@@ -70,76 +76,76 @@ class WorkQueue(RuleBasedStateMachine):
 
     runner: asyncio.Runner
     pool: Pool
-    homes: tuple[Queue, Queue]
+    queues: tuple[QueueHarness, QueueHarness]
     counts: Counter[str]
 
     def __init__(self) -> None:
         super().__init__()
-        self.model = Model()
+        self.model = QueueModel()
         self.keys: dict[tuple[UUID, str], UUID] = {}
         self.run(self.pool.execute(_EMPTY))
 
-    def run(self, word: Coroutine[Any, Any, T]) -> T:
-        return self.runner.run(word)
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self.runner.run(coroutine)
 
-    def queue_of(self, item_id: UUID) -> Queue:
-        (home,) = [h for h in self.homes if h.workspace_id == self.model.items[item_id].workspace_id]
-        return home
+    def owning_queue(self, item_id: UUID) -> QueueHarness:
+        (owner,) = [h for h in self.queues if h.workspace_id == self.model.items[item_id].workspace_id]
+        return owner
 
-    def picked(self, pick: int) -> Issued:
+    def picked(self, pick: int) -> IssuedClaim:
         return self.model.issued[-1 - pick % min(len(self.model.issued), 12)]
 
-    @rule(home=st.sampled_from([0, 0, 1]), drafts=DRAFTS)
-    def enqueue(self, home: int, drafts: list[tuple[Any, ...]]) -> None:
-        queue = self.homes[home]
+    @rule(owner=st.sampled_from([0, 0, 1]), drafts=DRAFTS)
+    def enqueue(self, owner: int, drafts: list[tuple[Any, ...]]) -> None:
+        queue = self.queues[owner]
         known = [i.id for i in self.model.items.values() if i.workspace_id == queue.workspace_id][-10:]
-        items = [self.draft(place, draft, known) for place, draft in enumerate(drafts)]
-        refusal, made = None, []
+        items = [self.draft(index, draft, known) for index, draft in enumerate(drafts)]
+        error_code, created = None, []
         try:
-            made = self.run(queue.enqueue(*items))
+            created = self.run(queue.enqueue(*items))
         except Invalid as error:
-            refusal = error.code
-        keys = [each.key for each in items if each.key]
+            error_code = error.code
+        keys = [entry.key for entry in items if entry.key]
         is_known = any((queue.workspace_id, key) in self.keys for key in keys)
-        if refusal is not None:  # Items with the same key can draw different dependencies.
-            assert refusal == "idempotency.body_mismatch"
+        if error_code is not None:  # Items with the same key can draw different dependencies.
+            assert error_code == "idempotency.body_mismatch"
             assert is_known or len(set(keys)) < len(keys)
             return
-        for item, enqueued in zip(items, made, strict=True):
+        for item, enqueued in zip(items, created, strict=True):
             if not enqueued.is_new:
                 assert item.key is not None
                 assert self.keys[queue.workspace_id, item.key] == enqueued.id
                 continue
             assert (queue.workspace_id, item.key) not in self.keys
-            after = [made[dep].id if isinstance(dep, int) else dep for dep in item.after]
+            after = [created[dep].id if isinstance(dep, int) else dep for dep in item.after]
             self.model.add(enqueued.id, queue.workspace_id, item, after)
             assert enqueued.status == self.model.items[enqueued.id].status
             if item.key:
                 self.keys[queue.workspace_id, item.key] = enqueued.id
 
-    def draft(self, place: int, draft: tuple[Any, ...], known: list[UUID]) -> NewItem:
+    def draft(self, index: int, draft: tuple[Any, ...], known: list[UUID]) -> NewItem:
         (kind, lane), priority, key, picks = draft
-        choices: list[UUID | int] = [*range(place), *known]
+        choices: list[UUID | int] = [*range(index), *known]
         after = tuple(dict.fromkeys(choices[pick] for pick in picks if pick < len(choices)))
         return NewItem(kind, lane, priority, encode_json({}), key=key, after=after)
 
-    @rule(home=st.sampled_from([0, 1]), count=st.integers(2, 6))
-    def enqueue_alike(self, home: int, count: int) -> None:
+    @rule(owner=st.sampled_from([0, 1]), count=st.integers(2, 6))
+    def enqueue_alike(self, owner: int, count: int) -> None:
         """Enqueue identical items, so that only workspace and age determine their order."""
-        queue = self.homes[home]
+        queue = self.queues[owner]
         item = NewItem(KIND, "general", 1, "{}")
-        for each in self.run(queue.enqueue(*[item] * count)):
-            self.model.add(each.id, queue.workspace_id, item, ())
+        for entry in self.run(queue.enqueue(*[item] * count)):
+            self.model.add(entry.id, queue.workspace_id, item, ())
 
-    @rule(worker=WORKERS, room=st.integers(2, 6))
-    def claim_more(self, worker: str, room: int) -> None:
-        self.claim(worker, room, 0)
+    @rule(worker=WORKERS, capacity=st.integers(2, 6))
+    def claim_more(self, worker: str, capacity: int) -> None:
+        self.claim(worker, capacity, 0)
 
     @rule(worker=WORKERS)
     def die(self, worker: str) -> None:
         """Claim items, lose the worker, and recover its leases."""
         self.claim(worker, 2, 0)
-        self.fall_silent(is_long=True)
+        self.expire_leases(is_long=True)
         self.claim(worker, 0, 0)
 
     @precondition(lambda self: self.model.issued)
@@ -148,71 +154,73 @@ class WorkQueue(RuleBasedStateMachine):
         """Fail and manually retry an item. Later steps may still use its old claim."""
         issued = self.picked(pick)
         self.fail(pick, is_transient=False, max_attempts=1)
-        if self.model.items[issued.held.id].status == "failed":
-            self.run(self.queue_of(issued.held.id).retry(issued.held.id))
-            assert self.model.retry(issued.held.id)
+        if self.model.items[issued.ref.id].status == "failed":
+            self.run(self.owning_queue(issued.ref.id).retry(issued.ref.id))
+            assert self.model.retry(issued.ref.id)
 
-    @rule(worker=WORKERS, room=st.integers(0, 4), reserved=st.integers(0, 2))
-    def claim(self, worker: str, room: int, reserved: int) -> None:
+    @rule(worker=WORKERS, capacity=st.integers(0, 4), reserved=st.integers(0, 2))
+    def claim(self, worker: str, capacity: int, reserved: int) -> None:
         self.model.recover(self.model.items)
-        claimed = self.run(self.homes[0].claim(room, worker, extraction=reserved))
+        claimed = self.run(self.queues[0].claim(capacity, worker, extraction=reserved))
         rows = self.run(self.pool.fetch("SELECT id, run_after FROM work_items WHERE run_after <= now()"))
         run_after = {row["id"]: row["run_after"] for row in rows}
-        of_lane = self.model.expected(worker, reserved, "extraction", run_after)
-        for each in claimed[: len(of_lane)]:
-            self.model.claim(each.ref, worker)
-        of_all = self.model.expected(worker, room, None, run_after)
-        for each in claimed[len(of_lane) :]:
-            self.model.claim(each.ref, worker)
+        of_lane = self.model.expected_claims(worker, reserved, "extraction", run_after)
+        for entry in claimed[: len(of_lane)]:
+            self.model.claim(entry.ref, worker)
+        of_all = self.model.expected_claims(worker, capacity, None, run_after)
+        for entry in claimed[len(of_lane) :]:
+            self.model.claim(entry.ref, worker)
         assert [claim.ref.id for claim in claimed] == of_lane + of_all
-        for each in claimed:
-            item = self.model.items[each.ref.id]
-            assert (each.attempt, each.failures, each.epoch) == (item.attempt, item.failures, item.epoch)
+        for entry in claimed:
+            item = self.model.items[entry.ref.id]
+            assert (entry.attempt, entry.failures, entry.epoch) == (item.attempt, item.failures, item.epoch)
 
     @rule(is_long=st.booleans())
-    def fall_silent(self, is_long: bool) -> None:
+    def expire_leases(self, is_long: bool) -> None:
         by = LONG if is_long else SHORT
-        self.run(self.homes[0].let_leases_run_out(by))
-        self.model.fall_silent(is_long=is_long)
+        self.run(self.queues[0].expire_leases(by))
+        self.model.expire_leases(is_long=is_long)
 
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def renew(self, pick: int) -> None:
         issued = self.picked(pick)
-        still = self.run(self.homes[0].renew(issued.held))
-        assert still == ({issued.held.id} if self.model.renew(issued) else set())
+        still = self.run(self.queues[0].renew(issued.ref))
+        assert still == ({issued.ref.id} if self.model.renew(issued) else set())
 
     @precondition(lambda self: self.model.issued)
     @rule(picks=st.lists(PICK, min_size=1, max_size=3))
     def complete(self, picks: list[int]) -> None:
-        chosen = list({self.picked(pick).held: self.picked(pick) for pick in picks}.values())
-        in_force_first = sorted(chosen, key=lambda each: not self.model.may_complete(each))
-        said = {each.held: self.model.complete(each) for each in in_force_first}
-        verdicts = self.run(self.homes[0].complete(*(each.held for each in chosen)))
-        assert [(each.outcome, each.rejection) for each in verdicts] == [said[each.held] for each in chosen]
+        chosen = list({self.picked(pick).ref: self.picked(pick) for pick in picks}.values())
+        in_force_first = sorted(chosen, key=lambda entry: not self.model.may_complete(entry))
+        expected = {entry.ref: self.model.complete(entry) for entry in in_force_first}
+        results = self.run(self.queues[0].complete(*(entry.ref for entry in chosen)))
+        assert [(entry.outcome, entry.rejection) for entry in results] == [
+            expected[entry.ref] for entry in chosen
+        ]
 
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK, is_transient=st.booleans(), max_attempts=st.integers(1, 3))
     def fail(self, pick: int, is_transient: bool, max_attempts: int) -> None:
         issued = self.picked(pick)
         expected = self.model.fail(issued, is_transient=is_transient, max_attempts=max_attempts)
-        (verdict,) = self.run(
-            self.homes[0].fail(issued.held, transient=is_transient, max_attempts=max_attempts)
+        (result,) = self.run(
+            self.queues[0].fail(issued.ref, transient=is_transient, max_attempts=max_attempts)
         )
-        assert (verdict.outcome, verdict.rejection) == expected
+        assert (result.outcome, result.rejection) == expected
 
     @precondition(lambda self: self.model.issued)
     @rule(pick=PICK)
     def release(self, pick: int) -> None:
         issued = self.picked(pick)
-        released = self.run(self.homes[0].release(issued.held))
-        assert released == ({issued.held.id} if self.model.release(issued) else set())
+        released = self.run(self.queues[0].release(issued.ref))
+        assert released == ({issued.ref.id} if self.model.release(issued) else set())
 
     @precondition(lambda self: self.model.items)
     @rule(pick=PICK)
     def cancel(self, pick: int) -> None:
         item_id = self.any_item(pick)
-        cancelled = self.run(self.queue_of(item_id).cancel(item_id))
+        cancelled = self.run(self.owning_queue(item_id).cancel(item_id))
         assert cancelled == ([item_id] if self.model.cancel(item_id) else [])
 
     @precondition(lambda self: self.model.items)
@@ -220,49 +228,55 @@ class WorkQueue(RuleBasedStateMachine):
     def retry(self, pick: int) -> None:
         item_id = self.any_item(pick)
         try:
-            self.run(self.queue_of(item_id).retry(item_id))
+            self.run(self.owning_queue(item_id).retry(item_id))
             is_retried = True
         except Conflict:
             is_retried = False
         assert is_retried == self.model.retry(item_id)
 
-    @precondition(lambda self: self.model.live("failed"))
+    @precondition(lambda self: self.model.with_status("failed"))
     @rule()
     def retry_one_that_failed(self) -> None:
-        item = self.model.live("failed")[-1]
-        self.run(self.queue_of(item.id).retry(item.id))
+        item = self.model.with_status("failed")[-1]
+        self.run(self.owning_queue(item.id).retry(item.id))
         assert self.model.retry(item.id)
 
     @rule()
     def archive(self) -> None:
-        assert self.run(self.homes[0].archive()) == self.model.archive(self.model.items)
+        assert self.run(self.queues[0].archive()) == self.model.archive(self.model.items)
 
     def any_item(self, pick: int) -> UUID:
         ids = list(self.model.items)
         return ids[-1 - pick % min(len(ids), 12)]
 
     @precondition(lambda self: self.model.items)
-    @rule(pick=PICK, worker=WORKERS, first=PICK, second=PICK, is_undone=st.booleans())
-    def race_for_one(self, pick: int, worker: str, first: int, second: int, is_undone: bool) -> None:
-        words = list(self.words(self.any_item(pick), worker).values())
-        self.race(words[first % len(words)], words[second % len(words)], is_undone=is_undone)
+    @rule(pick=PICK, worker=WORKERS, first=PICK, second=PICK, roll_back=st.booleans())
+    def race_for_one(self, pick: int, worker: str, first: int, second: int, roll_back: bool) -> None:
+        operations = list(self.operations(self.any_item(pick), worker).values())
+        self.race(
+            operations[first % len(operations)], operations[second % len(operations)], roll_back=roll_back
+        )
 
     @precondition(lambda self: self.model.issued)
     @rule(picks=st.tuples(PICK, PICK), verbs=st.tuples(PICK, PICK), worker=WORKERS)
     def race_for_two(self, picks: tuple[int, int], verbs: tuple[int, int], worker: str) -> None:
         """Race operations on two claimed items, which may share dependents."""
-        words = [list(self.words(self.picked(pick).held.id, worker).values()) for pick in picks]
-        self.race(*(each[verb % len(each)] for each, verb in zip(words, verbs, strict=True)))
+        operations = [list(self.operations(self.picked(pick).ref.id, worker).values()) for pick in picks]
+        self.race(*(entry[verb % len(entry)] for entry, verb in zip(operations, verbs, strict=True)))
 
-    def words(self, item_id: UUID, worker: str) -> dict[str, Word[Any]]:
-        claims = [each for each in self.model.issued if each.held.id == item_id]
-        return words_about(self.model.items[item_id], worker) | (words_under(claims[-1]) if claims else {})
+    def operations(self, item_id: UUID, worker: str) -> dict[str, QueueOperation[Any]]:
+        claims = [entry for entry in self.model.issued if entry.ref.id == item_id]
+        return item_operations(self.model.items[item_id], worker) | (
+            claim_operations(claims[-1]) if claims else {}
+        )
 
-    def race(self, first: Word[Any], second: Word[Any], *, is_undone: bool = False) -> None:
+    def race(
+        self, first: QueueOperation[Any], second: QueueOperation[Any], *, roll_back: bool = False
+    ) -> None:
         """Assert that two overlapping operations are equivalent to one of their serial orders."""
-        said = self.run(overlap(self.pool, first, second, is_undone=is_undone))
+        expected = self.run(overlap(self.pool, first, second, roll_back=roll_back))
         rows = self.rows()
-        fitting = [model for model in explanations(self.model, said) if model.seen == rows]
+        fitting = [model for model in matching_models(self.model, expected) if model.snapshot == rows]
         assert fitting
         self.model = fitting[0]
         self.counts["overlaps"] += 1
@@ -270,41 +284,43 @@ class WorkQueue(RuleBasedStateMachine):
     def rows(self) -> dict[UUID, tuple[object, ...]]:
         return {row["id"]: tuple(row.values())[1:] for row in self.run(self.pool.fetch(_ROWS))}
 
-    def broken(self, when: InvariantScope) -> list[str]:
-        ours = [each for each in INVARIANTS if each.name.startswith("I10.") and each.when is when]
-        assert ours
-        return [each.name for each in ours if self.run(self.pool.fetch(each.sql))]
+    def violations(self, when: InvariantScope) -> list[str]:
+        invariants = [entry for entry in INVARIANTS if entry.name.startswith("I10.") and entry.when is when]
+        assert invariants
+        return [entry.name for entry in invariants if self.run(self.pool.fetch(entry.sql))]
 
     @invariant()
-    def rows_are_as_the_model_says(self) -> None:
-        assert self.rows() == self.model.seen
-        assert self.broken(InvariantScope.ALWAYS) == []
+    def rows_match_model(self) -> None:
+        assert self.rows() == self.model.snapshot
+        assert self.violations(InvariantScope.ALWAYS) == []
         self.counts["steps"] += bool(self.model.items)
 
     def teardown(self) -> None:
         """Assert that one worker can finish all remaining work."""
-        queue = self.homes[0]
-        self.run(queue.let_leases_run_out())
+        queue = self.queues[0]
+        self.run(queue.expire_leases())
         while claimed := self.run(queue.claim(100, "last")):
             self.run(queue.complete(*(claim.ref for claim in claimed)))
-        assert self.broken(InvariantScope.ALWAYS) + self.broken(InvariantScope.AT_REST) == []
+        assert self.violations(InvariantScope.ALWAYS) + self.violations(InvariantScope.AT_REST) == []
 
 
 @pytest.fixture
 def machine(database: Database) -> Iterator[type[WorkQueue]]:
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         pool = runner.run(open_pool(database.system, size=2, name="model", planner=PLANNER_SETTINGS))
-        made = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
-        homes = tuple(Queue(pool, row["id"]) for row in made)
+        created = runner.run(pool.fetch("INSERT INTO workspaces (name) VALUES ('one'), ('two') RETURNING id"))
+        queues = tuple(QueueHarness(pool, row["id"]) for row in created)
         yield type(
-            "OnServer", (WorkQueue,), {"runner": runner, "pool": pool, "homes": homes, "counts": Counter()}
+            "OnServer", (WorkQueue,), {"runner": runner, "pool": pool, "queues": queues, "counts": Counter()}
         )
         runner.run(pool.close())
 
 
 def test_queue_matches_the_reference_model(machine: type[WorkQueue]) -> None:
     enough = settings(
-        max_examples=2 * STEPS // EACH, stateful_step_count=EACH, suppress_health_check=list(HealthCheck)
+        max_examples=2 * STEPS // STEPS_PER_EXAMPLE,
+        stateful_step_count=STEPS_PER_EXAMPLE,
+        suppress_health_check=list(HealthCheck),
     )
 
     while machine.counts["steps"] < STEPS:
@@ -315,22 +331,22 @@ def test_queue_matches_the_reference_model(machine: type[WorkQueue]) -> None:
 
 @pytest.mark.parametrize("state", ["running", "expired", "recovered", "failed", "archived"])
 def test_every_pair_of_concurrent_operations_is_serializable(machine: type[WorkQueue], state: str) -> None:
-    def arrange() -> tuple[WorkQueue, dict[str, Word[Any]]]:
+    def arrange() -> tuple[WorkQueue, dict[str, QueueOperation[Any]]]:
         queue = machine()
         queue.enqueue(0, [((KIND, "general"), 0, None, []), ((KIND, "general"), 0, None, [0])])
         queue.claim("a", 1, 0)
         if state in {"expired", "recovered"}:
-            queue.fall_silent(is_long=True)
+            queue.expire_leases(is_long=True)
         if state == "recovered":
             queue.claim("a", 0, 0)
         if state in {"failed", "archived"}:
             queue.fail(0, is_transient=False, max_attempts=1)
         if state == "archived":
             queue.archive()
-        return queue, queue.words(queue.picked(0).held.id, "b")
+        return queue, queue.operations(queue.picked(0).ref.id, "b")
 
     for first, second in product(arrange()[1], repeat=2):
         print(first, "|", second)  # noqa: T201  # the last line of a failure names the pair
-        queue, words = arrange()
-        queue.race(words[first], words[second])
-        queue.rows_are_as_the_model_says()
+        queue, operations = arrange()
+        queue.race(operations[first], operations[second])
+        queue.rows_match_model()

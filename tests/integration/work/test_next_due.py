@@ -8,7 +8,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.work.claims import time_until_due
 from runlane.work.states import GRACE, LEASE
-from tests.support.work.work_queue_harness import KIND, OTHER, Queue, item
+from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
@@ -21,16 +21,16 @@ async def due(pool: Pool, lane: str = "general", kind: str = KIND) -> timedelta 
 
 
 async def test_items_the_worker_cannot_claim_are_never_due(pool: Pool, workspace_id: UUID) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     assert await due(pool) is None
     first = await queue.add(item())
-    await queue.add(item(after=tuple(first), kind=OTHER))
-    assert await due(pool, kind=OTHER) is None
+    await queue.add(item(after=tuple(first), kind=OTHER_KIND))
+    assert await due(pool, kind=OTHER_KIND) is None
     assert await due(pool, lane="extraction") is None
 
 
 async def test_claimable_extraction_item_is_due_in_both_lanes(pool: Pool, workspace_id: UUID) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     await queue.add(item(run_after=None, delay=HOUR))
     waits = await due(pool)
     assert waits is not None
@@ -40,24 +40,24 @@ async def test_claimable_extraction_item_is_due_in_both_lanes(pool: Pool, worksp
 
 
 async def test_expired_lease_is_due_after_the_grace_period(pool: Pool, workspace_id: UUID) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     await queue.add(item())
     await queue.claim_one()
-    waits = await due(pool, kind=OTHER)
+    waits = await due(pool, kind=OTHER_KIND)
     assert waits is not None
     assert LEASE < waits <= LEASE + GRACE
-    await queue.let_leases_run_out()
-    overdue = await due(pool, kind=OTHER)
+    await queue.expire_leases()
+    overdue = await due(pool, kind=OTHER_KIND)
     assert overdue is not None
     assert overdue < timedelta(0)
 
 
 async def test_suspect_item_is_not_due_while_the_worker_runs_another(pool: Pool, workspace_id: UUID) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     await queue.add(item(), item())
-    for life in ("a", "b"):
-        await queue.claim(2, life)
-        await queue.let_leases_run_out()
+    for worker in ("a", "b"):
+        await queue.claim(2, worker)
+        await queue.expire_leases()
     held = await queue.claim_one("w1")
 
     assert await due(pool) != timedelta(0)

@@ -18,17 +18,17 @@ from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane.work.states import LEASE
 from tests.support.databases import Database
 from tests.support.waiting import until
-from tests.support.work.work_queue_harness import Queue, item
-from tests.support.work.work_runner_harness import WorkWorld
+from tests.support.work.work_queue_harness import QueueHarness, item
+from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-CUT = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
+TERMINATE_CONNECTIONS = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity
          WHERE datname = current_database() AND application_name = 'apart'"""
 
 
 @pytest.fixture
-async def apart(database: Database) -> AsyncIterator[Pool]:
+async def worker_pool(database: Database) -> AsyncIterator[Pool]:
     """Yield a separate pool for a worker, with no connections open yet."""
     opened = await open_pool(database.system, size=8, name="apart", at_once=0)
     yield opened
@@ -36,7 +36,7 @@ async def apart(database: Database) -> AsyncIterator[Pool]:
 
 
 @asynccontextmanager
-async def shut(database: Database) -> AsyncIterator[None]:
+async def refuse_connections(database: Database) -> AsyncIterator[None]:
     """Make the database reject new connections for the duration of the block."""
     owner = await asyncpg.connect(database.owner)
     name = await owner.fetchval("SELECT current_database()")
@@ -48,152 +48,159 @@ async def shut(database: Database) -> AsyncIterator[None]:
         await owner.close()
 
 
-async def write(pool: Pool, hands: list[InFlightItem]) -> None:
+async def write(pool: Pool, items: list[InFlightItem]) -> None:
     """Write the items' results as one batch and wait until all are handled."""
-    over: list[InFlightItem] = []
-    desk = BatchCompleter(pool, "w1", over.append)
-    for hand in hands:
-        desk.put(hand)
+    written: list[InFlightItem] = []
+    completer = BatchCompleter(pool, "w1", written.append)
+    for running_item in items:
+        completer.put(running_item)
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(desk.run())
-        await until(lambda: len(over) == len(hands))
+        running = group.create_task(completer.run())
+        await until(lambda: len(written) == len(items))
         running.cancel()
 
 
-async def finished(queue: Queue, count: int = 1) -> list[InFlightItem]:
+async def finished_items(queue: QueueHarness, count: int = 1) -> list[InFlightItem]:
     await queue.add(*(item(n) for n in range(count)))
     return [
-        InFlightItem(each, LEASE, AttemptLimits(), result=AttemptSuccess(each.ref))
-        for each in await queue.claim(count)
+        InFlightItem(claim, LEASE, AttemptLimits(), result=AttemptSuccess(claim.ref))
+        for claim in await queue.claim(count)
     ]
 
 
-async def test_result_rejected_by_the_database_fails_only_its_item(works: WorkWorld) -> None:
-    hands = await finished(works.queue, 4)
-    ids = [hand.claimed.ref.id for hand in hands]
-    hands[1].result = AttemptSuccess(hands[1].claimed.ref, follow_ups=(replace(item(), payload="{"),))
+async def test_result_rejected_by_the_database_fails_only_its_item(work_runner: RunnerHarness) -> None:
+    items = await finished_items(work_runner.queue, 4)
+    ids = [running_item.claimed.ref.id for running_item in items]
+    items[1].result = AttemptSuccess(items[1].claimed.ref, follow_ups=(replace(item(), payload="{"),))
 
-    await write(works.pool, hands)
+    await write(work_runner.pool, items)
 
-    assert await works.queue.status(*ids) == ["done", "failed", "done", "done"]
-    assert "work.unwritable" in (await works.details(ids[1]))["last_error"]
+    assert await work_runner.queue.status(*ids) == ["done", "failed", "done", "done"]
+    assert "work.unwritable" in (await work_runner.details(ids[1]))["last_error"]
 
 
-async def test_unwritable_failure_is_left_to_lease_expiry(works: WorkWorld) -> None:
-    hands = await finished(works.queue, 2)
-    for hand, most in zip(hands, (2**40, 1), strict=True):
-        hand.result = AttemptFailure(hand.claimed.ref, "it broke", is_transient=False, max_attempts=most)
+async def test_unwritable_failure_is_left_to_lease_expiry(work_runner: RunnerHarness) -> None:
+    items = await finished_items(work_runner.queue, 2)
+    for running_item, max_attempts in zip(items, (2**40, 1), strict=True):
+        running_item.result = AttemptFailure(
+            running_item.claimed.ref, "it broke", is_transient=False, max_attempts=max_attempts
+        )
 
-    await write(works.pool, hands)
+    await write(work_runner.pool, items)
 
-    assert await works.queue.status(*(hand.claimed.ref.id for hand in hands)) == ["running", "failed"]
+    assert await work_runner.queue.status(*(running_item.claimed.ref.id for running_item in items)) == [
+        "running",
+        "failed",
+    ]
 
 
 async def test_result_is_kept_until_the_database_is_available(
-    works: WorkWorld, database: Database, apart: Pool
+    work_runner: RunnerHarness, database: Database, worker_pool: Pool
 ) -> None:
-    (hand,) = await finished(works.queue)
-    over: list[InFlightItem] = []
-    desk = BatchCompleter(apart, "w1", over.append)
+    (running_item,) = await finished_items(work_runner.queue)
+    written: list[InFlightItem] = []
+    completer = BatchCompleter(worker_pool, "w1", written.append)
 
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(desk.run())
-        async with shut(database):
+        running = group.create_task(completer.run())
+        async with refuse_connections(database):
             with capture_logs() as lines:
-                desk.put(hand)
+                completer.put(running_item)
                 await until(lambda: any("error" in line for line in lines))
-        await until(lambda: over)
+        await until(lambda: written)
         running.cancel()
 
-    assert await works.queue.status(hand.claimed.ref.id) == ["done"]
+    assert await work_runner.queue.status(running_item.claimed.ref.id) == ["done"]
 
 
-async def test_executor_recovers_from_terminated_connections(works: WorkWorld, apart: Pool) -> None:
-    ends, hangs = await works.ask("block"), await works.ask("hang")
-    async with replace(works, pool=apart, lease=LEASE).host(total=2) as host:
-        await host.claim("general")
-        await works.noted("begin", 2)
+async def test_executor_recovers_from_terminated_connections(
+    work_runner: RunnerHarness, worker_pool: Pool
+) -> None:
+    ends, hangs = await work_runner.enqueue("block"), await work_runner.enqueue("hang")
+    async with replace(work_runner, pool=worker_pool, lease=LEASE).executor(total=2) as executor:
+        await executor.claim("general")
+        await work_runner.wait_for_log("begin", 2)
 
-        assert await works.pool.fetch(CUT)
-        works.gate.touch()
-        await works.queue.cancel(hangs)
+        assert await work_runner.pool.fetch(TERMINATE_CONNECTIONS)
+        work_runner.gate.touch()
+        await work_runner.queue.cancel(hangs)
 
-        await works.becomes(ends, "done")
-        await until(lambda: host.busy == 0)
-    assert await works.queue.outcomes(ends) == ["done"]
+        await work_runner.wait_for_status(ends, "done")
+        await until(lambda: executor.busy == 0)
+    assert await work_runner.queue.outcomes(ends) == ["done"]
 
 
 async def test_lease_extension_fails_only_if_the_result_would_be_rejected(
-    works: WorkWorld, database: Database, apart: Pool
+    work_runner: RunnerHarness, database: Database, worker_pool: Pool
 ) -> None:
-    (hand,) = await finished(works.queue)
-    keeper = LeaseRenewer(apart, [hand], lambda _hand: None, LEASE)
+    (running_item,) = await finished_items(work_runner.queue)
+    renewer = LeaseRenewer(worker_pool, [running_item], lambda _item: None, LEASE)
 
-    async with shut(database):
-        assert await keeper.extend(hand, LEASE), "the database is unavailable"
+    async with refuse_connections(database):
+        assert await renewer.extend(running_item, LEASE), "the database is unavailable"
 
-    await works.queue.let_leases_run_out()
-    await works.queue.claim(0)
-    assert await works.queue.status(hand.claimed.ref.id) == ["runnable"]
-    assert await keeper.extend(hand, LEASE), "recovered but not claimed again"
+    await work_runner.queue.expire_leases()
+    await work_runner.queue.claim(0)
+    assert await work_runner.queue.status(running_item.claimed.ref.id) == ["runnable"]
+    assert await renewer.extend(running_item, LEASE), "recovered but not claimed again"
 
-    await works.queue.claim_one("w2")
-    assert not await keeper.extend(hand, LEASE)
+    await work_runner.queue.claim_one("w2")
+    assert not await renewer.extend(running_item, LEASE)
 
 
 async def test_lease_extension_tolerates_an_internal_driver_error(
-    works: WorkWorld, database: Database
+    work_runner: RunnerHarness, database: Database
 ) -> None:
     async def confused(_conn: object) -> None:  # Happens while the server is closing the connection.
         raise asyncpg.InternalClientError("cannot switch to state 11; another operation (2) is in progress")
 
-    (hand,) = await finished(works.queue)
+    (running_item,) = await finished_items(work_runner.queue)
 
     async with asyncpg.create_pool(database.system, min_size=0, setup=confused) as pool:
-        assert await LeaseRenewer(pool, [hand], lambda _hand: None, LEASE).extend(hand, LEASE)
+        assert await LeaseRenewer(pool, [running_item], lambda _item: None, LEASE).extend(running_item, LEASE)
 
 
-async def test_item_reclaimed_by_its_own_worker_is_not_restarted(works: WorkWorld) -> None:
-    asked = await works.ask("block")
-    async with replace(works, lease=LEASE).host(total=2) as host:
-        await host.claim("general")
-        await works.noted("begin")
+async def test_item_reclaimed_by_its_own_worker_is_not_restarted(work_runner: RunnerHarness) -> None:
+    item_id = await work_runner.enqueue("block")
+    async with replace(work_runner, lease=LEASE).executor(total=2) as executor:
+        await executor.claim("general")
+        await work_runner.wait_for_log("begin")
 
-        async with host._renewer._lock:  # Block renewals, as a network partition would.
-            await works.queue.let_leases_run_out()
-            assert await host.claim("general") == 1
-        assert host.busy == 1
+        async with executor._renewer._lock:  # Block renewals, as a network partition would.
+            await work_runner.queue.expire_leases()
+            assert await executor.claim("general") == 1
+        assert executor.busy == 1
 
-        works.gate.touch()
-        await works.becomes(asked, "done")
-    assert len(works.notes("begin")) == 1
-    assert await works.queue.outcomes(asked) == ["expired", "done"]
+        work_runner.gate.touch()
+        await work_runner.wait_for_status(item_id, "done")
+    assert len(work_runner.log_entries("begin")) == 1
+    assert await work_runner.queue.outcomes(item_id) == ["expired", "done"]
 
 
-async def test_pending_result_is_written_under_the_workers_new_claim(works: WorkWorld) -> None:
-    (hand,) = await finished(works.queue)
-    await works.queue.let_leases_run_out()
-    (again,) = await works.queue.claim()
+async def test_pending_result_is_written_under_the_workers_new_claim(work_runner: RunnerHarness) -> None:
+    (running_item,) = await finished_items(work_runner.queue)
+    await work_runner.queue.expire_leases()
+    (again,) = await work_runner.queue.claim()
 
-    assert hand.adopt_claim(again)
-    await write(works.pool, [hand])
+    assert running_item.adopt_claim(again)
+    await write(work_runner.pool, [running_item])
 
-    assert await works.queue.outcomes(again.ref.id) == ["expired", "done"]
+    assert await work_runner.queue.outcomes(again.ref.id) == ["expired", "done"]
 
 
 @pytest.mark.parametrize("is_transient", [True, False])
 async def test_unconfirmed_failure_is_not_counted_against_the_next_attempt(
-    works: WorkWorld, is_transient: bool
+    work_runner: RunnerHarness, is_transient: bool
 ) -> None:
-    (hand,) = await finished(works.queue)
-    held = hand.claimed.ref
-    hand.result = AttemptFailure(held, "it broke", is_transient, max_attempts=3)
-    await works.queue.fail(held, transient=is_transient)
+    (running_item,) = await finished_items(work_runner.queue)
+    ref = running_item.claimed.ref
+    running_item.result = AttemptFailure(ref, "it broke", is_transient, max_attempts=3)
+    await work_runner.queue.fail(ref, transient=is_transient)
     if not is_transient:
-        await works.queue.retry(held.id)
-    (again,) = await works.queue.claim()
+        await work_runner.queue.retry(ref.id)
+    (again,) = await work_runner.queue.claim()
 
-    hand.adopt_claim(again)
-    await write(works.pool, [hand])
+    running_item.adopt_claim(again)
+    await write(work_runner.pool, [running_item])
 
-    assert await works.queue.status(held.id) == ["running"]
+    assert await work_runner.queue.status(ref.id) == ["running"]

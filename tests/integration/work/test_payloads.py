@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
 from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
-from tests.support.work.work_queue_harness import Queue, item
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
@@ -39,8 +39,8 @@ async def accept(context: HandlerContext[Anything]) -> None:
 
 
 @pytest.fixture
-def queue(pool: Pool, workspace_id: UUID) -> Queue:
-    return Queue(pool, workspace_id)
+def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
+    return QueueHarness(pool, workspace_id)
 
 
 @settings(
@@ -49,7 +49,7 @@ def queue(pool: Pool, workspace_id: UUID) -> Queue:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(VALUES)
-async def test_accepted_payload_is_claimed_unchanged(queue: Queue, value: object) -> None:
+async def test_accepted_payload_is_claimed_unchanged(queue: QueueHarness, value: object) -> None:
     registry = KindRegistry()
     registry.declare(KIND)
     registry.add(accept)

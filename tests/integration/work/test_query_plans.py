@@ -185,12 +185,12 @@ async def test_time_filter_reads_no_rows_outside_its_range(
     """UUIDv7 ids encode their time, so the filter becomes a range on the primary key."""
     reader = await open_pool(settings.database_system_url, size=1, at_once=0)
     now = datetime.now(UTC)
-    wanted = (
+    filters = (
         work_queries.ItemFilter(since=now + timedelta(days=1)),
         work_queries.ItemFilter(until=now - timedelta(days=1)),
     )
     try:
-        read = [await _read_by(reader, crowded, each) for each in wanted]
+        read = [await _read_by(reader, crowded, item_filter) for item_filter in filters]
     finally:
         await reader.close()
 
@@ -217,19 +217,19 @@ async def test_dead_letter_list_avoids_a_full_scan(pool: Pool, crowded: UUID, se
 
 
 async def _rows_read(
-    reader: Pool, workspace_id: UUID, which: ItemSelector, since: datetime | None = None
+    reader: Pool, workspace_id: UUID, selector: ItemSelector, since: datetime | None = None
 ) -> int:
     """Return the number of rows read for a non-empty page, from the server's statistics."""
-    read, shown = await _read_by(reader, workspace_id, work_queries.ItemFilter(which, since=since))
+    read, shown = await _read_by(reader, workspace_id, work_queries.ItemFilter(selector, since=since))
     assert shown
     return read
 
 
-async def _read_by(reader: Pool, workspace_id: UUID, wanted: work_queries.ItemFilter) -> tuple[int, int]:
+async def _read_by(reader: Pool, workspace_id: UUID, filters: work_queries.ItemFilter) -> tuple[int, int]:
     """List one page and return the numbers of rows read and items returned."""
     async with workspace_transaction(reader, workspace_id) as conn:
         before = await conn.fetchval(_READS)
-        page = await work_queries.list_items(conn, workspace_id, wanted, PageRequest(limit=50))
+        page = await work_queries.list_items(conn, workspace_id, filters, PageRequest(limit=50))
         after = await conn.fetchval(_READS)
     return int(after - before), len(page.items)
 

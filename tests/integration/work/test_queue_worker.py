@@ -17,7 +17,7 @@ from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.worker import connect_temporal, run_core
 from tests.support.waiting import WAIT_S, lives, until
-from tests.support.work.work_runner_harness import WorkWorld
+from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = pytest.mark.integration
 
@@ -33,7 +33,7 @@ async def core(settings: Settings) -> AsyncIterator[Client]:
 
 
 @asynccontextmanager
-async def working(settings: Settings, **changes: object) -> AsyncIterator[None]:
+async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[None]:
     """Run a queue worker in this process."""
     stop = asyncio.Event()
     values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
@@ -66,7 +66,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         await process.wait()
 
 
-async def last_of(client: Client, lane: str) -> tuple[str, int]:
+async def last_execution(client: Client, lane: str) -> tuple[str, int]:
     """Wait for a lane's workflow to complete, and return its run id and history length."""
     handle = client.get_workflow_handle(names.work_lane_workflow_id(lane))
 
@@ -80,72 +80,81 @@ async def last_of(client: Client, lane: str) -> tuple[str, int]:
 
 
 async def test_worker_completes_immediate_and_delayed_items_in_both_lanes(
-    works: WorkWorld, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
-    early = [await works.ask("succeed"), await works.ask("succeed", kind="read")]
-    async with working(settings):
-        later = [await works.ask("succeed"), await works.ask("succeed", delay=timedelta(seconds=1))]
-        follows = await works.ask("follow", after=(later[1],))
+    early = [await work_runner.enqueue("succeed"), await work_runner.enqueue("succeed", kind="read")]
+    async with queue_worker(settings):
+        later = [
+            await work_runner.enqueue("succeed"),
+            await work_runner.enqueue("succeed", delay=timedelta(seconds=1)),
+        ]
+        follows = await work_runner.enqueue("follow", after=(later[1],))
         for item in [*early, *later, follows]:
-            await works.becomes(item, "done")
+            await work_runner.wait_for_status(item, "done")
 
         async def all_done() -> bool:
-            return not await works.pool.fetchval("SELECT count(*) FROM work_items WHERE status <> 'done'")
+            return not await work_runner.pool.fetchval(
+                "SELECT count(*) FROM work_items WHERE status <> 'done'"
+            )
 
         await until(all_done)
-    assert len(works.notes("end")) == 7
+    assert len(work_runner.log_entries("end")) == 7
 
 
 @pytest.mark.slow
 async def test_idle_lane_is_woken_only_by_its_own_due_items(
-    works: WorkWorld, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
-    async with working(settings, work_slots=3):
-        begun = [await works.ask("hang"), await works.ask("hang"), await works.ask("hang", kind="read")]
-        await works.noted("begin", 3)
-        await works.queue.cancel(*begun)
-        await works.becomes(await works.ask("succeed", kind="read"), "done")
-        reading, others = await last_of(core, "extraction"), await last_of(core, "general")
+    async with queue_worker(settings, work_slots=3):
+        begun = [
+            await work_runner.enqueue("hang"),
+            await work_runner.enqueue("hang"),
+            await work_runner.enqueue("hang", kind="read"),
+        ]
+        await work_runner.wait_for_log("begin", 3)
+        await work_runner.queue.cancel(*begun)
+        await work_runner.wait_for_status(await work_runner.enqueue("succeed", kind="read"), "done")
+        reading, others = await last_execution(core, "extraction"), await last_execution(core, "general")
         for _ in range(20):
-            await works.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
-        await works.ask("succeed", delay=timedelta(days=1))
-        await works.ask("succeed", kind="render_doc", payload='{"doc_id": "a"}')
-        await works.becomes(await works.ask("succeed"), "done")
-        assert await last_of(core, "extraction") == reading, "the idle lane must not run"
-        assert (await last_of(core, "general"))[0] != others[0]
-    claims = await works.pool.fetchval("SELECT count(*) FROM work_attempts")
+            await work_runner.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
+        await work_runner.enqueue("succeed", delay=timedelta(days=1))
+        await work_runner.enqueue("succeed", kind="render_doc", payload='{"doc_id": "a"}')
+        await work_runner.wait_for_status(await work_runner.enqueue("succeed"), "done")
+        assert await last_execution(core, "extraction") == reading, "the idle lane must not run"
+        assert (await last_execution(core, "general"))[0] != others[0]
+    claims = await work_runner.pool.fetchval("SELECT count(*) FROM work_attempts")
     assert claims == 5, "only due items with a handler may be claimed"
 
 
 @pytest.mark.slow
 async def test_items_of_a_killed_worker_are_completed_by_another(
-    works: WorkWorld, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
-    item = await works.ask("block")
+    item = await work_runner.enqueue("block")
     async with worker_process(settings) as process:
-        (begun,) = await works.noted("begin")
+        (begun,) = await work_runner.wait_for_log("begin")
         process.kill()
         await process.wait()
     await until(lambda: not lives(int(begun.split()[1])))
-    works.gate.touch()
-    await works.queue.let_leases_run_out()
-    async with working(settings):
-        row = await works.becomes(item, "done")
+    work_runner.gate.touch()
+    await work_runner.queue.expire_leases()
+    async with queue_worker(settings):
+        row = await work_runner.wait_for_status(item, "done")
     assert row["failures"] == 0
-    assert await works.queue.outcomes(item) == ["expired", "done"]
+    assert await work_runner.queue.outcomes(item) == ["expired", "done"]
 
 
 @pytest.mark.slow
 async def test_worker_releases_its_items_on_sigterm(
-    works: WorkWorld, settings: Settings, core: Client
+    work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
-    item = await works.ask("hang")
+    item = await work_runner.enqueue("hang")
     async with worker_process(settings) as process:
-        await works.noted("begin")
+        await work_runner.wait_for_log("begin")
         process.send_signal(signal.SIGTERM)
         assert await process.wait() == 0
-    assert await works.queue.status(item) == ["runnable"]
-    assert await works.queue.outcomes(item) == ["released"]
+    assert await work_runner.queue.status(item) == ["runnable"]
+    assert await work_runner.queue.outcomes(item) == ["released"]
 
 
 async def test_worker_without_handlers_connects_to_no_server(settings: Settings) -> None:

@@ -17,65 +17,67 @@ from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, ReportOutcome, WorkClaimRequest
 from runlane.work.states import LEASE
 from tests.support.work.work_model import ModelItem
-from tests.support.work.work_overlaps import overlap, words_about
-from tests.support.work.work_queue_harness import KIND, Queue, item
+from tests.support.work.work_overlaps import item_operations, overlap
+from tests.support.work.work_queue_harness import KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
 PRODUCERS, WORKERS, ROUNDS = 3, 4, 100
 
 
-class Storm:
+class ChaosRun:
     """Seeded random producers, workers and an operator acting on one queue."""
 
-    def __init__(self, queue: Queue) -> None:
+    def __init__(self, queue: QueueHarness) -> None:
         self.queue = queue
         self.ids: list[UUID] = []
         self.done: Counter[UUID] = Counter()
-        self.are_producing = PRODUCERS
+        self.active_producers = PRODUCERS
 
     async def produce(self, seed: int) -> None:
         """Enqueue items that depend on each other and on random existing items."""
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         for n in range(ROUNDS):
-            after = tuple(choose.sample(self.ids, min(len(self.ids), choose.randrange(4))))
-            key = f"{choose.randrange(40)}"  # shared with the other producers
+            after = tuple(rng.sample(self.ids, min(len(self.ids), rng.randrange(4))))
+            key = f"{rng.randrange(40)}"  # shared with the other producers
             added = await self.queue.add(item(n, after=after), item(key, key=key), item(after=(0, 1)))
-            self.ids += [each for each in added if each not in self.ids]
-        self.are_producing -= 1
+            self.ids += [item_id for item_id in added if item_id not in self.ids]
+        self.active_producers -= 1
 
     async def work(self, seed: int) -> None:
         """Process items until none is left, sometimes failing, releasing or abandoning them."""
-        choose = random.Random(seed)
+        rng = random.Random(seed)
         while True:
-            lease = timedelta(0) if choose.random() < 0.2 else LEASE
-            held = await self.take(f"{seed}/{choose.random()}", lease)
-            if not held and not self.are_producing and not await self.is_work_left():
+            lease = timedelta(0) if rng.random() < 0.2 else LEASE
+            refs = await self.claim(f"{seed}/{rng.random()}", lease)
+            if not refs and not self.active_producers and not await self.is_work_left():
                 return
             if lease:
-                await self.settle(held, choose)
+                await self.report(refs, rng)
 
-    async def take(self, worker: str, lease: timedelta) -> list[ClaimRef]:
+    async def claim(self, worker: str, lease: timedelta) -> list[ClaimRef]:
         async with self.queue.pool.acquire() as conn, conn.transaction():
             return [
-                each.ref
-                for each in await claim_items(conn, WorkClaimRequest(worker, {"general": 5}, {KIND: lease}))
+                claimed.ref
+                for claimed in await claim_items(
+                    conn, WorkClaimRequest(worker, {"general": 5}, {KIND: lease})
+                )
             ]
 
-    async def settle(self, held: list[ClaimRef], choose: random.Random) -> None:
-        fate = choose.random()
-        if fate < 0.1:
-            await self.queue.release(*held)
-        elif fate < 0.2:
-            await self.queue.fail(*held, transient=choose.random() < 0.9)
+    async def report(self, refs: list[ClaimRef], rng: random.Random) -> None:
+        roll = rng.random()
+        if roll < 0.1:
+            await self.queue.release(*refs)
+        elif roll < 0.2:
+            await self.queue.fail(*refs, transient=rng.random() < 0.9)
         else:
-            await asyncio.gather(self.finish(held[::2]), self.finish(held[1::2]))
+            await asyncio.gather(self.finish(refs[::2]), self.finish(refs[1::2]))
 
-    async def finish(self, held: list[ClaimRef]) -> None:
+    async def finish(self, refs: list[ClaimRef]) -> None:
         """Report success twice, as a worker does after a lost response."""
         for _ in range(2):
-            verdicts = await self.queue.complete(*held)
-        self.done.update(each.id for each in verdicts if each.outcome is not ReportOutcome.REJECTED)
+            results = await self.queue.complete(*refs)
+        self.done.update(result.id for result in results if result.outcome is not ReportOutcome.REJECTED)
 
     async def is_work_left(self) -> bool:
         found: bool = await self.queue.pool.fetchval(
@@ -83,12 +85,12 @@ class Storm:
         )
         return found
 
-    async def meddle(self) -> None:
+    async def administer(self) -> None:
         """Cancel, retry and archive items while the producers are running."""
-        choose = random.Random(99)
-        while self.are_producing:
-            if self.ids and choose.random() < 0.3:
-                await self.queue.cancel(choose.choice(self.ids))
+        rng = random.Random(99)
+        while self.active_producers:
+            if self.ids and rng.random() < 0.3:
+                await self.queue.cancel(rng.choice(self.ids))
             failed = await self.queue.pool.fetchval(
                 "SELECT id FROM work_items WHERE status = 'failed' LIMIT 1"
             )
@@ -102,12 +104,12 @@ async def test_concurrent_operations_complete_each_item_exactly_once(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.claims.GRACE", timedelta(0))
-    storm = Storm(Queue(pool, workspace_id))
+    chaos = ChaosRun(QueueHarness(pool, workspace_id))
 
     await asyncio.gather(
-        *(storm.produce(seed) for seed in range(PRODUCERS)),
-        *(storm.work(seed) for seed in range(10, 10 + WORKERS)),
-        storm.meddle(),
+        *(chaos.produce(seed) for seed in range(PRODUCERS)),
+        *(chaos.work(seed) for seed in range(10, 10 + WORKERS)),
+        chaos.administer(),
     )
 
     rows = await pool.fetch("SELECT id, status FROM work_items")
@@ -117,17 +119,17 @@ async def test_concurrent_operations_complete_each_item_exactly_once(
         "SELECT (data->>'item_id')::uuid FROM outbox WHERE type = $1", EVENT_CATALOG.work_item.done.name
     )
     assert done
-    assert storm.done == Counter(done)
+    assert chaos.done == Counter(done)
     assert Counter(row[0] for row in events) == Counter(done)
     assert await _stuck(pool) == 0
 
 
 async def test_cancel_that_waited_for_a_claim_leaves_no_attempt_open(pool: Pool, workspace_id: UUID) -> None:
-    queue = Queue(pool, workspace_id)
+    queue = QueueHarness(pool, workspace_id)
     (added,) = await queue.add(item())
-    words = words_about(ModelItem(added, workspace_id, item(), set()), "w1")
+    operations = item_operations(ModelItem(added, workspace_id, item(), set()), "w1")
 
-    await overlap(pool, words["claim"], words["cancel"])
+    await overlap(pool, operations["claim"], operations["cancel"])
 
     assert await queue.outcomes(added) == ["cancelled"]
 

@@ -18,7 +18,7 @@ GARBAGE = {
 }
 
 
-class Deed(Payload):
+class Script(Payload):
     """The action to perform, the log file to write to, and a gate file to wait for."""
 
     do: str
@@ -26,27 +26,27 @@ class Deed(Payload):
     gate: str
 
 
-DEED = WorkKind(name="script", payload=Deed, max_attempts=1)
+SCRIPT = WorkKind(name="script", payload=Script, max_attempts=1)
 
 
-@handler(DEED)
-async def do(context: HandlerContext[Deed]) -> None:
-    deed = context.item.payload
-    note(deed, "begin", context.item.attempt)
-    match deed.do:
+@handler(SCRIPT)
+async def run_script(context: HandlerContext[Script]) -> None:
+    script = context.item.payload
+    write_log(script, "begin", context.item.attempt)
+    match script.do:
         case "block":
-            wait_for(Path(deed.gate))
+            wait_for(Path(script.gate))
         case "print":
             print("handler output")  # noqa: T201
         case "orphan" | "orphan_and_block" | "orphan_without_environment":
-            env = {"PATH": os.environ["PATH"]} if deed.do == "orphan_without_environment" else None
-            script = 'sleep 600 & echo "orphan $!" >> "$0"'
+            env = {"PATH": os.environ["PATH"]} if script.do == "orphan_without_environment" else None
+            command = 'sleep 600 & echo "orphan $!" >> "$0"'
             shell = await asyncio.create_subprocess_exec(
-                "sh", "-c", script, deed.log, env=env, start_new_session=True
+                "sh", "-c", command, script.log, env=env, start_new_session=True
             )
             await shell.wait()
-            if deed.do == "orphan_and_block":
-                wait_for(Path(deed.gate))
+            if script.do == "orphan_and_block":
+                wait_for(Path(script.gate))
         case "terminate":
             forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
             forked.start()
@@ -55,9 +55,9 @@ async def do(context: HandlerContext[Deed]) -> None:
         case "mistyped_follow_up":
             context.use(tokens=3)
             # deliberate
-            context.follow_up(DEED, deed, options=FollowUpOptions(priority=10 / 2))  # type: ignore[arg-type]
+            context.follow_up(SCRIPT, script, options=FollowUpOptions(priority=10 / 2))  # type: ignore[arg-type]
         case name if name in GARBAGE:
-            (channel,) = (each for each in gc.get_objects() if type(each).__name__ == "Channel")
+            (channel,) = (obj for obj in gc.get_objects() if type(obj).__name__ == "Channel")
             os.write(channel._writer.fileno(), GARBAGE[name])
             await asyncio.sleep(600)
 
@@ -67,11 +67,11 @@ def wait_for(gate: Path) -> None:
         time.sleep(0.01)
 
 
-def note(deed: Deed, what: str, value: object) -> None:
-    with Path(deed.log).open("a") as log:
-        log.write(f"{what} {value} {os.getpid()}\n")
+def write_log(script: Script, label: str, value: object) -> None:
+    with Path(script.log).open("a") as log:
+        log.write(f"{label} {value} {os.getpid()}\n")
 
 
 def register(registry: KindRegistry) -> None:
-    registry.declare(DEED)
-    registry.add(do)
+    registry.declare(SCRIPT)
+    registry.add(run_script)

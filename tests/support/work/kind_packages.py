@@ -17,12 +17,12 @@ EXAMPLE: Final = ROOT / "examples/kinds"
 Install = Callable[..., None]
 
 
-def installing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
+def package_installer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
     """Yield a function that installs a package from entry points and module sources. Use as a fixture."""
     site = tmp_path / "site"
     site.mkdir()
     monkeypatch.syspath_prepend(str(site))
-    yield partial(_put, site)
+    yield partial(_write_package, site)
     for name, module in list(sys.modules.items()):
         if str(getattr(module, "__file__", None)).startswith(str(site)):
             del sys.modules[name]
@@ -40,11 +40,11 @@ def install_example(install: Install) -> None:
 def install_module(folder: Path, module: Path) -> Path:
     """Install one module with a `register` function and return the directory for `PYTHONPATH`."""
     site, name = folder / "site", module.stem
-    _put(site, name, {name: f"{name}:register"}, **{name: module.read_text()})
+    _write_package(site, name, {name: f"{name}:register"}, **{name: module.read_text()})
     return site
 
 
-def _put(site: Path, name: str, points: dict[str, str], **modules: str) -> None:
+def _write_package(site: Path, name: str, points: dict[str, str], **modules: str) -> None:
     info = site / f"{name.replace('-', '_')}-0.1.0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 0.1.0\n")

@@ -22,28 +22,38 @@ from runlane.work import (
 )
 
 
-class Deed(Payload):
+class Script(Payload):
     """The action to perform. The handler logs its start and end to the file `log`."""
 
     do: Literal[
-        "succeed", "block", "hang", "linger", "die", "fail_transiently", "fail_permanently", "follow", "invalid_follow_up", "start", "extend"
+        "succeed",
+        "block",
+        "hang",
+        "linger",
+        "die",
+        "fail_transiently",
+        "fail_permanently",
+        "follow",
+        "invalid_follow_up",
+        "start",
+        "extend",
     ]
     log: str
     gate: str = ""
     """A file to wait for while blocking the event loop."""
 
 
-DEED = WorkKind(name="script", payload=Deed, max_attempts=2)
-READ = WorkKind(name="read", payload=Deed, lane=ClaimLane.EXTRACTION)
-SHORT = WorkKind(name="short_script", payload=Deed, timeout=timedelta(seconds=1))
+SCRIPT = WorkKind(name="script", payload=Script, max_attempts=2)
+READ = WorkKind(name="read", payload=Script, lane=ClaimLane.EXTRACTION)
+SHORT = WorkKind(name="short_script", payload=Script, timeout=timedelta(seconds=1))
 
 
-async def do(context: HandlerContext[Deed]) -> None:
-    deed = context.item.payload
-    note(deed, "begin", context.item.attempt)
-    match deed.do:
+async def run_script(context: HandlerContext[Script]) -> None:
+    script = context.item.payload
+    write_log(script, "begin", context.item.attempt)
+    match script.do:
         case "block":
-            wait_for(Path(deed.gate))
+            wait_for(Path(script.gate))
         case "linger":
             await context.progress("under way")
             await asyncio.sleep(3600)
@@ -57,22 +67,22 @@ async def do(context: HandlerContext[Deed]) -> None:
             context.use(tokens=7)
             raise PermanentError("there is no such thing", code="script.unknown")
         case "follow":
-            following = Deed(do="succeed", log=deed.log)
-            first = context.follow_up(DEED, following)
-            context.follow_up(DEED, following, after=[first], options=FollowUpOptions(key="second"))
+            following = Script(do="succeed", log=script.log)
+            first = context.follow_up(SCRIPT, following)
+            context.follow_up(SCRIPT, following, after=[first], options=FollowUpOptions(key="second"))
             context.use(tokens=5)
         case "invalid_follow_up":
-            context.follow_up(DEED, Deed(do="succeed", log=deed.log), after=[UUID(int=1)])
+            context.follow_up(SCRIPT, Script(do="succeed", log=script.log), after=[UUID(int=1)])
         case "start":
             child = await asyncio.create_subprocess_exec("sleep", "3600")
-            note(deed, "child", child.pid)
+            write_log(script, "child", child.pid)
             await asyncio.sleep(3600)
         case "extend":
             await context.progress("half of it", 1, 2)
             held = await context.extend_lease(timedelta(minutes=30))
-            note(deed, "held", held)
+            write_log(script, "held", held)
             await asyncio.sleep(3600)
-    note(deed, "end", context.item.attempt)
+    write_log(script, "end", context.item.attempt)
 
 
 def wait_for(gate: Path) -> None:
@@ -80,12 +90,12 @@ def wait_for(gate: Path) -> None:
         time.sleep(0.01)
 
 
-def note(deed: Deed, what: str, value: object) -> None:
-    with Path(deed.log).open("a") as log:
-        log.write(f"{what} {value} {os.getpid()}\n")
+def write_log(script: Script, label: str, value: object) -> None:
+    with Path(script.log).open("a") as log:
+        log.write(f"{label} {value} {os.getpid()}\n")
 
 
 def register(registry: KindRegistry) -> None:
-    for kind in (DEED, READ, SHORT):
+    for kind in (SCRIPT, READ, SHORT):
         registry.declare(kind)
-        registry.add(handler(kind)(do))
+        registry.add(handler(kind)(run_script))

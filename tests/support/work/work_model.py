@@ -27,9 +27,9 @@ class ModelItem:
     epoch: int = 0
     token: UUID | None = None
     worker: str = ""
-    losers: list[str] = field(default_factory=list)
+    lost_by: list[str] = field(default_factory=list)
     is_stale: bool = False
-    has_run_out: bool = False
+    is_recoverable: bool = False
     is_archived: bool = False
 
     def __post_init__(self) -> None:
@@ -38,38 +38,38 @@ class ModelItem:
     @property
     def is_suspect(self) -> bool:
         """Whether one more loss may quarantine the item."""
-        return len(self.losers) + 1 >= MAX_LOSSES
+        return len(self.lost_by) + 1 >= MAX_LOSSES
 
     @property
-    def seen(self) -> tuple[object, ...]:
+    def snapshot(self) -> tuple[object, ...]:
         """The fields that are compared with the item's row."""
         return (
-            self.status, len(self.open_deps), self.attempt, self.failures, len(self.losers), self.epoch,
+            self.status, len(self.open_deps), self.attempt, self.failures, len(self.lost_by), self.epoch,
             self.token, self.is_archived,
         )  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
-class Issued:
+class IssuedClaim:
     """A current or past claim."""
 
-    held: ClaimRef
+    ref: ClaimRef
     attempt: int
     epoch: int
 
 
 @dataclass(slots=True)
-class Model:
+class QueueModel:
     """All items and claims. Each method mirrors one queue operation and returns its expected result."""
 
     items: dict[UUID, ModelItem] = field(default_factory=dict)
-    issued: list[Issued] = field(default_factory=list)
+    issued: list[IssuedClaim] = field(default_factory=list)
 
     @property
-    def seen(self) -> dict[UUID, tuple[object, ...]]:
-        return {item.id: item.seen for item in self.items.values()}
+    def snapshot(self) -> dict[UUID, tuple[object, ...]]:
+        return {item.id: item.snapshot for item in self.items.values()}
 
-    def live(self, status: str) -> list[ModelItem]:
+    def with_status(self, status: str) -> list[ModelItem]:
         return [item for item in self.items.values() if item.status == status]
 
     def add(self, item_id: UUID, workspace_id: UUID, item: NewItem, after: Iterable[UUID]) -> None:
@@ -78,95 +78,97 @@ class Model:
 
     def recover(self, among: Container[UUID]) -> None:
         """Recover the expired leases among the given items."""
-        for item in self.live("running"):
-            if item.has_run_out and item.id in among:
-                item.losers.append(item.worker)
-                is_poison = len(set(item.losers)) >= MAX_LOSSES
+        for item in self.with_status("running"):
+            if item.is_recoverable and item.id in among:
+                item.lost_by.append(item.worker)
+                is_poison = len(set(item.lost_by)) >= MAX_LOSSES
                 item.status = "failed" if is_poison else "runnable"
 
-    def expected(
-        self, worker: str, room: int, lane: str | None, run_after: dict[UUID, datetime]
+    def expected_claims(
+        self, worker: str, capacity: int, lane: str | None, run_after: dict[UUID, datetime]
     ) -> list[UUID]:
         """Return the ids that a claim should return, in order. `run_after` contains only due items."""
-        running = Counter(item.workspace_id for item in self.live("running"))
+        running = Counter(item.workspace_id for item in self.with_status("running"))
         due = [
-            item for item in self.live("runnable") if item.id in run_after and lane in (None, item.item.lane)
+            item
+            for item in self.with_status("runnable")
+            if item.id in run_after and lane in (None, item.item.lane)
         ]
         due.sort(key=lambda item: (-item.item.priority, run_after[item.id], item.id))
-        has_suspect = any(item.is_suspect and item.worker == worker for item in self.live("running"))
+        has_suspect = any(item.is_suspect and item.worker == worker for item in self.with_status("running"))
         allowed = [] if has_suspect else [item for item in due if item.is_suspect][:1]
         due = [item for item in due if not item.is_suspect or item in allowed]
-        turns: Counter[tuple[int, UUID]] = Counter()
+        queued: Counter[tuple[int, UUID]] = Counter()
         ranked = []
         for item in due:
-            turns[item.item.priority, item.workspace_id] += 1
-            place = running[item.workspace_id] + turns[item.item.priority, item.workspace_id]
-            ranked.append((-item.item.priority, place, run_after[item.id], item.id))
-        return [ranked_item[-1] for ranked_item in sorted(ranked)[: max(room, 0)]]
+            queued[item.item.priority, item.workspace_id] += 1
+            position = running[item.workspace_id] + queued[item.item.priority, item.workspace_id]
+            ranked.append((-item.item.priority, position, run_after[item.id], item.id))
+        return [ranked_item[-1] for ranked_item in sorted(ranked)[: max(capacity, 0)]]
 
-    def fall_silent(self, *, is_long: bool) -> None:
+    def expire_leases(self, *, is_long: bool) -> None:
         """Expire all leases. One long silence or two short ones also exceed the grace period."""
-        for item in self.live("running"):
-            item.has_run_out = item.has_run_out or is_long or item.is_stale
+        for item in self.with_status("running"):
+            item.is_recoverable = item.is_recoverable or is_long or item.is_stale
             item.is_stale = True
 
-    def renew(self, issued: Issued) -> bool:
+    def renew(self, issued: IssuedClaim) -> bool:
         is_held = self.holds(issued)
         if is_held:
-            item = self.items[issued.held.id]
-            item.is_stale = item.has_run_out = False
+            item = self.items[issued.ref.id]
+            item.is_stale = item.is_recoverable = False
         return is_held
 
-    def claim(self, held: ClaimRef, worker: str) -> None:
-        item = self.items[held.id]
-        item.status, item.worker, item.token = "running", worker, held.token
-        item.is_stale = item.has_run_out = False
+    def claim(self, ref: ClaimRef, worker: str) -> None:
+        item = self.items[ref.id]
+        item.status, item.worker, item.token = "running", worker, ref.token
+        item.is_stale = item.is_recoverable = False
         item.attempt += 1
-        self.issued.append(Issued(held, item.attempt, item.epoch))
+        self.issued.append(IssuedClaim(ref, item.attempt, item.epoch))
 
-    def holds(self, issued: Issued) -> bool:
+    def holds(self, issued: IssuedClaim) -> bool:
         """Return whether the claim still holds its item's lease."""
-        item = self.items[issued.held.id]
-        return item.status == "running" and item.token == issued.held.token
+        item = self.items[issued.ref.id]
+        return item.status == "running" and item.token == issued.ref.token
 
-    def may_complete(self, issued: Issued) -> bool:
+    def may_complete(self, issued: IssuedClaim) -> bool:
         """Return whether a success report under this claim would be accepted."""
-        item = self.items[issued.held.id]
-        return item.token == issued.held.token and item.status in {"running", "runnable"}
+        item = self.items[issued.ref.id]
+        return item.token == issued.ref.token and item.status in {"running", "runnable"}
 
-    def complete(self, issued: Issued) -> tuple[ReportOutcome, RejectionReason | None]:
-        item = self.items[issued.held.id]
+    def complete(self, issued: IssuedClaim) -> tuple[ReportOutcome, RejectionReason | None]:
+        item = self.items[issued.ref.id]
         if not self.may_complete(issued):
-            refusal = self._refusal(issued)
-            return (ReportOutcome.DONE, None) if refusal is None else (ReportOutcome.REJECTED, refusal)
-        settled = ReportOutcome.DONE if item.status == "running" else ReportOutcome.LATE_DONE
-        item.status, item.losers = "done", []
+            rejection = self._rejection(issued)
+            return (ReportOutcome.DONE, None) if rejection is None else (ReportOutcome.REJECTED, rejection)
+        outcome = ReportOutcome.DONE if item.status == "running" else ReportOutcome.LATE_DONE
+        item.status, item.lost_by = "done", []
         for other in self.items.values():
             if item.id in other.open_deps:
                 other.open_deps.discard(item.id)
                 if other.status == "pending" and not other.open_deps:
                     other.status = "runnable"
-        return settled, None
+        return outcome, None
 
     def fail(
-        self, issued: Issued, *, is_transient: bool, max_attempts: int
+        self, issued: IssuedClaim, *, is_transient: bool, max_attempts: int
     ) -> tuple[ReportOutcome, RejectionReason | None]:
-        item = self.items[issued.held.id]
+        item = self.items[issued.ref.id]
         if not self.holds(issued):
-            return ReportOutcome.REJECTED, self._refusal(issued) or RejectionReason.DONE
+            return ReportOutcome.REJECTED, self._rejection(issued) or RejectionReason.DONE
         item.failures += is_transient
-        item.losers = []
+        item.lost_by = []
         if is_transient and item.failures < max_attempts:
             item.status, item.token = "runnable", None
             return ReportOutcome.RETRIED, None
         item.status = "failed"
         return ReportOutcome.FAILED, None
 
-    def release(self, issued: Issued) -> bool:
+    def release(self, issued: IssuedClaim) -> bool:
         is_held = self.holds(issued)
         if is_held:
-            item = self.items[issued.held.id]
-            item.status, item.losers = "runnable", []
+            item = self.items[issued.ref.id]
+            item.status, item.lost_by = "runnable", []
         return is_held
 
     def cancel(self, item_id: UUID) -> bool:
@@ -180,7 +182,7 @@ class Model:
         item = self.items[item_id]
         if item.status != "failed":
             return False
-        item.status, item.token, item.failures, item.losers = "runnable", None, 0, []
+        item.status, item.token, item.failures, item.lost_by = "runnable", None, 0, []
         item.epoch += 1
         item.is_archived = False
         return True
@@ -196,11 +198,11 @@ class Model:
             item.is_archived = True
         return len(ended)
 
-    def _refusal(self, issued: Issued) -> RejectionReason | None:
-        item = self.items[issued.held.id]
+    def _rejection(self, issued: IssuedClaim) -> RejectionReason | None:
+        item = self.items[issued.ref.id]
         match item.status:
             case "done":
-                return None if item.token == issued.held.token else RejectionReason.DONE
+                return None if item.token == issued.ref.token else RejectionReason.DONE
             case "cancelled":
                 return RejectionReason.CANCELLED
             case "failed":

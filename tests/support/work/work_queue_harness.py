@@ -31,8 +31,8 @@ from runlane.work.sweeps import archive_items, find_archivable
 from tests.support.factories import insert_workspace
 
 KIND: Final = "render_doc"
-OTHER: Final = "extract_assertions"
-LEASES: Final = {KIND: LEASE, OTHER: LEASE}
+OTHER_KIND: Final = "extract_assertions"
+LEASES: Final = {KIND: LEASE, OTHER_KIND: LEASE}
 
 
 def item(n: object = None, **changes: Any) -> NewItem:
@@ -47,7 +47,7 @@ def item(n: object = None, **changes: Any) -> NewItem:
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
+class QueueHarness:
     """Queue operations for one workspace. Worker operations span all workspaces."""
 
     pool: Pool
@@ -58,33 +58,33 @@ class Queue:
             return await enqueue(conn, self.workspace_id, items)
 
     async def add(self, *items: NewItem) -> list[UUID]:
-        return [each.id for each in await self.enqueue(*items)]
+        return [result.id for result in await self.enqueue(*items)]
 
-    async def claim(self, room: int = 1, worker: str = "w1", **lanes: int) -> list[ClaimedItem]:
-        offer = WorkClaimRequest(worker, {**lanes, "general": room}, LEASES)
+    async def claim(self, capacity: int = 1, worker: str = "w1", **lanes: int) -> list[ClaimedItem]:
+        request = WorkClaimRequest(worker, {**lanes, "general": capacity}, LEASES)
         async with self.pool.acquire() as conn, conn.transaction():
-            return await claim_items(conn, offer)
+            return await claim_items(conn, request)
 
     async def claim_one(self, worker: str = "w1") -> ClaimRef:
         (claimed,) = await self.claim(1, worker)
         return claimed.ref
 
-    async def complete(self, *held: ClaimRef, **changes: Any) -> list[ReportResult]:
+    async def complete(self, *refs: ClaimRef, **changes: Any) -> list[ReportResult]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await complete_items(conn, [AttemptSuccess(each, **changes) for each in held])
+            return await complete_items(conn, [AttemptSuccess(ref, **changes) for ref in refs])
 
-    async def fail(self, *held: ClaimRef, transient: bool = False, **changes: Any) -> list[ReportResult]:
-        said: dict[str, Any] = {"error": "it broke", "is_transient": transient, "max_attempts": 3} | changes
+    async def fail(self, *refs: ClaimRef, transient: bool = False, **changes: Any) -> list[ReportResult]:
+        fields: dict[str, Any] = {"error": "it broke", "is_transient": transient, "max_attempts": 3} | changes
         async with self.pool.acquire() as conn, conn.transaction():
-            return await fail_attempts(conn, [AttemptFailure(each, **said) for each in held])
+            return await fail_attempts(conn, [AttemptFailure(ref, **fields) for ref in refs])
 
-    async def renew(self, *held: ClaimRef, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
+    async def renew(self, *refs: ClaimRef, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await renew_leases(conn, [LeaseRenewal(each, lease, **changes) for each in held])
+            return await renew_leases(conn, [LeaseRenewal(ref, lease, **changes) for ref in refs])
 
-    async def release(self, *held: ClaimRef) -> set[UUID]:
+    async def release(self, *refs: ClaimRef) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
-            return await release_leases(conn, held)
+            return await release_leases(conn, refs)
 
     async def cancel(self, *ids: UUID) -> list[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
@@ -98,7 +98,7 @@ class Queue:
         async with self.pool.acquire() as conn, conn.transaction():
             return len(await archive_items(conn, await find_archivable(conn, UUID(int=0), limit, days), days))
 
-    async def let_leases_run_out(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
+    async def expire_leases(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
         """Backdate all leases and attempts so that a fresh lease expired `by` ago."""
         back = LEASE + by
         await self.pool.execute(
@@ -121,7 +121,7 @@ class Queue:
             "SELECT id, status FROM work_items WHERE id = ANY($1::uuid[])", list(ids)
         )
         found = {row["id"]: row["status"] for row in rows}
-        return [found[each] for each in ids]
+        return [found[item_id] for item_id in ids]
 
     async def row(self, item_id: UUID) -> dict[str, Any]:
         return dict(await self.pool.fetchrow("SELECT * FROM work_items WHERE id = $1", item_id) or {})
@@ -140,11 +140,11 @@ class Queue:
         return [row["type"].removeprefix("work_item.") for row in rows]
 
 
-async def another_workspace(pool: Pool) -> Queue:
+async def another_workspace(pool: Pool) -> QueueHarness:
     """Return a harness for a new workspace."""
     workspace_id: UUID = await insert_workspace(pool, "other")
-    return Queue(pool, workspace_id)
+    return QueueHarness(pool, workspace_id)
 
 
-def ids_of(claimed: Sequence[ClaimedItem]) -> list[UUID]:
+def claimed_ids(claimed: Sequence[ClaimedItem]) -> list[UUID]:
     return [claim.ref.id for claim in claimed]

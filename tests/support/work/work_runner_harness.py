@@ -18,7 +18,7 @@ from runlane.work.registry import KindRegistry, load_registry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.waiting import until
 from tests.support.work.kind_packages import install_module
-from tests.support.work.work_queue_harness import Queue
+from tests.support.work.work_queue_harness import QueueHarness
 
 MODULE = Path(__file__).with_name("sample_handlers.py")
 
@@ -35,7 +35,7 @@ def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[KindRegistr
 
 
 @dataclass(frozen=True, slots=True)
-class WorkWorld:
+class RunnerHarness:
     """A workspace's queue, a factory for executors, and the handlers' log."""
 
     pool: Pool
@@ -45,8 +45,8 @@ class WorkWorld:
     lease: timedelta = timedelta(seconds=30)
 
     @property
-    def queue(self) -> Queue:
-        return Queue(self.pool, self.workspace_id)
+    def queue(self) -> QueueHarness:
+        return QueueHarness(self.pool, self.workspace_id)
 
     @property
     def log(self) -> Path:
@@ -57,7 +57,7 @@ class WorkWorld:
         """The file that blocking handlers wait for. Create it to release them."""
         return self.folder / "gate"
 
-    async def ask(self, do: str, kind: str = "script", **changes: Any) -> UUID:
+    async def enqueue(self, do: str, kind: str = "script", **changes: Any) -> UUID:
         known = self.registry.kind(kind)
         payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
         values: dict[str, Any] = {
@@ -66,34 +66,34 @@ class WorkWorld:
             "priority": known.priority,
             "payload": encode_json(payload),
         }
-        (made,) = await self.queue.add(NewItem(**(values | changes)))
-        return made
+        (item_id,) = await self.queue.add(NewItem(**(values | changes)))
+        return item_id
 
     @asynccontextmanager
-    async def host(
+    async def executor(
         self, total: int = 1, extraction: int = 0, worker: str = "w1", **changes: Any
     ) -> AsyncIterator[WorkExecutor]:
         leases = dict.fromkeys(self.registry.leases, self.lease)
-        plan = ExecutorConfig(
+        config = ExecutorConfig(
             worker, self.registry, WorkerSlots(total, extraction), leases, AttemptLimits(), **changes
         )
-        async with WorkExecutor.open(self.pool, plan) as host:
-            yield host
+        async with WorkExecutor.open(self.pool, config) as executor:
+            yield executor
 
-    def notes(self, what: str) -> list[str]:
+    def log_entries(self, label: str) -> list[str]:
         """Return the handlers' log entries with a label, in order, each as "<value> <pid>"."""
         lines = self.log.read_text().splitlines() if self.log.exists() else []
-        return [line.removeprefix(f"{what} ") for line in lines if line.startswith(f"{what} ")]
+        return [line.removeprefix(f"{label} ") for line in lines if line.startswith(f"{label} ")]
 
-    async def noted(self, what: str, count: int = 1) -> list[str]:
-        await until(lambda: len(self.notes(what)) >= count)
-        return self.notes(what)
+    async def wait_for_log(self, label: str, count: int = 1) -> list[str]:
+        await until(lambda: len(self.log_entries(label)) >= count)
+        return self.log_entries(label)
 
-    async def becomes(self, item_id: UUID, status: str) -> dict[str, Any]:
-        async def has() -> bool:
+    async def wait_for_status(self, item_id: UUID, status: str) -> dict[str, Any]:
+        async def has_status() -> bool:
             return bool((await self.queue.row(item_id))["status"] == status)
 
-        await until(has)
+        await until(has_status)
         return await self.queue.row(item_id)
 
     async def details(self, item_id: UUID) -> dict[str, Any]:

@@ -36,18 +36,18 @@ def effects() -> AttemptEffects:
     return AttemptEffects(registry)
 
 
-def leave(
+def add_follow_up(
     effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
 ) -> FollowUp:
     return effects.follow_up(SEND, Letter(to=to), after, options)
 
 
-def fault(
+def follow_up_error(
     effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
 ) -> Invalid:
     before = effects.follow_ups
     with pytest.raises(Invalid) as raised:
-        leave(effects, *after, options=options, to=to)
+        add_follow_up(effects, *after, options=options, to=to)
     assert effects.follow_ups == before
     return raised.value
 
@@ -93,8 +93,8 @@ def test_usage_total_cannot_exceed_the_maximum(effects: AttemptEffects) -> None:
 
 
 def test_follow_ups_keep_their_order_and_dependencies(effects: AttemptEffects) -> None:
-    first = leave(effects)
-    second = leave(effects, first, OTHER, first)
+    first = add_follow_up(effects)
+    second = add_follow_up(effects, first, OTHER, first)
 
     assert effects.follow_ups == (first, second)
     assert (first.index, second.index) == (0, 1)
@@ -102,10 +102,10 @@ def test_follow_ups_keep_their_order_and_dependencies(effects: AttemptEffects) -
 
 
 def test_follow_up_cannot_depend_on_another_attempts_follow_up(effects: AttemptEffects) -> None:
-    foreign = leave(AttemptEffects(effects.validator))
-    leave(effects)
+    other = add_follow_up(AttemptEffects(effects.validator))
+    add_follow_up(effects)
 
-    error = fault(effects, foreign)
+    error = follow_up_error(effects, other)
 
     assert (error.code, set(error.fields)) == ("work.follow_up", {"after"})
 
@@ -133,17 +133,19 @@ def test_follow_up_without_a_handler_is_rejected(effects: AttemptEffects) -> Non
 def test_invalid_follow_up_option_is_rejected(
     effects: AttemptEffects, options: FollowUpOptions, field: str
 ) -> None:
-    assert set(fault(effects, options=options).fields) == {field}
+    assert set(follow_up_error(effects, options=options).fields) == {field}
 
 
 def test_follow_up_count_size_and_dependencies_are_limited(effects: AttemptEffects) -> None:
-    assert set(fault(effects, *(UUID(int=n) for n in range(MAX_DEPENDENCIES + 1))).fields) == {"after"}
+    assert set(follow_up_error(effects, *(UUID(int=n) for n in range(MAX_DEPENDENCIES + 1))).fields) == {
+        "after"
+    }
 
     large = AttemptEffects(effects.validator)
     for _ in range(32):
-        leave(large, to="x" * (256 * 1024 - 100))
-    assert set(fault(large, to="x" * 256 * 100).fields) == {"payload"}
+        add_follow_up(large, to="x" * (256 * 1024 - 100))
+    assert set(follow_up_error(large, to="x" * 256 * 100).fields) == {"payload"}
 
     for _ in range(MAX_FOLLOW_UPS):
-        leave(effects)
-    assert set(fault(effects).fields) == {""}
+        add_follow_up(effects)
+    assert set(follow_up_error(effects).fields) == {""}

@@ -15,29 +15,29 @@ EDGES = st.integers(1, 8).flatmap(
 )
 
 
-def made(edges: list[list[int]]) -> list[NewItem]:
+def build_items(edges: list[list[int]]) -> list[NewItem]:
     return [NewItem("k", "general", 5, "{}", after=tuple(after)) for after in edges]
 
 
-def can_be_worked_off(edges: list[list[int]]) -> bool:
+def is_acyclic(edges: list[list[int]]) -> bool:
     """Return whether the items can be ordered with each after its dependencies."""
     done: set[int] = set()
-    while ready := [place for place, after in enumerate(edges) if place not in done and done >= set(after)]:
+    while ready := [index for index, after in enumerate(edges) if index not in done and done >= set(after)]:
         done.update(ready)
     return len(done) == len(edges)
 
 
 @given(edges=EDGES)
 def test_plan_orders_dependencies_first_or_rejects_the_cycle(edges: list[list[int]]) -> None:
-    if not can_be_worked_off(edges):
+    if not is_acyclic(edges):
         with pytest.raises(Invalid, match=r"wait"):
-            make_plan(made(edges))
+            make_plan(build_items(edges))
         return
-    plan = make_plan(made(edges))
+    plan = make_plan(build_items(edges))
 
     assert sorted(plan.order) == list(range(len(edges)))
-    places = {place: n for n, place in enumerate(plan.order)}
-    assert all(places[dep] < places[place] for place, after in enumerate(edges) for dep in after)
+    positions = {index: n for n, index in enumerate(plan.order)}
+    assert all(positions[dep] < positions[index] for index, after in enumerate(edges) for dep in after)
 
 
 @given(keys=st.lists(st.sampled_from(["a", "b", None]), min_size=1, max_size=8))

@@ -48,7 +48,7 @@ def caused(error: BaseException, cause: BaseException) -> BaseException:
     return error
 
 
-def circle() -> BaseException:
+def cyclic_causes() -> BaseException:
     first, second = RuntimeError("a"), RuntimeError("b")
     first.__cause__, second.__cause__ = second, first
     return first
@@ -151,7 +151,7 @@ PERMANENT: list[BaseException] = [
     OSError(errno.ENOSPC, "No space left on device"),
     SystemExit(1),
     Unprintable(),
-    circle(),
+    cyclic_causes(),
 ]
 
 
@@ -174,9 +174,9 @@ def test_implicit_exception_context_is_ignored() -> None:
 
 
 def test_classification_keeps_the_errors_code_and_delay() -> None:
-    verdict = classify(TransientError("come back", code="model.busy", delay=timedelta(minutes=3)))
+    result = classify(TransientError("come back", code="model.busy", delay=timedelta(minutes=3)))
 
-    assert (verdict.is_transient, verdict.code, verdict.delay) == (True, "model.busy", timedelta(minutes=3))
+    assert (result.is_transient, result.code, result.delay) == (True, "model.busy", timedelta(minutes=3))
     assert classify(LifecycleTimeout("too long")).code == "work.timed_out"
     assert classify(TimeoutError()).code == "work.transient"
     assert classify(ValueError()).code == "work.permanent"
@@ -194,9 +194,9 @@ def test_exception_group_uses_the_longest_requested_delay() -> None:
 def test_retry_delay_doubles_from_ten_seconds_to_two_minutes() -> None:
     documented = [10, 20, 40, 80, 120, 120]
 
-    pauses = [retry_delay(n, "seed").total_seconds() for n in range(1, 7)]
+    delays = [retry_delay(n, "seed").total_seconds() for n in range(1, 7)]
 
-    assert all(0.8 * most <= pause <= most for pause, most in zip(pauses, documented, strict=True))
+    assert all(0.8 * maximum <= delay <= maximum for delay, maximum in zip(delays, documented, strict=True))
 
 
 def test_requested_retry_delay_is_honored_up_to_one_hour() -> None:
@@ -205,7 +205,7 @@ def test_requested_retry_delay_is_honored_up_to_one_hour() -> None:
 
 
 def test_jitter_is_determined_by_the_seed() -> None:
-    pauses = {retry_delay(1, f"item-{n}") for n in range(100)}
+    delays = {retry_delay(1, f"item-{n}") for n in range(100)}
 
-    assert len(pauses) > 90
+    assert len(delays) > 90
     assert retry_delay(1, "item-1") == retry_delay(1, "item-1")

@@ -37,11 +37,11 @@ class Letter(Payload):
     to: str
 
 
-class Open(Payload):
+class OpenPayload(Payload):
     model_config = ConfigDict(extra="allow")
 
 
-class Foreign(BaseModel):
+class NotAPayload(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
@@ -91,8 +91,8 @@ def test_kind_can_disable_retries() -> None:
         ("name", "render_doc\n"),
         ("name", "a" * 65),
         ("name", 7),
-        ("payload", Open),
-        ("payload", Foreign),
+        ("payload", OpenPayload),
+        ("payload", NotAPayload),
         ("payload", {"to": "str"}),
         ("lane", "general"),
         ("priority", 1_001),

@@ -28,13 +28,13 @@ from runlane.work.handlers import PayloadT_co
 from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.registry import ENTRY_POINT_GROUP, load_registry
 from tests.support.paths import ROOT
-from tests.support.work.kind_packages import Install, install_example, installing
+from tests.support.work.kind_packages import Install, install_example, package_installer
 
 PAGE = ROOT / "docs/guides/work-queue.md"
 PLAIN = FollowUpOptions()
 
 
-install = pytest.fixture(installing)
+install = pytest.fixture(package_installer)
 
 
 @pytest.fixture
@@ -45,20 +45,20 @@ def example(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     return load_registry()
 
 
-class Attempt(Generic[PayloadT_co]):
+class RecordingContext(Generic[PayloadT_co]):
     """A handler context that records its calls and is never cancelled."""
 
     def __init__(self, registry: KindRegistry, kind: str, payload: PayloadT_co) -> None:
         self.effects = AttemptEffects(registry)
         self.item = CurrentItem(uuid4(), uuid4(), kind, payload, attempt=1)
         self.is_cancelled = False
-        self.told: list[tuple[str, int | None, int | None]] = []
+        self.progress_reports: list[tuple[str, int | None, int | None]] = []
 
     async def extend_lease(self, duration: timedelta) -> bool:
         return duration > timedelta(0)
 
     async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
-        self.told.append((note, done, total))
+        self.progress_reports.append((note, done, total))
 
     def use(self, **amounts: float) -> None:
         self.effects.use(**amounts)
@@ -74,15 +74,15 @@ class Attempt(Generic[PayloadT_co]):
         return self.effects.follow_up(kind, payload, after, options)
 
 
-async def carry_out(registry: KindRegistry, kind: str, **fields: object) -> Attempt[Payload]:
+async def run_handler(registry: KindRegistry, kind: str, **fields: object) -> RecordingContext[Payload]:
     checked = registry.check(kind, fields)
-    attempt = Attempt(registry, kind, registry.parse_payload(kind, checked.payload))
+    attempt = RecordingContext(registry, kind, registry.parse_payload(kind, checked.payload))
     context: HandlerContext[Payload] = attempt
     await registry.handler(kind).run(context)
     return attempt
 
 
-def refusal() -> Invalid:
+def load_error() -> Invalid:
     with pytest.raises(Invalid) as raised:
         load_registry()
     assert raised.value.code == "kind.package"
@@ -107,17 +107,17 @@ async def test_example_enqueues_missing_digests_before_sealing(example: KindRegi
     for name in ("a.txt", "b.txt"):
         (tmp_path / "box" / name).write_text(name * 3)
 
-    first = await carry_out(example, "digest_file", folder="box", name="a.txt")
-    early = await carry_out(example, "seal_folder", folder="box")
+    first = await run_handler(example, "digest_file", folder="box", name="a.txt")
+    early = await run_handler(example, "seal_folder", folder="box")
     for follow_up in early.effects.follow_ups:
-        last = await carry_out(
+        last = await run_handler(
             example,
             follow_up.work.kind.name,
             **example.parse_payload(follow_up.work.kind.name, follow_up.work.payload).model_dump(),
         )
 
     assert first.effects.usage == {"read_bytes": 15}
-    assert early.told == [("checked digests", 1, 2)]
+    assert early.progress_reports == [("checked digests", 1, 2)]
     assert [follow_up.work.kind.name for follow_up in early.effects.follow_ups] == [
         "digest_file",
         "seal_folder",
@@ -133,8 +133,8 @@ async def test_example_handlers_are_idempotent(example: KindRegistry, tmp_path: 
     (tmp_path / "box/a.txt").write_text("a")
 
     for _ in range(2):
-        await carry_out(example, "digest_file", folder="box", name="a.txt")
-        await carry_out(example, "seal_folder", folder="box")
+        await run_handler(example, "digest_file", folder="box", name="a.txt")
+        await run_handler(example, "seal_folder", folder="box")
 
     assert sorted(path.name for path in (tmp_path / "box").rglob("*")) == [
         *(".digests", ".seal", "a.txt", "a.txt.sha256"),
@@ -151,10 +151,10 @@ async def test_example_fails_permanently_for_a_missing_folder_or_file(
     example: KindRegistry, tmp_path: Path
 ) -> None:
     with pytest.raises(PermanentError, match="Folder box not found"):
-        await carry_out(example, "digest_file", folder="box", name="a.txt")
+        await run_handler(example, "digest_file", folder="box", name="a.txt")
     (tmp_path / "box").mkdir()
     with pytest.raises(FileNotFoundError) as gone:
-        await carry_out(example, "digest_file", folder="box", name="a.txt")
+        await run_handler(example, "digest_file", folder="box", name="a.txt")
 
     assert not classify(gone.value).is_transient
 
@@ -168,7 +168,7 @@ async def test_package_in_the_guide_loads_and_runs(install: Install) -> None:
     points = tomllib.loads(declaration)["project"]["entry-points"][ENTRY_POINT_GROUP]
     install("letter-kinds", points, letter_kinds=source)
 
-    attempt = await carry_out(load_registry(), "send_letter", letter_id="letter:1", copies=2)
+    attempt = await run_handler(load_registry(), "send_letter", letter_id="letter:1", copies=2)
 
     assert attempt.effects.usage == {"letters": 2}
     assert [follow_up.work.payload for follow_up in attempt.effects.follow_ups] == [
@@ -208,7 +208,7 @@ def test_broken_package_is_reported_with_the_reason(install: Install, name: str)
     value, source, reason = BROKEN[name]
     install("some-kinds", {name: value}, **({name: source} if source or name == "no_attribute" else {}))
 
-    error = refusal()
+    error = load_error()
 
     assert error.fields.keys() == {f"{name} (some-kinds 0.1.0)"}
     assert reason in error.fields[f"{name} (some-kinds 0.1.0)"]
@@ -218,14 +218,14 @@ def test_all_broken_packages_are_reported_together(install: Install) -> None:
     install("good-kinds", {"letters": "letters:register"}, letters=KIND)
     install("bad-kinds", {"a": "nowhere:register", "b": "elsewhere:register"})
 
-    assert refusal().fields.keys() == {"a (bad-kinds 0.1.0)", "b (bad-kinds 0.1.0)"}
+    assert load_error().fields.keys() == {"a (bad-kinds 0.1.0)", "b (bad-kinds 0.1.0)"}
 
 
 def test_two_packages_cannot_declare_the_same_kind(install: Install) -> None:
     install("some-kinds", {"letters": "letters:register"}, letters=KIND)
     install("other-kinds", {"posts": "posts:register"}, posts=KIND)
 
-    error = refusal()
+    error = load_error()
 
     assert error.fields == {
         "posts (other-kinds 0.1.0)": "kind.duplicate: Work kind send_letter is already declared."

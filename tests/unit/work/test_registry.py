@@ -49,9 +49,9 @@ def registry() -> KindRegistry:
     return registry
 
 
-def refused(act: Callable[[], object]) -> Invalid:
+def expect_invalid(action: Callable[[], object]) -> Invalid:
     with pytest.raises(Invalid) as caught:
-        act()
+        action()
     return caught.value
 
 
@@ -60,7 +60,7 @@ def test_built_in_kinds_have_no_handlers() -> None:
 
     assert {kind.name for kind in registry.kinds} == {kind.name for kind in BUILT_IN_KINDS}
     for kind in BUILT_IN_KINDS:
-        assert refused(partial(registry.check, kind.name, {})).code == "kind.no_handler"
+        assert expect_invalid(partial(registry.check, kind.name, {})).code == "kind.no_handler"
 
 
 def test_handler_can_be_added_for_a_built_in_kind() -> None:
@@ -79,7 +79,7 @@ def test_handler_can_be_added_for_a_built_in_kind() -> None:
     "name", ["", "send_letters", "SEND_LETTER", "'; DROP TABLE work_items", "x" * 10_000]
 )
 def test_unknown_kind_is_rejected_with_a_short_message(registry: KindRegistry, name: str) -> None:
-    error = refused(lambda: registry.check(name, {}))
+    error = expect_invalid(lambda: registry.check(name, {}))
 
     assert error.code == "kind.unknown"
     assert len(error.detail) < 200
@@ -88,16 +88,16 @@ def test_unknown_kind_is_rejected_with_a_short_message(registry: KindRegistry, n
 def test_duplicate_kind_name_is_rejected(registry: KindRegistry) -> None:
     other = WorkKind(name="send_letter", payload=Postcard)
 
-    assert refused(lambda: registry.declare(other)).code == "kind.duplicate"
+    assert expect_invalid(lambda: registry.declare(other)).code == "kind.duplicate"
     assert (
-        refused(lambda: registry.declare(WorkKind(name="render_doc", payload=Postcard))).code
+        expect_invalid(lambda: registry.declare(WorkKind(name="render_doc", payload=Postcard))).code
         == "kind.duplicate"
     )
     assert registry.kind("send_letter") is SEND
 
 
 def test_duplicate_handler_error_names_both_functions(registry: KindRegistry) -> None:
-    error = refused(lambda: registry.add(send_otherwise))
+    error = expect_invalid(lambda: registry.add(send_otherwise))
 
     assert error.code == "kind.duplicate_handler"
     assert ".send " in error.detail
@@ -106,7 +106,7 @@ def test_duplicate_handler_error_names_both_functions(registry: KindRegistry) ->
 
 
 def test_handler_of_an_undeclared_kind_is_rejected() -> None:
-    assert refused(lambda: KindRegistry().add(send)).code == "kind.unknown"
+    assert expect_invalid(lambda: KindRegistry().add(send)).code == "kind.unknown"
 
 
 def test_handler_of_a_different_kind_with_the_same_name_is_rejected(registry: KindRegistry) -> None:
@@ -115,7 +115,7 @@ def test_handler_of_a_different_kind_with_the_same_name_is_rejected(registry: Ki
 
     other = WorkHandler(WorkKind(name="send_letter", payload=Postcard), run)
 
-    assert refused(lambda: registry.add(other)).code == "kind.duplicate"
+    assert expect_invalid(lambda: registry.add(other)).code == "kind.duplicate"
 
 
 def test_handler_must_be_async_with_one_argument() -> None:
@@ -126,29 +126,34 @@ def test_handler_must_be_async_with_one_argument() -> None:
     async def of_none() -> None: ...
 
     for run in (plain, of_two, of_none, 7):
-        assert refused(partial(handler(SEND), cast("HandlerFunction[Letter]", run))).code == "kind.handler"
+        assert (
+            expect_invalid(partial(handler(SEND), cast("HandlerFunction[Letter]", run))).code
+            == "kind.handler"
+        )
 
 
 def test_payload_is_serialized_with_sorted_keys_and_no_defaults(registry: KindRegistry) -> None:
-    said = registry.check("send_letter", {"to": "Zoë", "copies": 2})
+    from_dict = registry.check("send_letter", {"to": "Zoë", "copies": 2})
     model = registry.check("send_letter", Letter(copies=2, to="Zoë"))
 
-    assert said == model
-    assert said.payload == '{"copies":2,"to":"Zoë"}'
-    assert registry.parse_payload("send_letter", said.payload) == Letter(to="Zoë", copies=2)
+    assert from_dict == model
+    assert from_dict.payload == '{"copies":2,"to":"Zoë"}'
+    assert registry.parse_payload("send_letter", from_dict.payload) == Letter(to="Zoë", copies=2)
 
 
 def test_all_payload_errors_are_reported_together(registry: KindRegistry) -> None:
     payload = {"copies": "2", "pages": ["first", "second page", 3], "weight": 20}
 
-    error = refused(lambda: registry.check("send_letter", payload))
+    error = expect_invalid(lambda: registry.check("send_letter", payload))
 
     assert error.code == "work.payload"
     assert error.fields.keys() == {"to", "copies", "pages.1", "pages.2", "weight"}
 
 
 def test_payload_error_report_is_bounded(registry: KindRegistry) -> None:
-    error = refused(lambda: registry.check("send_letter", {f"{n}-{'x' * 1_000}": n for n in range(150)}))
+    error = expect_invalid(
+        lambda: registry.check("send_letter", {f"{n}-{'x' * 1_000}": n for n in range(150)})
+    )
 
     assert len(error.fields) == MAX_ERRORS
     assert len(json.dumps(error.fields)) < 50_000
@@ -157,10 +162,10 @@ def test_payload_error_report_is_bounded(registry: KindRegistry) -> None:
 
 def test_payload_size_limit_counts_bytes(registry: KindRegistry) -> None:
     frame = len('{"to":""}')
-    most = "é" * ((MAX_PAYLOAD_BYTES - frame) // 2)
+    longest = "é" * ((MAX_PAYLOAD_BYTES - frame) // 2)
 
-    assert len(registry.check("send_letter", {"to": most}).payload.encode()) <= MAX_PAYLOAD_BYTES
-    assert refused(lambda: registry.check("send_letter", {"to": most + "é"})).code == "work.payload"
+    assert len(registry.check("send_letter", {"to": longest}).payload.encode()) <= MAX_PAYLOAD_BYTES
+    assert expect_invalid(lambda: registry.check("send_letter", {"to": longest + "é"})).code == "work.payload"
 
 
 def deep() -> object:
@@ -194,7 +199,7 @@ def deep() -> object:
 )
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_unstorable_payload_is_rejected(registry: KindRegistry, payload: object) -> None:
-    error = refused(lambda: registry.check("send_letter", payload))  # type: ignore[arg-type]  # hostile
+    error = expect_invalid(lambda: registry.check("send_letter", payload))  # type: ignore[arg-type]  # hostile
 
     assert error.code == "work.payload"
 
@@ -206,8 +211,8 @@ def test_literal_nul_escape_sequence_is_accepted(registry: KindRegistry) -> None
 
 
 def test_outdated_stored_payload_is_rejected(registry: KindRegistry) -> None:
-    assert refused(lambda: registry.parse_payload("send_letter", '{"street":"x"}')).fields.keys() == {
+    assert expect_invalid(lambda: registry.parse_payload("send_letter", '{"street":"x"}')).fields.keys() == {
         "to",
         "street",
     }
-    assert refused(lambda: registry.parse_payload("send_letter", "{")).code == "work.payload"
+    assert expect_invalid(lambda: registry.parse_payload("send_letter", "{")).code == "work.payload"

@@ -25,7 +25,7 @@ PHRASES = st.sampled_from(
 """Source: work queue specification, "Retry with Exponential Backoff"."""
 
 WORD = st.characters(categories=["L", "N"]) | st.just("_")
-APART = st.sampled_from(["", " ", "\n", "(", '"', "[E7] ", "... ", "– "])
+SEPARATORS = st.sampled_from(["", " ", "\n", "(", '"', "[E7] ", "... ", "– "])
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
@@ -65,7 +65,7 @@ def registry() -> KindRegistry:
     return known
 
 
-@given(PHRASES, APART, APART, st.booleans())
+@given(PHRASES, SEPARATORS, SEPARATORS, st.booleans())
 def test_specified_phrase_is_transient_as_whole_words(
     phrase: str, before: str, behind: str, is_upper: bool
 ) -> None:
@@ -97,13 +97,13 @@ def test_classification_is_deterministic_for_any_message(text: str, is_wrapped: 
 
 
 @given(st.integers(1, 10**9), st.text(max_size=40), st.timedeltas(timedelta(0), timedelta(days=30)))
-def test_retry_delay_stays_within_its_bounds(failures: int, seed: str, asked: timedelta) -> None:
+def test_retry_delay_stays_within_its_bounds(failures: int, seed: str, requested: timedelta) -> None:
     documented = min(BASE_DELAY * 2 ** min(failures - 1, 30), MAX_DELAY)
 
-    pause, longer = retry_delay(failures, seed), retry_delay(failures, seed, asked)
+    delay, longer = retry_delay(failures, seed), retry_delay(failures, seed, requested)
 
-    assert 0.8 * documented <= pause <= documented
-    assert longer == max(pause, min(asked, MAX_REQUESTED_DELAY))
+    assert 0.8 * documented <= delay <= documented
+    assert longer == max(delay, min(requested, MAX_REQUESTED_DELAY))
 
 
 @given(st.lists(st.sampled_from(list(WorkVerb)), max_size=30))
@@ -140,11 +140,11 @@ def is_storable(value: object) -> bool:
         case int():
             return -(2**63) <= value < 2**63
         case str():
-            return "\x00" not in value and not any("\ud800" <= each <= "\udfff" for each in value)
+            return "\x00" not in value and not any("\ud800" <= element <= "\udfff" for element in value)
         case float():
             return value - value == 0
         case dict():
-            return all(is_storable(key) and is_storable(each) for key, each in value.items())
+            return all(is_storable(key) and is_storable(element) for key, element in value.items())
         case list():
             return all(map(is_storable, value))
         case _:
@@ -152,26 +152,26 @@ def is_storable(value: object) -> bool:
 
 
 @given(st.lists(st.lists(st.integers(0, 30), max_size=4), max_size=12))
-def test_follow_ups_depend_only_on_earlier_follow_ups(wishes: list[list[int]]) -> None:
+def test_follow_ups_depend_only_on_earlier_follow_ups(dependency_lists: list[list[int]]) -> None:
     effects = AttemptEffects(registry())
-    for wish in wishes:
+    for indexes in dependency_lists:
         earlier = effects.follow_ups
-        after: list[FollowUp | UUID] = [earlier[n] if n < len(earlier) else UUID(int=n) for n in wish]
+        after: list[FollowUp | UUID] = [earlier[n] if n < len(earlier) else UUID(int=n) for n in indexes]
         effects.follow_up(SEND, Letter(to="x"), after, FollowUpOptions())
 
-    for place, follow_up in enumerate(effects.follow_ups):
-        assert follow_up.index == place
-        assert all(each.index < place for each in follow_up.after if isinstance(each, FollowUp))
+    for index, follow_up in enumerate(effects.follow_ups):
+        assert follow_up.index == index
+        assert all(element.index < index for element in follow_up.after if isinstance(element, FollowUp))
         assert len(set(follow_up.after)) == len(follow_up.after)
 
 
-@pytest.mark.parametrize("deep", [16, 17, 300, 2_000])
-def test_payload_nesting_is_limited_to_sixteen_levels(deep: int) -> None:
+@pytest.mark.parametrize("depth", [16, 17, 300, 2_000])
+def test_payload_nesting_is_limited_to_sixteen_levels(depth: int) -> None:
     value: object = 1
-    for _ in range(deep - 1):  # the payload itself is the first level
+    for _ in range(depth - 1):  # the payload itself is the first level
         value = [value]
 
-    if deep == 16:
+    if depth == 16:
         assert registry().check("anything", {"value": value}).payload
         return
     with pytest.raises(Invalid, match="nested deeper than 16"):
@@ -182,5 +182,5 @@ def test_every_oversized_integer_is_reported_with_its_path() -> None:
     with pytest.raises(Invalid) as raised:
         registry().check("anything", Anything(value={"a": [1, 2**63], "b": 10**400}))
 
-    said = "Integers must fit in 64 bits."
-    assert raised.value.fields == {"value.a.1": said, "value.b": said}
+    message = "Integers must fit in 64 bits."
+    assert raised.value.fields == {"value.a.1": message, "value.b": message}

@@ -15,17 +15,17 @@ def test_lane_capacities_add_up_to_the_free_slots(total: int, data: st.DataObjec
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     extracting = data.draw(st.integers(0, total))
     others = data.draw(st.integers(0, total - extracting))
-    rooms = [slots.capacity(lane, extracting, others) for lane in ("extraction", "general")]
-    assert sum(rooms) == total - extracting - others
-    assert min(rooms) >= 0
+    capacities = [slots.capacity(lane, extracting, others) for lane in ("extraction", "general")]
+    assert sum(capacities) == total - extracting - others
+    assert min(capacities) >= 0
 
 
 @given(total=TOTALS, data=st.data())
 def test_general_work_never_uses_reserved_slots(total: int, data: st.DataObject) -> None:
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     others = 0
-    while room := slots.capacity("general", 0, others):
-        others += room
+    while capacity := slots.capacity("general", 0, others):
+        others += capacity
     assert slots.capacity("extraction", 0, others) == slots.extraction
 
 
@@ -41,9 +41,9 @@ def test_slots_without_a_process_add_no_capacity(total: int, data: st.DataObject
     slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
     alive, extracting = data.draw(st.integers(0, total)), data.draw(st.integers(0, total))
     others = data.draw(st.integers(0, total - extracting))
-    rooms = [slots.capacity(lane, extracting, others, alive) for lane in ("extraction", "general")]
-    assert sum(rooms) == max(0, alive - extracting - others)
-    assert min(rooms) >= 0
+    capacities = [slots.capacity(lane, extracting, others, alive) for lane in ("extraction", "general")]
+    assert sum(capacities) == max(0, alive - extracting - others)
+    assert min(capacities) >= 0
 
 
 @pytest.mark.parametrize("alive", [1, 2, 3, 4])
