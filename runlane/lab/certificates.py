@@ -2,7 +2,6 @@
 
 import ssl
 import tempfile
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -19,27 +18,21 @@ _EXPIRED_SINCE = timedelta(days=30)
 _VALID_FOR = timedelta(days=90)
 
 
-@dataclass(frozen=True, slots=True)
-class _Issuer:
-    name: x509.Name
-    key: ec.EllipticCurvePrivateKey
-
-
 class CertificateFactory:
     """An issuer of test certificates whose validity is relative to `now`."""
 
     def __init__(self, now: datetime) -> None:
         self._now = now
-        self._authority = _Issuer(_x509_name(AUTHORITY), _new_key())
+        self._authority = (_x509_name(AUTHORITY), _new_key())
 
     def server_context(self, kind: CertificateKind, names: tuple[str, ...]) -> ssl.SSLContext:
         """Create a TLS context with a new certificate for `names`. The first name is the subject."""
         key = _new_key()
         subject = _x509_name(names[0])
-        issuer = _Issuer(subject, key) if kind is CertificateKind.SELF_SIGNED else self._authority
+        issuer, issuer_key = (subject, key) if kind is CertificateKind.SELF_SIGNED else self._authority
         expires_in = -_EXPIRED_SINCE if kind is CertificateKind.EXPIRED else _VALID_FOR
         certificate = (
-            x509.CertificateBuilder(subject_name=subject, issuer_name=issuer.name)
+            x509.CertificateBuilder(subject_name=subject, issuer_name=issuer)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(self._now - _BACKDATED)
@@ -47,7 +40,7 @@ class CertificateFactory:
             .add_extension(
                 x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False
             )
-            .sign(issuer.key, hashes.SHA256())
+            .sign(issuer_key, hashes.SHA256())
         )
         return _load(certificate, key)
 

@@ -72,7 +72,8 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
     endpoints = [
         _Endpoint(owner_name(name.label, zone.origin), listener)
         for zone, name in names
-        for listener in _listeners(scenario, _resolve_host(zone, name))
+        if (host := _resolve_host(zone, name)) is not None
+        for listener in scenario.machine(host).listeners
     ]
     web = [
         (endpoint.origin, endpoint.listener.service)
@@ -83,7 +84,7 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
         scenario=scenario.name,
         target=scenario.target,
         base=base.cidr,
-        networks=base.networks if _has_ipv6(scenario) else (base.cidr,),
+        networks=base.networks if scenario.machine(IPV6_HOST).listeners else (base.cidr,),
         ports=scenario.ports,
         assets=tuple(_asset(zone, name, zones[zone.origin], base) for zone, name in names),
         services=tuple(_service(endpoint) for endpoint in endpoints),
@@ -93,18 +94,10 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
     )
 
 
-def _has_ipv6(scenario: Scenario) -> bool:
-    return any(machine.host == IPV6_HOST for machine in scenario.machines)
-
-
 def _names(zone: Zone) -> list[DnsName]:
     """Return the zone's names without wildcards. The apex is included even if it has no address."""
     bare = [] if any(name.label == APEX for name in zone.names) else [DnsName(APEX)]
     return bare + [name for name in zone.names if name.label != WILDCARD]
-
-
-def _listeners(scenario: Scenario, host: int | None) -> tuple[Listener, ...]:
-    return () if host is None else scenario.machine(host).listeners
 
 
 def _resolve_host(zone: Zone, name: DnsName) -> int | None:

@@ -3,8 +3,10 @@
 import asyncio
 import base64
 import ssl
+from asyncio import StreamReader, StreamWriter
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 
 from runlane.lab.connections import TcpServer
@@ -34,54 +36,44 @@ def create_server(
     """Create a listener's server without starting it. HTTP requests are counted by host in `hits`."""
     match listener.service:
         case Banner() as banner:
-            return TcpServer(_BannerServer(banner).serve, latency_s, tls)
+            return TcpServer(partial(_serve_banner, banner), latency_s, tls)
         case WebConfig() as web:
             scheme = "https" if tls is not None else "http"
-            return TcpServer(_WebServer(web, scheme, listener.port, hits).serve, latency_s, tls)
+            return TcpServer(partial(_serve_http, web, scheme, listener.port, hits), latency_s, tls)
 
 
-class _BannerServer:
-    def __init__(self, banner: Banner) -> None:
-        self._banner = banner
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Send the greeting, wait for any input, then send the fixed reply."""
-        if self._banner.greeting is not None:
-            writer.write(f"{self._banner.greeting}\r\n".encode())
-            await writer.drain()
-        async with asyncio.timeout(_IDLE_S):
-            received = await reader.read(_HEAD_LIMIT_BYTES)
-        if received and self._banner.reply is not None:
-            writer.write(f"{self._banner.reply}\r\n".encode())
-            await writer.drain()
-
-
-class _WebServer:
-    """An HTTP server with one request per connection, so that connection latency applies to each request."""
-
-    def __init__(self, web: WebConfig, scheme: str, port: int, hits: Counter[str]) -> None:
-        self._web = web
-        self._scheme = scheme
-        self._port = port
-        self._hits = hits
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            async with asyncio.timeout(_IDLE_S):
-                request = await _read_request(reader)
-        except _BadRequestError:
-            writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-            await writer.drain()
-            return
-        self._hits[request.host] += 1
-        await asyncio.sleep(self._web.site_for(request.host).delay_ms / 1000)
-        origin = Origin(self._scheme, request.host, self._port)
-        reply = render_response(self._web, origin, request.target, request.login)
-        writer.write(_encode(reply, with_body=request.method != "HEAD"))
+async def _serve_banner(banner: Banner, reader: StreamReader, writer: StreamWriter) -> None:
+    """Send the greeting, wait for any input, then send the fixed reply."""
+    if banner.greeting is not None:
+        writer.write(f"{banner.greeting}\r\n".encode())
+        await writer.drain()
+    async with asyncio.timeout(_IDLE_S):
+        received = await reader.read(_HEAD_LIMIT_BYTES)
+    if received and banner.reply is not None:
+        writer.write(f"{banner.reply}\r\n".encode())
         await writer.drain()
 
 
-async def _read_request(reader: asyncio.StreamReader) -> _Request:
+async def _serve_http(
+    web: WebConfig, scheme: str, port: int, hits: Counter[str], reader: StreamReader, writer: StreamWriter
+) -> None:
+    """Serve one request per connection, so that the connection latency applies to each request."""
+    try:
+        async with asyncio.timeout(_IDLE_S):
+            request = await _read_request(reader)
+    except _BadRequestError:
+        writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        await writer.drain()
+        return
+    hits[request.host] += 1
+    await asyncio.sleep(web.site_for(request.host).delay_ms / 1000)
+    origin = Origin(scheme, request.host, port)
+    reply = render_response(web, origin, request.target, request.login)
+    writer.write(_encode(reply, with_body=request.method != "HEAD"))
+    await writer.drain()
+
+
+async def _read_request(reader: StreamReader) -> _Request:
     first = await reader.readexactly(1)
     if not first.isalpha():
         # A TLS ClientHello may contain no line break, and waiting for one would stall the scanner.

@@ -1,4 +1,4 @@
-"""The lab's authoritative DNS server."""
+"""The lab's DNS records and authoritative server. Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards."""
 
 import asyncio
 import contextlib

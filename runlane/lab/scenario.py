@@ -29,6 +29,7 @@ _SILENT = Banner(None, None)
 
 # Exceeds 512 bytes, so the UDP response is truncated and clients must retry over TCP.
 _TEXTS = ("v=spf1 mx -all", *(f"site-verification-{n}={'0123456789abcdef' * 8}" for n in range(4)))
+_VIRTUAL_HOSTS = {"app.lab.test": sites.APP, "shop.lab.test": sites.SHOP, "admin.lab.test": sites.ADMIN}
 
 FULL = Scenario(
     name="full",
@@ -75,23 +76,7 @@ FULL = Scenario(
                 Listener(18443, WebConfig(sites.HOME), CertificateKind.TRUSTED),
             ),
         ),
-        Machine(
-            11,
-            (
-                Listener(
-                    18080,
-                    WebConfig(
-                        sites.UNKNOWN_HOST,
-                        {
-                            "app.lab.test": sites.APP,
-                            "shop.lab.test": sites.SHOP,
-                            "admin.lab.test": sites.ADMIN,
-                        },
-                    ),
-                ),
-                Listener(12222, _SSH),
-            ),
-        ),
+        Machine(11, (Listener(18080, WebConfig(sites.UNKNOWN_HOST, _VIRTUAL_HOSTS)), Listener(12222, _SSH))),
         Machine(12, (Listener(18081, WebConfig(sites.API)),)),
         Machine(13, (Listener(18082, WebConfig(sites.FILES)), Listener(12121, _FTP))),
         Machine(

@@ -2,10 +2,11 @@
 
 import socket
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import product
 
 import structlog
 
@@ -13,7 +14,7 @@ from runlane.lab.certificates import CertificateFactory
 from runlane.lab.expectations import derive_manifest
 from runlane.lab.listeners import create_server
 from runlane.lab.manifest import LabManifest
-from runlane.lab.model import Listener, Machine, Scenario
+from runlane.lab.model import Scenario
 from runlane.lab.nameserver import NameServer
 from runlane.lab.network import (
     DEFAULT_BASE,
@@ -53,72 +54,56 @@ class Lab:
             Invalid: The scenario is unknown or the base network is not a loopback network.
             Unavailable: An address or port cannot be bound.
         """
-        builder = _LabBuilder(find_scenario(scenario), parse_base(base), slow_ms / 1000)
         async with AsyncExitStack() as stack:
-            lab = await builder.open(stack)
+            lab = await _start(stack, find_scenario(scenario), parse_base(base), slow_ms / 1000)
             log.info("lab_opened", scenario=scenario, base=base, resolver=lab.resolver)
             yield lab
         log.info("lab_closed", base=base)
 
 
-class _LabBuilder:
-    def __init__(self, scenario: Scenario, base: BaseNetwork, latency_s: float) -> None:
-        self._scenario = scenario.with_ipv6_port(base.ipv6_port if has_ipv6_loopback() else None)
-        self._base = base
-        self._latency_s = latency_s
-        self._manifest = derive_manifest(self._scenario, base)
-        self._certificates = CertificateFactory(datetime.now(UTC))
-        self._hits: Counter[str] = Counter()
+def _check_port_free(address: str, port: int) -> None:
+    """Raise `OSError` if another program listens on the port, because scans would report it.
 
-    async def open(self, stack: AsyncExitStack) -> Lab:
-        self._check_ports_free()
-        resolver = await self._open_nameserver(stack)
-        for machine in self._scenario.machines:
-            for listener in machine.listeners:
-                await self._open_listener(stack, machine, listener)
-        return Lab(resolver, self._manifest, self._hits)
+    A wildcard listener also responds on lab addresses where the lab does not use that port. A trial bind
+    detects it without connecting.
+    """
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
+        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.
+        trial.bind((address, port))
 
-    def _check_ports_free(self) -> None:
-        """Fail if another program listens on any scanned port, because scans would report it.
 
-        A wildcard listener also responds on lab addresses where the lab does not use that port. A trial bind
-        detects it without connecting.
-        """
-        for address in self._addresses():
-            for port in self._scenario.ports:
-                self._try_bind(address, port)
+async def _start(stack: AsyncExitStack, scenario: Scenario, base: BaseNetwork, latency_s: float) -> Lab:
+    """Start all servers and register their shutdown on `stack`."""
+    scenario = scenario.with_ipv6_port(base.ipv6_port if has_ipv6_loopback() else None)
+    manifest = derive_manifest(scenario, base)
+    hosts = {NAMESERVER_HOST, *(machine.host for machine in scenario.machines)}
+    addresses = [base.address(host) for host in sorted(hosts)]
 
-    def _try_bind(self, address: str, port: int) -> None:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
-            # Ignore connections in TIME_WAIT.
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                trial.bind((address, port))
-            except OSError as error:
-                raise bind_failure(error, f"{address}:{port}", self._addresses()) from error
-
-    async def _open_nameserver(self, stack: AsyncExitStack) -> str:
-        address = self._base.address(NAMESERVER_HOST)
-        server = NameServer(build_zones(self._scenario, self._base))
-        stack.push_async_callback(server.close)
+    @contextmanager
+    def binding(endpoint: str) -> Iterator[None]:
         try:
-            await server.open(address, self._scenario.ports)
+            yield
         except OSError as error:
-            raise bind_failure(error, address, self._addresses()) from error
-        return f"{address}:{server.port}"
+            raise bind_failure(error, endpoint, addresses) from error
 
-    async def _open_listener(self, stack: AsyncExitStack, machine: Machine, listener: Listener) -> None:
-        address, tls = self._base.address(machine.host), None
-        if listener.certificate is not None:
-            names = sorted(asset.name for asset in self._manifest.assets if asset.address == address)
-            tls = self._certificates.server_context(listener.certificate, tuple(names))
-        server = create_server(listener, self._hits, self._latency_s, tls)
-        stack.push_async_callback(server.close)
-        try:
-            await server.open(address, listener.port)
-        except OSError as error:
-            raise bind_failure(error, f"{address}:{listener.port}", self._addresses()) from error
+    for address, port in product(addresses, scenario.ports):
+        with binding(f"{address}:{port}"):
+            _check_port_free(address, port)
 
-    def _addresses(self) -> list[str]:
-        hosts = {NAMESERVER_HOST, *(machine.host for machine in self._scenario.machines)}
-        return [self._base.address(host) for host in sorted(hosts)]
+    nameserver, dns_address = NameServer(build_zones(scenario, base)), base.address(NAMESERVER_HOST)
+    stack.push_async_callback(nameserver.close)
+    with binding(dns_address):
+        await nameserver.open(dns_address, scenario.ports)
+
+    lab = Lab(f"{dns_address}:{nameserver.port}", manifest, Counter())
+    certificates = CertificateFactory(datetime.now(UTC))
+    for machine in scenario.machines:
+        address = base.address(machine.host)
+        names = tuple(sorted(asset.name for asset in manifest.assets if asset.address == address))
+        for listener in machine.listeners:
+            tls = certificates.server_context(listener.certificate, names) if listener.certificate else None
+            server = create_server(listener, lab.hits, latency_s, tls)
+            stack.push_async_callback(server.close)
+            with binding(f"{address}:{listener.port}"):
+                await server.open(address, listener.port)
+    return lab

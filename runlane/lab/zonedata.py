@@ -1,5 +1,3 @@
-"""The lab's DNS records and pure query handling. Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards."""
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

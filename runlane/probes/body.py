@@ -1,5 +1,3 @@
-"""Size-limited reading of HTTP response bodies."""
-
 import zlib
 from collections.abc import Callable
 from typing import Final, TypeAlias

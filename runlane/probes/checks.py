@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from types import MappingProxyType
 from typing import Final
-from urllib.parse import unquote, urljoin
+from urllib.parse import unquote
 
 from runlane.probes.html import read_page
 from runlane.probes.tls import TlsSession, describe_session
 from runlane.probes.web import WebResponse
 from runlane.tools.records import Severity
-from runlane.tools.urls import MalformedUrl, Url, parse_url
+from runlane.tools.urls import Url
 
 MAX_EVIDENCE_LENGTH: Final = 500
 
@@ -118,12 +118,7 @@ _GIT_HEAD: Final = re.compile(r"\s*ref: refs/[\w./-]{1,200}\s*", re.ASCII)
 _ENV_LINE: Final = re.compile(r"(?:export\s+)?([A-Za-z_][A-Za-z0-9_]{0,100})\s*=(.*)", re.ASCII)
 _MAX_ENV_LINES: Final = 500
 _LISTING_TITLE: Final = re.compile(r"(?:Index of|Directory listing for)\s+(/.*)", re.IGNORECASE)
-_HEADERS: Final = (
-    "content-security-policy",
-    "x-content-type-options",
-    "x-frame-options",
-    "referrer-policy",
-)
+_HEADERS: Final = ("content-security-policy", "x-content-type-options", "x-frame-options", "referrer-policy")
 _TLS_HEADER: Final = "strict-transport-security"
 
 
@@ -213,11 +208,8 @@ def find_self_signed_certificate(session: TlsSession, now: datetime) -> str | No
 
 
 def _is_entry(directory: Url, reference: str) -> bool:
-    try:
-        url = parse_url(urljoin(str(directory), reference.strip()))
-    except (MalformedUrl, ValueError):
-        return False
-    if url.origin != directory.origin:
+    url = directory.join(reference)
+    if url is None or url.origin != directory.origin:
         return False
     parent = directory.path.rstrip("/").rpartition("/")[0] + "/"
     entry = url.path.removeprefix(directory.path).rstrip("/")

@@ -98,8 +98,8 @@ class ProbeOptions:
             raise BadInput(f"Invalid option '{name}': Use an integer from {low} to {high}.")
         return value
 
-    def text(self, name: str, default: str | None = None) -> str | None:
-        value = self.values.get(name, default)
+    def text(self, name: str) -> str | None:
+        value = self.values.get(name)
         if value is None:
             return None
         return value if value == "" else _expect_text(value, f"Option '{name}'")

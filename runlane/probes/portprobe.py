@@ -5,7 +5,6 @@ import errno
 import socket
 import ssl
 import sys
-from dataclasses import dataclass
 from typing import Final
 
 from runlane.probes.egress import Egress, target_host
@@ -37,13 +36,6 @@ _CLOSED_ERRNOS: Final = frozenset(
 _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
 
 
-@dataclass(frozen=True, slots=True)
-class _Host:
-    name: str
-    address: str
-    egress: Egress
-
-
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Scan the target's known address, or else the first one that its name resolves to."""
     ports = _select_ports(job)
@@ -53,14 +45,13 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     address = await egress.resolve_target(job.target)
     if address is None:
         return ProbeResult(coverage={"ports": format_ports(ports), "protocol": "tcp"})
-    host = _Host(name, address, egress)
     pending = iter(ports)
     is_reachable = False
 
     async def scan() -> None:
         nonlocal is_reachable
         for port in pending:
-            record = await _probe(host, port)
+            record = await _probe(egress, name, address, port)
             if record is not None:
                 is_reachable = True
                 await emit(record)
@@ -82,22 +73,22 @@ def _select_ports(job: ProbeJob) -> list[int]:
     return [port for port in ports if port not in job.options.denied.ports]
 
 
-async def _probe(host: _Host, port: int) -> dict[str, object] | None:
+async def _probe(egress: Egress, name: str, address: str, port: int) -> dict[str, object] | None:
     """Return the port's record, or None if it is not open."""
-    sock = await _connect(host, port)
+    sock = await _connect(egress, address, port)
     if sock is None:
         return None
     with sock:
         banner = await _read_banner(sock)
-    is_tls = False if banner else await _speaks_tls(host, port)
-    return {"port": port, "protocol": "tcp", "address": host.address, "banner": banner, "tls": is_tls}
+    is_tls = False if banner else await _speaks_tls(egress, name, address, port)
+    return {"port": port, "protocol": "tcp", "address": address, "banner": banner, "tls": is_tls}
 
 
-async def _connect(host: _Host, port: int) -> socket.socket | None:
+async def _connect(egress: Egress, address: str, port: int) -> socket.socket | None:
     """Connect, or return None if the port is not open. Local errors never mark a port as closed."""
     while True:
         try:
-            return await host.egress.connect(host.address, port, CONNECT_TIMEOUT_S)
+            return await egress.connect(address, port, CONNECT_TIMEOUT_S)
         except (TimeoutError, ConnectionError):
             return None
         except OSError as error:
@@ -117,13 +108,13 @@ async def _read_banner(sock: socket.socket) -> str | None:
     return data.decode(errors="replace").strip() or None
 
 
-async def _speaks_tls(host: _Host, port: int) -> bool | None:
+async def _speaks_tls(egress: Egress, name: str, address: str, port: int) -> bool | None:
     """Return whether a TLS handshake succeeds, or None if the port refuses a second connection."""
     try:
-        sock = await host.egress.connect(host.address, port, CONNECT_TIMEOUT_S)
+        sock = await egress.connect(address, port, CONNECT_TIMEOUT_S)
     except OSError:
         return None
-    server_name = host.name if parse_address(host.name) is None else ""
+    server_name = name if parse_address(name) is None else ""
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(

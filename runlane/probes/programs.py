@@ -7,7 +7,6 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
-from types import MappingProxyType
 from typing import Final
 
 from runlane.probes import dnsprobe, noop, portprobe, webcheck, webcrawl, webprobe
@@ -15,16 +14,14 @@ from runlane.probes.job import RunJob
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 
-PROBES: Final[Mapping[str, RunJob]] = MappingProxyType(
-    {
-        "dnsprobe": dnsprobe.run_job,
-        "portprobe": portprobe.run_job,
-        "webprobe": webprobe.run_job,
-        "webcrawl": webcrawl.run_job,
-        "webcheck": webcheck.run_job,
-        "noop": noop.run_job,
-    }
-)
+PROBES: Final[Mapping[str, RunJob]] = {
+    "dnsprobe": dnsprobe.run_job,
+    "portprobe": portprobe.run_job,
+    "webprobe": webprobe.run_job,
+    "webcrawl": webcrawl.run_job,
+    "webcheck": webcheck.run_job,
+    "noop": noop.run_job,
+}
 
 _LAZY_IMPORTS: Final = (
     "anyio._backends._asyncio",

@@ -1,4 +1,7 @@
-"""DNS lookups through the configured server or the system resolver."""
+"""DNS lookups and zone transfers (AXFR, RFC 5936).
+
+Transfers are read message by message rather than by dnspython, to limit how much a hostile server can send.
+"""
 
 from dataclasses import dataclass
 from typing import Final

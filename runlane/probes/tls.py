@@ -5,7 +5,7 @@ import ssl
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final, TypeVar
 
 from cryptography import x509
@@ -109,7 +109,3 @@ def _is_self_signed(certificate: x509.Certificate) -> bool:
     except _DECODE_ERRORS:
         return True  # The algorithm is unsupported, so rely on the matching names.
     return True
-
-
-def utc_now() -> datetime:
-    return datetime.now(UTC)

@@ -1,8 +1,3 @@
-"""DNS zone transfers (AXFR, RFC 5936).
-
-Messages are read here rather than by dnspython's transfer function, to limit how much a hostile server sends.
-"""
-
 import asyncio
 import socket
 from collections import defaultdict

@@ -6,43 +6,23 @@ Default credentials are tried only if the step sets `default_logins`, because lo
 import base64
 import secrets
 import sys
-from collections.abc import Callable, Mapping
-from datetime import datetime
+from collections.abc import Mapping
+from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Final
 
-from runlane.probes.checks import (
-    CHECKS,
-    DEFAULT_LOGINS,
-    find_default_login,
-    find_expired_certificate,
-    find_exposed_env,
-    find_exposed_git,
-    find_listing,
-    find_missing_headers,
-    find_self_signed_certificate,
-    requires_basic_auth,
-)
+from runlane.probes import checks
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
-from runlane.probes.tls import TlsSession, utc_now
 from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
 from runlane.probes.webprobe import candidate_urls
 from runlane.tools import TOOLS
 from runlane.tools.urls import Url, parse_url
 
-_ROOT_CHECKS: Final[dict[str, Callable[[WebResponse], str | None]]] = {
-    "directory-listing": find_listing,
-    "missing-security-headers": find_missing_headers,
-}
-_FILE_CHECKS: Final[dict[str, tuple[str, Callable[[WebResponse], str | None]]]] = {
-    "exposed-git": (".git/HEAD", find_exposed_git),
-    "exposed-env": (".env", find_exposed_env),
-}
-_TLS_CHECKS: Final[dict[str, Callable[[TlsSession, datetime], str | None]]] = {
-    "tls-expired": find_expired_certificate,
-    "tls-self-signed": find_self_signed_certificate,
+_FILE_CHECKS: Final = {
+    "exposed-git": (".git/HEAD", checks.find_exposed_git),
+    "exposed-env": (".env", checks.find_exposed_env),
 }
 _MAX_BODY_BYTES: Final = 256 * 1024
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
@@ -80,24 +60,27 @@ class _Checker:
         root = await self._get(self._start)
         if root is None:
             return
-        for check, find_in_root in _ROOT_CHECKS.items():
-            await self._report(check, root.url, find_in_root(root))
+        await self._report("directory-listing", root.url, checks.find_listing(root))
+        await self._report("missing-security-headers", root.url, checks.find_missing_headers(root))
         if root.tls is not None:
-            for check, find_in_session in _TLS_CHECKS.items():
-                await self._report(check, root.url, find_in_session(root.tls, utc_now()))
+            now = datetime.now(UTC)
+            await self._report("tls-expired", root.url, checks.find_expired_certificate(root.tls, now))
+            await self._report(
+                "tls-self-signed", root.url, checks.find_self_signed_certificate(root.tls, now)
+            )
         if self._may_log_in:
             await self._check_logins(root)
         await self._check_files()
 
     async def _check_logins(self, root: WebResponse) -> None:
         evidence = None
-        if requires_basic_auth(root):
-            for name, password in DEFAULT_LOGINS:
+        if checks.requires_basic_auth(root):
+            for name, password in checks.DEFAULT_LOGINS:
                 token = base64.b64encode(f"{name}:{password}".encode()).decode()
                 response = await self._get(root.url, {"Authorization": f"Basic {token}"})
                 if response is None:
                     return
-                evidence = evidence or find_default_login(response, name)
+                evidence = checks.find_default_login(response, name)
                 if evidence is not None:
                     break
         await self._report("default-login", root.url, evidence)
@@ -116,7 +99,7 @@ class _Checker:
     async def _report(self, check: str, url: Url, evidence: str | None) -> None:
         self.completed.append(check)
         if evidence is not None:
-            await self._emit(CHECKS[check].finding(url, evidence))
+            await self._emit(checks.CHECKS[check].finding(url, evidence))
 
     async def _get(self, url: Url, headers: Mapping[str, str] = _NO_HEADERS) -> WebResponse | None:
         try:

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import urljoin
 
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.html import HtmlPage, read_page
@@ -207,11 +206,7 @@ def _link(base: Url, reference: str, source: str, *, is_followed: bool = True) -
 
 def _join(base: Url, reference: str) -> Url | None:
     """Resolve a reference as browsers do. Return None if the result is not an HTTP(S) URL."""
-    reference = _LINE_BREAKS.sub("", reference).strip().replace(" ", "%20")
-    try:
-        return parse_url(urljoin(str(base), reference))
-    except ValueError:
-        return None
+    return base.join(_LINE_BREAKS.sub("", reference).strip().replace(" ", "%20"))
 
 
 def _robots_lines(response: WebResponse) -> list[tuple[str, str]]:

@@ -5,8 +5,8 @@ A port that does not speak HTTP gives a valid empty result.
 
 import hashlib
 import sys
+from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import urljoin
 
 from runlane.probes.egress import Egress, target_host
 from runlane.probes.html import HtmlPage, read_page
@@ -14,7 +14,7 @@ from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResu
 from runlane.probes.resolver import DnsLookupError
 from runlane.probes.stream import serve_stream
 from runlane.probes.technologies import find_technologies
-from runlane.probes.tls import describe_session, utc_now
+from runlane.probes.tls import describe_session
 from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
 from runlane.tools import TOOLS
 from runlane.tools.urls import MalformedUrl, Url, parse_url
@@ -96,7 +96,7 @@ async def _build_record(client: WebClient, response: WebResponse) -> dict[str, o
         "technologies": find_technologies(response, page),
         "body_sha256": hashlib.sha256(response.body).hexdigest(),
         "favicon_sha256": await _hash_icon(client, response, page),
-        "tls": describe_session(response.tls, utc_now()) if response.tls else None,
+        "tls": describe_session(response.tls, datetime.now(UTC)) if response.tls else None,
         "response_ms": response.elapsed_ms,
     }
 
@@ -115,27 +115,16 @@ async def _follow(client: WebClient, response: WebResponse) -> tuple[list[dict[s
 
 def _redirect_target(response: WebResponse) -> Url | None:
     location = response.headers.get("location")
-    if response.status not in _REDIRECTS or not location:
-        return None
-    try:
-        return parse_url(urljoin(str(response.url), location.strip()))
-    except ValueError:
-        return None
+    return response.url.join(location) if location and response.status in _REDIRECTS else None
 
 
 async def _hash_icon(client: WebClient, response: WebResponse, page: HtmlPage) -> str | None:
-    icon = next(
-        (
-            tag.attributes.get("href", "")
-            for tag in page.tags
-            if tag.name == "link" and "icon" in tag.attributes.get("rel", "").lower().split()
-        ),
-        "/favicon.ico",
-    )
+    links = (tag.attributes for tag in page.tags if tag.name == "link")
+    icons = (link.get("href", "") for link in links if "icon" in link.get("rel", "").lower().split())
+    url = response.url.join(next(icons, "/favicon.ico"))
+    if url is None or url.origin != response.url.origin:
+        return None
     try:
-        url = parse_url(urljoin(str(response.url), icon.strip()))
-        if url.origin != response.url.origin:
-            return None
         favicon = await client.get(url, _MAX_ICON_BYTES)
     except (ValueError, NoHttpResponse):
         return None

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-_WORDS: Final = """
+_WORD_LIST: Final = """
 account accounts ad admin alpha analytics android api api1 api2 app apps assets atlas auth autodiscover
 autoconfig backend backup beta bi billing blog board bugs build calendar career careers cart cdn chat ci
 citrix client cloud cms code community confluence connect console corp cpanel crm customer dashboard data
@@ -19,4 +19,4 @@ uploads v1 v2 vault video vpn vpn1 web web1 web2 webdisk webmail wiki wordpress 
 zabbix
 """
 
-DEFAULT_WORDS: Final = tuple(_WORDS.split())
+DEFAULT_WORDS: Final = tuple(_WORD_LIST.split())

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from types import MappingProxyType
 from typing import Final, TypeAlias
 
@@ -100,35 +101,9 @@ class ParsedRecords:
     """The first `MAX_SAMPLE_REASONS` rejection reasons."""
 
 
-def _per_batch_tool(name: str, category: Category, fans_out: FanOut, timeout_s: float) -> Tool:
-    """Describe an external program that takes a target list. Small batches limit one bad target's impact."""
-    return Tool(
-        name,
-        category,
-        fans_out,
-        timeout_s=timeout_s,
-        parallelism=10,
-        toolset=Toolset(name),
-        process_mode=ProcessMode.PER_BATCH,
-        large_max_batch=50,
-    )
-
-
-def _per_job_tool(
-    name: str, category: Category, fans_out: FanOut, toolset: Toolset, timeout_s: float
-) -> Tool:
-    """Describe an external program that runs once per job."""
-    return Tool(
-        name,
-        category,
-        fans_out,
-        timeout_s=timeout_s,
-        parallelism=3,
-        toolset=toolset,
-        process_mode=ProcessMode.PER_JOB,
-        max_batch=6,
-        large_max_batch=12,
-    )
+# Batches of external programs are small, which limits the impact of one bad target.
+_per_batch = partial(Tool, process_mode=ProcessMode.PER_BATCH, parallelism=10, large_max_batch=50)
+_per_job = partial(Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, max_batch=6, large_max_batch=12)
 
 
 _ALL: Final = (
@@ -138,13 +113,15 @@ _ALL: Final = (
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=120, parallelism=5),
     Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100),
-    _per_batch_tool("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300),
-    _per_batch_tool("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60),
-    _per_batch_tool("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900),
-    _per_batch_tool("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300),
-    _per_job_tool("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, Toolset.SUBFINDER, timeout_s=900),
-    _per_job_tool("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, Toolset.NMAP, timeout_s=300),
-    _per_job_tool("screenshot", Category.SCREENSHOT, FanOut.WEB_SERVICES, Toolset.BROWSER, timeout_s=60),
+    _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
+    _per_batch("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX),
+    _per_batch(
+        "nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI
+    ),
+    _per_batch("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, toolset=Toolset.KATANA),
+    _per_job("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=900, toolset=Toolset.SUBFINDER),
+    _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
+    _per_job("screenshot", Category.SCREENSHOT, FanOut.WEB_SERVICES, timeout_s=60, toolset=Toolset.BROWSER),
 )
 
 TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})
@@ -154,17 +131,15 @@ def _reject_record(raw: object) -> Record:
     raise MalformedRecord("This category does not accept records.")
 
 
-RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = MappingProxyType(
-    {
-        Category.SUBDOMAINS: records.parse_subdomain_record,
-        Category.PORTS_SCANNER: records.parse_port_record,
-        Category.HTTP_PROBE: records.parse_http_record,
-        Category.URL_DISCOVERY: records.parse_url_record,
-        Category.VULNERABILITIES: records.parse_finding_record,
-        Category.SCREENSHOT: records.parse_screenshot_record,
-        Category.BENCH: _reject_record,
-    }
-)
+RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = {
+    Category.SUBDOMAINS: records.parse_subdomain_record,
+    Category.PORTS_SCANNER: records.parse_port_record,
+    Category.HTTP_PROBE: records.parse_http_record,
+    Category.URL_DISCOVERY: records.parse_url_record,
+    Category.VULNERABILITIES: records.parse_finding_record,
+    Category.SCREENSHOT: records.parse_screenshot_record,
+    Category.BENCH: _reject_record,
+}
 
 
 def parse_records(category: Category, raw_records: Iterable[object]) -> ParsedRecords:

@@ -1,5 +1,3 @@
-"""Validation of the CIDRs that a user assigns to an internal network."""
-
 from collections.abc import Sequence
 from ipaddress import ip_network
 from itertools import combinations
@@ -22,32 +20,34 @@ def parse_cidrs(texts: Sequence[str]) -> list[str]:
             overlap, or `network.cidrs` if there are none or too many.
     """
     if not 1 <= len(texts) <= MAX_CIDRS:
-        raise _invalid("cidrs", f"Specify 1 to {MAX_CIDRS} CIDRs, not {len(texts)}.")
-    networks = [_parse(text) for text in texts]
+        raise _invalid_cidrs("cidrs", f"Specify 1 to {MAX_CIDRS} CIDRs, not {len(texts)}.")
+    networks = [_parse_cidr(text) for text in texts]
     for one, other in combinations(networks, 2):
         if overlap(one, other):
-            raise _invalid("overlap", f"CIDRs {one} and {other} overlap. Remove one of them.")
+            raise _invalid_cidrs("overlap", f"CIDRs {one} and {other} overlap. Remove one of them.")
     return [str(net) for net in sorted(networks, key=lambda net: (net.version, int(net.network_address)))]
 
 
-def _parse(text: str) -> Network:
+def _parse_cidr(text: str) -> Network:
     address, _, prefix = text.partition("/")
     if parse_address(address) is None or not (prefix.isascii() and prefix.isdigit()):
-        raise _invalid("cidr", f"{text[:100]!r} is not a CIDR. Use the form 10.0.0.0/24.")
+        raise _invalid_cidrs("cidr", f"{text[:100]!r} is not a CIDR. Use the form 10.0.0.0/24.")
     try:
         network = ip_network(text)
     except ValueError as error:
-        raise _invalid("cidr", f"{text[:100]!r} has host bits set or an invalid prefix length.") from error
+        raise _invalid_cidrs(
+            "cidr", f"{text[:100]!r} has host bits set or an invalid prefix length."
+        ) from error
     if unwrap(network.network_address) != network.network_address:
-        raise _invalid("cidr", f"{network} embeds an IPv4 network. Specify the IPv4 CIDR instead.")
+        raise _invalid_cidrs("cidr", f"{network} embeds an IPv4 network. Specify the IPv4 CIDR instead.")
     if network.prefixlen < _MIN_PREFIX_LENGTH[network.version]:
-        raise _invalid(
+        raise _invalid_cidrs(
             "cidr", f"{network} is too large. Use /{_MIN_PREFIX_LENGTH[network.version]} or longer."
         )
     if is_always_denied(network):
-        raise _invalid("cidr", f"{network} is a reserved range that can never be scanned.")
+        raise _invalid_cidrs("cidr", f"{network} is a reserved range that can never be scanned.")
     return network
 
 
-def _invalid(reason: str, detail: str) -> Invalid:
+def _invalid_cidrs(reason: str, detail: str) -> Invalid:
     return Invalid(detail, code=f"network.{reason}", fields={"cidrs": detail})

@@ -1,5 +1,3 @@
-"""API keys for third-party data providers. Definitions hold secret references; workers receive the values."""
-
 import json
 import re
 from collections.abc import Mapping

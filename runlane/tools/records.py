@@ -7,16 +7,18 @@ import base64
 import hashlib
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.tools.portlists import PROTOCOLS
 from runlane.tools.urls import MalformedUrl, Url, parse_url
+
+T = TypeVar("T")
 
 MAX_REASON_LENGTH: Final = 200
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
@@ -148,30 +150,21 @@ class Fields:
         return Fields(value)
 
     def domain(self, name: str) -> str:
-        """Return a normalized DNS name."""
-        try:
-            return normalize_name(self.text(name, 254), underscores=True)
-        except MalformedHost as error:
-            raise MalformedRecord(f"Field {name!r} is invalid. {error}") from error
+        return self._parse(name, lambda text: normalize_name(text, underscores=True))
 
     def host(self, name: str) -> str:
-        """Return a normalized host name or IP address."""
-        value = self.values.get(name)
-        if not isinstance(value, str):
-            raise MalformedRecord(f"Field {name!r} must be a host name or IP address.")
-        try:
-            return normalize_host(value)
-        except MalformedHost as error:
-            raise MalformedRecord(f"Field {name!r} is invalid. {error}") from error
+        return self._parse(name, normalize_host)
 
     def url(self, name: str) -> Url:
-        """Return a normalized absolute HTTP(S) URL."""
+        return self._parse(name, parse_url)
+
+    def _parse(self, name: str, parse: Callable[[str], T]) -> T:
         value = self.values.get(name)
         if not isinstance(value, str):
-            raise MalformedRecord(f"Field {name!r} must be a URL.")
+            raise MalformedRecord(f"Field {name!r} must be a string.")
         try:
-            return parse_url(value)
-        except MalformedUrl as error:
+            return parse(value)
+        except (MalformedHost, MalformedUrl) as error:
             raise MalformedRecord(f"Field {name!r} is invalid. {error}") from error
 
     def sha256_or_none(self, name: str) -> bytes | None:
@@ -211,14 +204,9 @@ class SubdomainRecord:
 def parse_subdomain_record(raw: object) -> SubdomainRecord:
     """Parse `{"name": "app.example.com", "records": {"A": ["192.0.2.7"]}}`, ignoring unknown types."""
     fields = Fields.from_raw(raw)
-    return SubdomainRecord(fields.domain("name"), _parse_dns_records(fields.child("records")))
-
-
-def _parse_dns_records(fields: Fields | None) -> Mapping[str, tuple[str, ...]]:
-    if fields is None:
-        return {}
-    found = {kind: fields.texts(kind, limit=2_000, count=200) for kind in RECORD_TYPES}
-    return {kind: tuple(sorted(set(values))) for kind, values in found.items() if values}
+    name, records = fields.domain("name"), fields.child("records") or Fields({})
+    by_type = {kind: sorted(set(records.texts(kind, limit=2_000, count=200))) for kind in RECORD_TYPES}
+    return SubdomainRecord(name, {kind: tuple(values) for kind, values in by_type.items() if values})
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +226,7 @@ class PortRecord:
 def parse_port_record(raw: object) -> PortRecord:
     fields = Fields.from_raw(raw)
     address = fields.host("address")
-    if not _is_address(address):
+    if ":" not in address and not address.rpartition(".")[2].isdigit():  # Names never end in a number.
         raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
     return PortRecord(
         port=fields.integer("port", 1, 65_535),
@@ -247,11 +235,6 @@ def parse_port_record(raw: object) -> PortRecord:
         banner=fields.excerpt("banner", 1_024),
         tls=fields.flag("tls"),
     )
-
-
-def _is_address(host: str) -> bool:
-    # A normalized name never contains a colon or ends in a number.
-    return ":" in host or host.rpartition(".")[2].isdigit()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,3 @@
-"""Parsing of target import files in CSV (`value,tags`) or NDJSON (`{"value": …, "tags": […]}`) format."""
-
 import csv
 import json
 import re

@@ -1,4 +1,4 @@
-"""Validation of scan targets.
+"""Validation of scan targets, target import files and the CIDRs of internal networks.
 
 Targets end up in tool arguments, DNS queries and URLs, so only plain domains, IP addresses and small networks
 are accepted.

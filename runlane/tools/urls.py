@@ -6,7 +6,7 @@ Source: RFC 3986 §6.2.2 (syntax-based normalization) and §5.2.4 (dot segments)
 import re
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 from runlane.tools.hosts import MalformedHost, normalize_host
 
@@ -46,6 +46,13 @@ class Url:
     def origin(self) -> str:
         """The root URL, such as `http://app.example.com:8080/`."""
         return f"{self.scheme}://{self.authority}/"
+
+    def join(self, reference: str) -> "Url | None":
+        """Resolve a reference against this URL. Return None if the result is not a valid HTTP(S) URL."""
+        try:
+            return parse_url(urljoin(str(self), reference.strip()))
+        except ValueError:
+            return None
 
     def __str__(self) -> str:
         query = f"?{self.query}" if self.query else ""

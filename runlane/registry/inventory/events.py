@@ -147,9 +147,8 @@ def service_closed(row: ServiceChange, host: str) -> Envelope:
 
 def certificate_expired(row: ServiceChange, name: str, not_after: str, run_id: UUID) -> Envelope:
     """Build the event that is emitted once per service and expired certificate."""
-    expired_at = datetime.fromisoformat(not_after)
     payload = AssetCertificateExpired(
-        service_id=row.id, asset_id=row.asset_id, subject=name, expired_at=expired_at, run_id=run_id
+        service_id=row.id, asset_id=row.asset_id, subject=name, expired_at=not_after, run_id=run_id
     )
     subject = names.service_subject(row.id)
     return _event(EVENT_CATALOG.asset.certificate.expired, payload, row.workspace_id, subject, not_after)

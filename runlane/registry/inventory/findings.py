@@ -9,12 +9,7 @@ import orjson
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.events import scrub_text
-from runlane.registry.inventory.events import (
-    FindingChange,
-    vulnerability_detected,
-    vulnerability_reopened,
-    vulnerability_resolved,
-)
+from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -125,11 +120,13 @@ async def _upsert(
     for row in await conn.fetch(_UPSERT, *columns(values)):
         observed = unique[row["fingerprint"]]
         if not row["is_new"]:
-            tracker.events.append(vulnerability_reopened(to_row(row, FindingChange), observed.newest.run_id))
+            tracker.events.append(
+                events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
+            )
             continue
         tracker.count_new(observed.oldest)
         tracker.events.append(
-            vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
+            events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
         )
 
 
@@ -142,7 +139,9 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTrack
             rows.append((*ids, coverage.scope, _json(coverage.checks), job.observed_at, job.run_id))
     if rows:
         for row in await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE):
-            tracker.events.append(vulnerability_resolved(to_row(row, FindingChange), row["run_id"]))
+            tracker.events.append(
+                events.vulnerability_resolved(to_row(row, events.FindingChange), row["run_id"])
+            )
 
 
 def _rank(record: FindingRecord) -> tuple[object, ...]:

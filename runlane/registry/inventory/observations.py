@@ -123,21 +123,16 @@ def deduplicate(
     unique: dict[KeyT, Observation[RecordT]] = {}
     for key, job, record in seen:
         known = unique.get(key)
-        unique[key] = Observation(record, job, job) if known is None else _combine(known, job, record, rank)
+        if known is None:
+            unique[key] = Observation(record, job, job)
+            continue
+        oldest = min(known.oldest, job, key=lambda candidate: (candidate.observed_at, candidate.job_id))
+        best = (known.newest.observed_at, *rank(known.record), known.newest.job_id)
+        if (job.observed_at, *rank(record), job.job_id) > best:
+            unique[key] = Observation(record, job, oldest)
+        else:
+            unique[key] = Observation(known.record, known.newest, oldest)
     return unique
-
-
-def _combine(
-    known: Observation[RecordT],
-    job: MergeJob,
-    record: RecordT,
-    rank: Callable[[RecordT], tuple[object, ...]],
-) -> Observation[RecordT]:
-    oldest = min(known.oldest, job, key=lambda candidate: (candidate.observed_at, candidate.job_id))
-    before = (known.newest.observed_at, *rank(known.record), known.newest.job_id)
-    if (job.observed_at, *rank(record), job.job_id) > before:
-        return Observation(record, job, oldest)
-    return Observation(known.record, known.newest, oldest)
 
 
 def chunks(

@@ -9,14 +9,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.registry.inventory.events import (
-    PortChange,
-    ServiceChange,
-    port_closed,
-    port_opened,
-    service_closed,
-    service_discovered,
-)
+from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -194,13 +187,13 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
     unique: dict[_Port, Observation[PortRecord]] = deduplicate(keyed, _rank)
     values = [_port_row(asset_id, observed) for (asset_id, *_), observed in unique.items()]
     for row in await conn.fetch(_UPSERT_PORTS, *columns(values)):
-        change = to_row(row, PortChange)
+        change = to_row(row, events.PortChange)
         if not row["is_new"]:
-            tracker.events.append(port_opened(change))
+            tracker.events.append(events.port_opened(change))
             continue
         job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
         tracker.count_new(job)
-        tracker.events.append(port_opened(change, job.run_id))
+        tracker.events.append(events.port_opened(change, job.run_id))
 
 
 async def _upsert_services(
@@ -212,7 +205,9 @@ async def _upsert_services(
     for row in await conn.fetch(_UPSERT_SERVICES, *columns(values)):
         job = unique[row["asset_id"], row["port"], row["protocol"]].oldest
         run_id = job.run_id if row["is_new"] else None
-        tracker.events.append(service_discovered(to_row(row, ServiceChange), hosts[job.job_id].value, run_id))
+        tracker.events.append(
+            events.service_discovered(to_row(row, events.ServiceChange), hosts[job.job_id].value, run_id)
+        )
 
 
 async def _record_observations(
@@ -241,8 +236,10 @@ async def _close(
     if rows:
         ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
         services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)
-        tracker.events += [port_closed(to_row(row, PortChange)) for row in ports]
-        tracker.events += [service_closed(to_row(row, ServiceChange), row["value"]) for row in services]
+        tracker.events += [events.port_closed(to_row(row, events.PortChange)) for row in ports]
+        tracker.events += [
+            events.service_closed(to_row(row, events.ServiceChange), row["value"]) for row in services
+        ]
 
 
 def _rank(record: PortRecord) -> tuple[object, ...]:

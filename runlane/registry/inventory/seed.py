@@ -1,5 +1,3 @@
-"""The assets that a target has before any scan: its own name or address, or its network's addresses."""
-
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID

@@ -1,4 +1,4 @@
-"""Merging of subdomain records into assets."""
+"""Creation of a target's initial assets, and merging of subdomain records into assets."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -9,12 +9,7 @@ import orjson
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.registry.inventory.events import (
-    AssetChange,
-    asset_disappeared,
-    asset_discovered,
-    asset_reappeared,
-)
+from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -115,11 +110,15 @@ async def _upsert(
     for row in await conn.fetch(_UPSERT, *columns(values)):
         observed = unique[row["target_id"], row["value"]]
         if not row["is_new"]:
-            tracker.events.append(asset_reappeared(query.to_row(row, AssetChange), observed.newest.run_id))
+            tracker.events.append(
+                events.asset_reappeared(query.to_row(row, events.AssetChange), observed.newest.run_id)
+            )
             continue
         job = observed.oldest
         tracker.count_new(job)
-        event = asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
+        event = events.asset_discovered(
+            job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"]
+        )
         tracker.events.append(event)
 
 
@@ -130,8 +129,8 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTrack
         if zone is not None and job.target_id is not None:
             rows.append((job.workspace_id, job.target_id, zone, job.observed_at))
     if rows:
-        gone = await query.fetch_all(conn, _CLOSE, AssetChange, *columns(rows), MISSES_TO_CLOSE)
-        tracker.events += map(asset_disappeared, gone)
+        gone = await query.fetch_all(conn, _CLOSE, events.AssetChange, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += map(events.asset_disappeared, gone)
 
 
 def _is_inside(record: SubdomainRecord, target: PinnedTarget) -> bool:

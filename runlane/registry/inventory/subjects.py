@@ -104,15 +104,13 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
     """Pin and return the jobs' targets that still exist."""
-    keys = sorted(_subjects(Category.SUBDOMAINS, jobs))
-    rows = await conn.fetch(_PIN_TARGETS, [key[0] for key in keys], [key[1] for key in keys])
+    rows = await _fetch(conn, _PIN_TARGETS, _subjects(Category.SUBDOMAINS, jobs))
     return {row["id"]: PinnedTarget(row["kind"], row["value"]) for row in rows}
 
 
 async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:
     """Pin and return the jobs' assets that still exist."""
-    keys = sorted(_subjects(Category.PORTS_SCANNER, jobs))
-    rows = await conn.fetch(_PIN_ASSETS, [key[0] for key in keys], [key[1] for key in keys])
+    rows = await _fetch(conn, _PIN_ASSETS, _subjects(Category.PORTS_SCANNER, jobs))
     return {row["id"]: _asset(row) for row in rows}
 
 
@@ -123,8 +121,7 @@ def _asset(row: Record) -> PinnedAsset:
 
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str]:
     """Return the address assigned to each job, by job ID. The name may since resolve differently."""
-    keys = [(job.workspace_id, job.job_id) for job in jobs]
-    rows = await conn.fetch(_JOB_ADDRESSES, [key[0] for key in keys], [key[1] for key in keys])
+    rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: normalize_host(row["address"]) for row in rows}
 
 
@@ -142,15 +139,15 @@ def filter_own_records(
 
 async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> ServiceIds:
     """Return the TCP services of the jobs' assets, including closed ones."""
-    keys = sorted(_subjects(Category.PORTS_SCANNER, jobs))
-    rows = await conn.fetch(_SERVICES, [key[0] for key in keys], [key[1] for key in keys])
+    rows = await _fetch(conn, _SERVICES, _subjects(Category.PORTS_SCANNER, jobs))
     return {(row["asset_id"], row["port"]): row["id"] for row in rows}
 
 
-def _subjects(category: Category, jobs: Iterable[HasSubject]) -> set[tuple[UUID, UUID]]:
-    found: set[tuple[UUID, UUID]] = set()
-    for job in jobs:
-        subject_id = job.target_id if category is Category.SUBDOMAINS else job.asset_id
-        if subject_id is not None:
-            found.add((job.workspace_id, subject_id))
-    return found
+def _subjects(category: Category, jobs: Iterable[HasSubject]) -> list[tuple[UUID, UUID]]:
+    is_target = category is Category.SUBDOMAINS
+    keys = {(job.workspace_id, job.target_id if is_target else job.asset_id) for job in jobs}
+    return sorted((workspace_id, subject_id) for workspace_id, subject_id in keys if subject_id is not None)
+
+
+async def _fetch(conn: Connection, sql: str, keys: Sequence[tuple[UUID, UUID]]) -> list[Record]:
+    return await conn.fetch(sql, [key[0] for key in keys], [key[1] for key in keys])

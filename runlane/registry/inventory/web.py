@@ -9,12 +9,7 @@ import orjson
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.registry.inventory.events import (
-    ServiceChange,
-    certificate_expired,
-    service_discovered,
-    technology_detected,
-)
+from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MergeJob,
     MergeTracker,
@@ -126,10 +121,10 @@ async def _upsert(
             tracker.count_new(job)
         if row["is_new"] or row["is_back"]:
             host, run_id = assets[row["asset_id"]].value, job.run_id if row["is_new"] else None
-            tracker.events.append(service_discovered(to_row(row, ServiceChange), host, run_id))
+            tracker.events.append(events.service_discovered(to_row(row, events.ServiceChange), host, run_id))
         if row["is_expired"]:
-            service, run_id = to_row(row, ServiceChange), unique[key].newest.run_id
-            event = certificate_expired(service, row["certificate"] or "", row["not_after"], run_id)
+            service, run_id = to_row(row, events.ServiceChange), unique[key].newest.run_id
+            event = events.certificate_expired(service, row["certificate"] or "", row["not_after"], run_id)
             tracker.events.append(event)
     return services
 
@@ -170,7 +165,7 @@ async def _upsert_technologies(
         return
     for row in await conn.fetch(_UPSERT_TECHNOLOGIES, *columns(rows)):
         observed = unique[row["service_id"], row["name"]]
-        tracker.events.append(technology_detected(observed.oldest, row["service_id"], observed.record))
+        tracker.events.append(events.technology_detected(observed.oldest, row["service_id"], observed.record))
 
 
 def _rank(record: HttpRecord) -> tuple[object, ...]:

@@ -10,17 +10,15 @@ from runlane.tools.adapters.adapter import Adapter, Program
 from runlane.tools.adapters.options import PROVIDER_KEYS, schema_errors
 from runlane.tools.providers import has_literal_key
 
-ADAPTERS: Final[Mapping[str, Adapter]] = MappingProxyType(
-    {
-        "subfinder": subfinder.ADAPTER,
-        "naabu": naabu.ADAPTER,
-        "httpx": httpx.ADAPTER,
-        "nuclei": nuclei.ADAPTER,
-        "katana": katana.ADAPTER,
-        "nmap": nmap.ADAPTER,
-        "screenshot": chromium.ADAPTER,
-    }
-)
+ADAPTERS: Final[Mapping[str, Adapter]] = {
+    "subfinder": subfinder.ADAPTER,
+    "naabu": naabu.ADAPTER,
+    "httpx": httpx.ADAPTER,
+    "nuclei": nuclei.ADAPTER,
+    "katana": katana.ADAPTER,
+    "nmap": nmap.ADAPTER,
+    "screenshot": chromium.ADAPTER,
+}
 """Every tool that is not a built-in probe has an adapter."""
 
 

@@ -6,12 +6,13 @@ validated so that they cannot start with a hyphen.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias, cast
 
+from runlane.core.json_values import JsonValue
 from runlane.tools.adapters.options import Schema, ToolOptions
 from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import MalformedHost, normalize_host
-from runlane.tools.urls import MalformedUrl, parse_url
+from runlane.tools.hosts import normalize_host
+from runlane.tools.records import Fields, MalformedRecord
 
 RawRecord: TypeAlias = Mapping[str, object]
 """A record in its category's format that has not been validated yet."""
@@ -173,19 +174,18 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
     Raises:
         BadTarget: A field is missing or invalid, or the URL belongs to another host.
     """
-    host = _parse_host(spec.get("host"))
-    port, tls = spec.get("port"), spec.get("tls")
-    if port is not None and (isinstance(port, bool) or not isinstance(port, int) or not 1 <= port <= 65_535):
-        raise BadTarget(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
-    if tls is not None and not isinstance(tls, bool):
-        raise BadTarget(f"target.tls must be true, false or null, not {tls!r:.100}.")
+    # Not sanitized: an unsafe value must be rejected rather than repaired.
+    fields = Fields(cast("Mapping[str, JsonValue]", spec))
+    try:
+        host = fields.host("host")
+        url = None if spec.get("url") is None else fields.url("url")
+        port, tls = fields.integer_or_none("port", 1, 65_535), fields.flag("tls")
+    except MalformedRecord as error:
+        raise BadTarget(f"The job's target is invalid. {error}") from error
+    if url is not None and url.host != host:
+        raise BadTarget(f"target.url must be on host {host}, not {url.host}.")
     return ToolJob(
-        job_id=job_id,
-        host=host,
-        address=_parse_address(spec.get("address"), host),
-        port=port,
-        url=_parse_url(spec.get("url"), host),
-        tls=tls,
+        job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls
     )
 
 
@@ -207,32 +207,9 @@ def require_url(job: ToolJob) -> str:
     return job.url
 
 
-def _parse_host(value: object) -> str:
-    if not isinstance(value, str):
-        raise BadTarget(f"target.host must be a string, not {value!r:.100}.")
-    try:
-        return normalize_host(value)
-    except MalformedHost as error:
-        raise BadTarget(f"target.host: {error}") from error
-
-
 def _parse_address(value: object, host: str) -> str | None:
     if value is None:
         return host if parse_address(host) is not None else None
     if not isinstance(value, str) or parse_address(value) is None:
         raise BadTarget(f"target.address must be an IP address, not {value!r:.100}.")
     return normalize_host(value)
-
-
-def _parse_url(value: object, host: str) -> str | None:
-    if value is None:
-        return None
-    if not isinstance(value, str):
-        raise BadTarget("target.url must be a string.")
-    try:
-        url = parse_url(value)
-    except MalformedUrl as error:
-        raise BadTarget(f"target.url: {error}") from error
-    if url.host != host:
-        raise BadTarget(f"target.url must be on host {host}, not {url.host}.")
-    return str(url)

@@ -25,7 +25,6 @@ from runlane.tools.adapters.projectdiscovery import (
     integer_or_none,
     job_origin,
     nested,
-    parse_origin,
     program,
     read_object,
     resolver_arguments,
@@ -74,7 +73,7 @@ def parse_line(line: bytes) -> KeyedRecord:
         "depth": 1 if text_or_none(request, "source") else 0,
         "source": _source(request),
     }
-    return KeyedRecord(parse_origin(str(url)), record)
+    return KeyedRecord(url.origin, record)
 
 
 def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:

@@ -25,7 +25,6 @@ from runlane.tools.adapters.projectdiscovery import (
     header_files,
     job_origin,
     nested,
-    parse_origin,
     program,
     read_object,
     text_list,
@@ -88,7 +87,7 @@ def parse_line(line: bytes) -> KeyedRecord | None:
         "references": text_list(info, "reference"),
         "cwe": _cwe_ids(info),
     }
-    return KeyedRecord(parse_origin(url), record)
+    return KeyedRecord(Fields({"url": url}).url("url").origin, record)
 
 
 def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:

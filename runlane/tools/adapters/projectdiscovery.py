@@ -7,7 +7,7 @@ from runlane.tools.adapters.adapter import GIB, Program, ToolContext, ToolJob, r
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.addresses import METADATA
 from runlane.tools.records import Fields, MalformedRecord
-from runlane.tools.urls import MalformedUrl, parse_url
+from runlane.tools.urls import parse_url
 
 GO_ADDRESS_SPACE: Final = 16 * GIB
 """The Go runtime reserves far more virtual memory than it uses."""
@@ -82,11 +82,3 @@ def integer_or_none(fields: Fields, name: str) -> int | None:
 
 def job_origin(job: ToolJob) -> str:
     return parse_url(require_url(job)).origin
-
-
-def parse_origin(text: str) -> str:
-    """Return the origin of a reported URL, or raise `MalformedRecord` if the URL is invalid."""
-    try:
-        return parse_url(text).origin
-    except MalformedUrl as error:
-        raise MalformedRecord(f"Field 'url' is invalid. {error}") from error

@@ -1,9 +1,3 @@
-"""Placeholders such as `{host}` in a connector's argument list.
-
-A placeholder is a whole argument or follows a literal option name, as in `--target={host}`. Values that start
-with a hyphen are rejected, so a target can never be interpreted as an option.
-"""
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -1,4 +1,8 @@
-"""The options that a connector manifest can declare for workflow steps to set."""
+"""The options that a connector declares, and placeholders such as `{host}` in its arguments.
+
+A placeholder is a whole argument or follows a literal option name, as in `--target={host}`. Values that start
+with a hyphen are rejected, so a target can never be interpreted as an option.
+"""
 
 from collections.abc import Mapping
 from typing import Annotated, Final, Literal, TypeAlias
