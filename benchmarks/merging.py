@@ -20,7 +20,7 @@ from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.inventory.seed import ensure_primary_assets
+from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results

@@ -13,7 +13,7 @@ from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.inventory.seed import ensure_primary_assets
+from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.runs.start import StartRun, start_run
 from workflows.dispatcher import DispatchLimits
 from workflows.run import RunWorkflow

@@ -18,7 +18,7 @@ from api.schemas import (
     TagNames,
     TargetIds,
 )
-from runlane.tools.target_files import FileFormat
+from runlane.tools.targets import FileFormat
 
 
 class NewTarget(Request):

@@ -43,10 +43,10 @@ def _parse_arguments() -> argparse.Namespace:
 
 async def _run(base: str, scenario: str, slow_ms: int) -> None:
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop.set)
     async with Lab.open(base, scenario, slow_ms) as lab:
-        ready = {"resolver": lab.resolver, "manifest": lab.manifest.to_json()}
+        ready = {"resolver": lab.resolver, "manifest": lab.manifest}
         sys.stdout.buffer.write(orjson.dumps(ready) + b"\n")
         sys.stdout.buffer.flush()
         _watch_stdin(loop, stop)

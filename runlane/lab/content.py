@@ -83,13 +83,10 @@ def linked_paths(origin: Origin, path: str, page: Page) -> list[tuple[str, LinkS
 
 def _find_page(site: Site, origin: Origin, target: str) -> Page:
     path = target.partition("?")[0]
-    declared = {page.path: page for page in (*site.pages, *_icons(site), *_crawler_files(site, origin))}
+    icons = [] if site.icon is None else [Page(ICON_PATH, content_type="image/x-icon", data=site.icon)]
+    declared = {page.path: page for page in (*site.pages, *icons, *_crawler_files(site, origin))}
     page = declared.get(target) or declared.get(path) or site.catch_all
     return page or Page(path, title="404 Not Found", text="There is nothing here.", status=404)
-
-
-def _icons(site: Site) -> list[Page]:
-    return [] if site.icon is None else [Page(ICON_PATH, content_type="image/x-icon", data=site.icon)]
 
 
 def _crawler_files(site: Site, origin: Origin) -> list[Page]:

@@ -40,8 +40,8 @@ from runlane.lab.model import (
     WebConfig,
     Zone,
 )
+from runlane.lab.nameserver import ZoneData, build_zones, owner_name
 from runlane.lab.network import IPV6_HOST, BaseNetwork
-from runlane.lab.zonedata import ZoneData, build_zones, owner_name
 
 MAX_DEPTH = 3
 START = "start"

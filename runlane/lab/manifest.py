@@ -1,7 +1,7 @@
 """The expected results of scanning a lab, and their comparison with an actual inventory."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 
 
@@ -109,9 +109,6 @@ class LabManifest:
             findings={finding_key(finding.check, finding.url) for finding in self.findings},
             screenshots={screenshot_key(url) for url in self.screenshots},
         )
-
-    def to_json(self) -> dict[str, object]:
-        return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from runlane.lab.expectations import derive_manifest
 from runlane.lab.listeners import create_server
 from runlane.lab.manifest import LabManifest
 from runlane.lab.model import Scenario
-from runlane.lab.nameserver import NameServer
+from runlane.lab.nameserver import NameServer, build_zones
 from runlane.lab.network import (
     DEFAULT_BASE,
     NAMESERVER_HOST,
@@ -25,7 +25,6 @@ from runlane.lab.network import (
     parse_base,
 )
 from runlane.lab.scenario import find_scenario
-from runlane.lab.zonedata import build_zones
 
 log = structlog.get_logger(__name__)
 

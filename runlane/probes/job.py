@@ -122,8 +122,6 @@ class ProbeOptions:
 
 @dataclass(frozen=True, slots=True)
 class ProbeJob:
-    """One job of a batch."""
-
     id: str
     target: ProbeTarget
     options: ProbeOptions

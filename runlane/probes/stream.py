@@ -29,8 +29,6 @@ MAX_UNSENT_BYTES: Final = 65_536
 """The output buffer size above which jobs wait for the reader."""
 
 _CHUNK: Final = 65_536
-_EXIT_OK: Final = 0
-_EXIT_READER_GONE: Final = 1
 
 
 def serve_stream(tool: Tool, run_job: RunJob, source: int = 0, sink: int = 1) -> int:
@@ -39,11 +37,11 @@ def serve_stream(tool: Tool, run_job: RunJob, source: int = 0, sink: int = 1) ->
     Returns:
         Exit code 0 when input has ended and all jobs are done, or 1 if the reader closed `sink`.
     """
-    code = _EXIT_OK
+    code = 0
     try:
         asyncio.run(_Stream(tool, run_job, sink).run(source))
     except* (BrokenPipeError, ConnectionResetError):
-        code = _EXIT_READER_GONE
+        code = 1
     return code
 
 

@@ -5,6 +5,7 @@ A port that does not speak HTTP gives a valid empty result.
 
 import hashlib
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -44,7 +45,10 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
                 continue
             await emit(await _build_record(client, response))
             return ProbeResult(reachable=True, coverage=coverage)
-    return ProbeResult(reachable=await _accepts_connection(egress, address, port), coverage=coverage)
+    # The port does not speak HTTP, but it still counts as reachable if it accepts a connection.
+    with suppress(OSError), await egress.connect(address, port):
+        return ProbeResult(reachable=True, coverage=coverage)
+    return ProbeResult(coverage=coverage)
 
 
 def candidate_urls(target: ProbeTarget) -> list[Url]:
@@ -64,15 +68,6 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
         return [parse_url(text) for text in texts]
     except MalformedUrl as error:
         raise BadInput(f"target.url: {error}") from error
-
-
-async def _accepts_connection(egress: Egress, address: str, port: int) -> bool:
-    try:
-        sock = await egress.connect(address, port)
-    except OSError:
-        return False
-    sock.close()
-    return True
 
 
 async def _build_record(client: WebClient, response: WebResponse) -> dict[str, object]:

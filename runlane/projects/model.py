@@ -14,7 +14,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.tools.hosts import MalformedHost, normalize_name
 from runlane.tools.records import Severity
-from runlane.tools.target_files import check_tags
+from runlane.tools.targets import check_tags
 
 MAX_RULES: Final = 100
 """Of one project."""

@@ -4,15 +4,26 @@ Targets end up in tool arguments, DNS queries and URLs, so only plain domains, I
 are accepted.
 """
 
+import csv
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_network
+from itertools import combinations
 from typing import Final
 
 from runlane.core.errors import Invalid
-from runlane.tools.addresses import Network, is_allowed, is_network_allowed, parse_address
+from runlane.tools.addresses import (
+    Network,
+    is_allowed,
+    is_always_denied,
+    is_network_allowed,
+    overlap,
+    parse_address,
+    unwrap,
+)
 from runlane.tools.hosts import MAX_NAME_LENGTH, MalformedHost, normalize_host, normalize_name
 
 MAX_NETWORK_ADDRESSES: Final = 1024
@@ -20,6 +31,16 @@ MAX_NETWORK_ADDRESSES: Final = 1024
 
 _FORBIDDEN: Final = re.compile(r"[\x00-\x20\x7f-\xa0\u2028\u2029\ud800-\udfff]|\s")
 _URL_SYNTAX: Final = re.compile(r"://|[@\[\]?#%\\]")
+
+MAX_CIDRS: Final = 32
+
+_MIN_PREFIX_LENGTH: Final = {4: 8, 6: 7}
+"""By IP version. A shorter prefix covers a large part of the internet rather than a private network."""
+
+MAX_LINES: Final = 10_000
+MAX_TAGS: Final = 20
+
+_TAG: Final = re.compile(r"[a-z0-9][a-z0-9_.:-]{0,63}")
 
 
 class TargetKind(StrEnum):
@@ -36,6 +57,30 @@ class Target:
 
     kind: TargetKind
     value: str
+
+
+class FileFormat(StrEnum):
+    """The format of a target import file."""
+
+    CSV = "csv"  # the target, then its tags separated by spaces
+    NDJSON = "ndjson"
+
+
+@dataclass(frozen=True, slots=True)
+class LineError:
+    """An error in one line of a file. Line numbers start at 1."""
+
+    line: int
+    code: str
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class TargetFile:
+    """A file's unique targets, each with the tags from all of its lines, and the errors found."""
+
+    targets: dict[Target, frozenset[str]]
+    errors: Sequence[LineError]
 
 
 def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: bool = False) -> Target:
@@ -63,6 +108,62 @@ def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: b
     if ":" in text:
         raise _invalid("url", f"Remove the scheme or port from target {text!r}.")
     return Target(TargetKind.DOMAIN, _parse_domain(text))
+
+
+def parse_cidrs(texts: Sequence[str]) -> list[str]:
+    """Return one network's CIDRs, normalized and sorted. Different networks may use the same addresses.
+
+    Raises:
+        Invalid: `network.cidr` for a malformed, oversized or forbidden CIDR, `network.overlap` if two
+            overlap, or `network.cidrs` if there are none or too many.
+    """
+    if not 1 <= len(texts) <= MAX_CIDRS:
+        raise _invalid_cidrs("cidrs", f"Specify 1 to {MAX_CIDRS} CIDRs, not {len(texts)}.")
+    networks = [_parse_cidr(text) for text in texts]
+    for one, other in combinations(networks, 2):
+        if overlap(one, other):
+            raise _invalid_cidrs("overlap", f"CIDRs {one} and {other} overlap. Remove one of them.")
+    return [str(net) for net in sorted(networks, key=lambda net: (net.version, int(net.network_address)))]
+
+
+def read_targets(
+    text: str, file_format: FileFormat, allowed_networks: Sequence[str] = (), *, is_bound: bool = False
+) -> TargetFile:
+    """Parse each line with `parse_target`, skipping empty lines and a CSV header.
+
+    Raises:
+        Invalid: `targets.too_many` if the file has more than `MAX_LINES` lines.
+    """
+    if text.count("\n") > MAX_LINES:
+        detail = f"The file has more than {MAX_LINES} lines. Split it into smaller files."
+        raise Invalid(detail, code="targets.too_many", fields={"text": detail})
+    targets: dict[Target, frozenset[str]] = {}
+    errors: list[LineError] = []
+    for number, line in enumerate(text.lstrip("\ufeff").splitlines(), 1):
+        if not line.strip() or (number == 1 and _is_header(line, file_format)):
+            continue
+        try:
+            value, tags = _parse_csv_line(line) if file_format is FileFormat.CSV else _parse_ndjson_line(line)
+            target = parse_target(value, allowed_networks, is_bound=is_bound)
+            targets[target] = targets.get(target, frozenset()) | frozenset(check_tags(tags))
+        except Invalid as error:
+            errors.append(LineError(number, error.code, error.detail))
+    return TargetFile(targets, errors)
+
+
+def check_tags(tags: Sequence[str]) -> Iterator[str]:
+    """Yield the tags of one target or rule.
+
+    Raises:
+        Invalid: `targets.tags` if a tag is malformed or there are too many.
+    """
+    if len(tags) > MAX_TAGS:
+        raise Invalid(f"Use at most {MAX_TAGS} tags, not {len(tags)}.", code="targets.tags")
+    for tag in tags:
+        if not _TAG.fullmatch(tag):
+            detail = f"Tag {tag[:100]!r} is invalid. Use up to 64 lower-case letters, digits and '_.:-'."
+            raise Invalid(detail, code="targets.tags")
+        yield tag
 
 
 def _refuse_unsafe_text(text: str) -> None:
@@ -120,3 +221,59 @@ def _refused(value: str, *, is_bound: bool) -> Invalid:
 
 def _invalid(reason: str, detail: str) -> Invalid:
     return Invalid(detail, code=f"target.{reason}", fields={"target": detail})
+
+
+def _parse_cidr(text: str) -> Network:
+    address, _, prefix = text.partition("/")
+    if parse_address(address) is None or not (prefix.isascii() and prefix.isdigit()):
+        raise _invalid_cidrs("cidr", f"{text[:100]!r} is not a CIDR. Use the form 10.0.0.0/24.")
+    try:
+        network = ip_network(text)
+    except ValueError as error:
+        raise _invalid_cidrs(
+            "cidr", f"{text[:100]!r} has host bits set or an invalid prefix length."
+        ) from error
+    if unwrap(network.network_address) != network.network_address:
+        raise _invalid_cidrs("cidr", f"{network} embeds an IPv4 network. Specify the IPv4 CIDR instead.")
+    if network.prefixlen < _MIN_PREFIX_LENGTH[network.version]:
+        raise _invalid_cidrs(
+            "cidr", f"{network} is too large. Use /{_MIN_PREFIX_LENGTH[network.version]} or longer."
+        )
+    if is_always_denied(network):
+        raise _invalid_cidrs("cidr", f"{network} is a reserved range that can never be scanned.")
+    return network
+
+
+def _invalid_cidrs(reason: str, detail: str) -> Invalid:
+    return Invalid(detail, code=f"network.{reason}", fields={"cidrs": detail})
+
+
+def _is_header(line: str, file_format: FileFormat) -> bool:
+    return file_format is FileFormat.CSV and line.partition(",")[0].strip().lower() in ("value", "target")
+
+
+def _parse_csv_line(line: str) -> tuple[str, list[str]]:
+    try:
+        cells = next(csv.reader([line], strict=True))
+    except (csv.Error, StopIteration) as error:
+        raise Invalid("The line is not valid CSV.", code="targets.line") from error
+    if len(cells) > 2:
+        raise Invalid(f"The line has {len(cells)} columns. Use two: target and tags.", code="targets.line")
+    return cells[0].strip(), cells[1].split() if len(cells) > 1 else []
+
+
+def _parse_ndjson_line(line: str) -> tuple[str, list[str]]:
+    try:
+        entry = json.loads(line)
+    except (ValueError, RecursionError) as error:
+        raise Invalid("The line is not valid JSON.", code="targets.line") from error
+    if (
+        not isinstance(entry, dict)
+        or not isinstance(entry.get("value"), str)
+        or set(entry) - {"value", "tags"}
+    ):
+        raise Invalid('The line must be an object with "value" and optional "tags".', code="targets.line")
+    tags = entry.get("tags", [])
+    if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
+        raise Invalid('"tags" must be a list of strings.', code="targets.line")
+    return entry["value"], tags

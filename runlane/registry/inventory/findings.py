@@ -135,8 +135,9 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTrack
     for job in jobs:
         coverage = check_coverage(job.coverage) if can_prove_absence(job) else None
         if coverage is not None:
+            scope, checks = coverage
             ids = (job.workspace_id, job.asset_id, job.tool_id)
-            rows.append((*ids, coverage.scope, _json(coverage.checks), job.observed_at, job.run_id))
+            rows.append((*ids, scope, _json(checks), job.observed_at, job.run_id))
     if rows:
         for row in await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE):
             tracker.events.append(

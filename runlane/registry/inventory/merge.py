@@ -1,16 +1,15 @@
 """The entry point for merging the records of finished jobs into the inventory."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from types import MappingProxyType
-from typing import Final
+from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.registry.inventory.assets import merge_subdomains
 from runlane.registry.inventory.findings import merge_findings
 from runlane.registry.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
 from runlane.registry.inventory.ports import merge_ports
 from runlane.registry.inventory.screenshots import merge_screenshots
-from runlane.registry.inventory.subdomains import merge_subdomains
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.inventory.urls import merge_urls
 from runlane.registry.inventory.web import merge_web
@@ -22,19 +21,17 @@ async def _merge_nothing(_conn: Connection, jobs: Sequence[MergeJob], tracker: M
         tracker.count_outside(job, len(job.records))
 
 
-MERGERS: Final[
-    Mapping[Category, Callable[[Connection, Sequence[MergeJob], MergeTracker], Awaitable[None]]]
-] = MappingProxyType(
-    {
-        Category.SUBDOMAINS: merge_subdomains,
-        Category.PORTS_SCANNER: merge_ports,
-        Category.HTTP_PROBE: merge_web,
-        Category.URL_DISCOVERY: merge_urls,
-        Category.VULNERABILITIES: merge_findings,
-        Category.SCREENSHOT: merge_screenshots,
-        Category.BENCH: _merge_nothing,
-    }
-)
+_Merger: TypeAlias = Callable[[Connection, Sequence[MergeJob], MergeTracker], Awaitable[None]]
+
+MERGERS: Final[Mapping[Category, _Merger]] = {
+    Category.SUBDOMAINS: merge_subdomains,
+    Category.PORTS_SCANNER: merge_ports,
+    Category.HTTP_PROBE: merge_web,
+    Category.URL_DISCOVERY: merge_urls,
+    Category.VULNERABILITIES: merge_findings,
+    Category.SCREENSHOT: merge_screenshots,
+    Category.BENCH: _merge_nothing,
+}
 
 
 async def merge(

@@ -106,11 +106,11 @@ class MergeTracker:
         await self.publish(events)
 
     def summaries(self) -> dict[UUID, MergeSummary]:
-        return {job.job_id: self._summary(job) for job in self.jobs}
-
-    def _summary(self, job: MergeJob) -> MergeSummary:
-        records, new, outside = len(job.records), self._new[job.job_id], self._outside[job.job_id]
-        return MergeSummary(records, new, records - new - outside, outside)
+        summaries = {}
+        for job in self.jobs:
+            records, new, outside = len(job.records), self._new[job.job_id], self._outside[job.job_id]
+            summaries[job.job_id] = MergeSummary(records, new, records - new - outside, outside)
+        return summaries
 
 
 def deduplicate(
@@ -206,21 +206,13 @@ def url_coverage(coverage: Mapping[str, object]) -> str | None:
     return _read_scope(coverage.get("scope"))
 
 
-@dataclass(frozen=True, slots=True)
-class CheckCoverage:
-    """The checks that ran under one URL prefix."""
-
-    scope: str
-    checks: tuple[str, ...]
-
-
-def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
-    """Parse `{"url": "http://a.example.com/", "checks": ["exposed-git"]}`, or return None if invalid."""
+def check_coverage(coverage: Mapping[str, object]) -> tuple[str, tuple[str, ...]] | None:
+    """Return the URL prefix and check IDs of `{"url": …, "checks": […]}`, or None if it is invalid."""
     scope, checks = _read_scope(coverage.get("url")), coverage.get("checks")
     if scope is None or not isinstance(checks, list) or len(checks) > MAX_CHECKS:
         return None
     names = tuple(sorted({check for check in checks if isinstance(check, str)}))
-    return CheckCoverage(scope, names) if names else None
+    return (scope, names) if names else None
 
 
 def _read_scope(value: object) -> str | None:

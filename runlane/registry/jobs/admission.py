@@ -23,7 +23,7 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
-from runlane.registry.inventory.seed import ensure_primary_assets
+from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.lifecycle.guards import step_may
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions

@@ -21,8 +21,7 @@ from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import target_group_members, target_groups, targets
 from runlane.registry.targets.selection import GROUP_TARGETS, find_missing_targets
-from runlane.tools.target_files import check_tags
-from runlane.tools.targets import parse_target
+from runlane.tools.targets import check_tags, parse_target
 
 MAX_GROUPS: Final = 200
 """Of a workspace."""

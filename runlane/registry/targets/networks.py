@@ -23,7 +23,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import check_version
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import internal_networks as networks
-from runlane.tools.cidrs import parse_cidrs
+from runlane.tools.targets import parse_cidrs
 
 MAX_NETWORKS: Final = 200
 """Of a workspace."""

@@ -41,8 +41,7 @@ from runlane.registry.targets.selection import (
     find_missing_targets,
     source_from_selection,
 )
-from runlane.tools.target_files import MAX_TAGS, FileFormat, LineError, check_tags, read_targets
-from runlane.tools.targets import parse_target
+from runlane.tools.targets import MAX_TAGS, FileFormat, LineError, check_tags, parse_target, read_targets
 
 
 @dataclass(frozen=True, slots=True)

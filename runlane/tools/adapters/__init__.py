@@ -1,14 +1,12 @@
 """Adapters for external scanner programs, one module per tool."""
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final
 
 from runlane.tools import TOOLS
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nuclei, subfinder
 from runlane.tools.adapters.adapter import Adapter, Program
-from runlane.tools.adapters.options import PROVIDER_KEYS, schema_errors
-from runlane.tools.providers import has_literal_key
+from runlane.tools.adapters.options import PROVIDER_KEYS, has_literal_key, schema_errors
 
 ADAPTERS: Final[Mapping[str, Adapter]] = {
     "subfinder": subfinder.ADAPTER,

@@ -69,13 +69,14 @@ def parse_line(line: bytes) -> KeyedRecord | None:
     if fields.values.get("failed") is True:
         return None
     url = fields.url("url")
+    length = integer_or_none(fields, "content_length")
     record: dict[str, object] = {
         "url": url.origin,
         "status": fields.integer("status_code", 100, 999),
         "title": text_or_none(fields, "title"),
         "server": text_or_none(fields, "webserver"),
         "content_type": text_or_none(fields, "content_type"),
-        "content_length": _length(fields),
+        "content_length": length if length is not None and length >= 0 else None,
         "headers": _headers(fields),
         "final_url": text_or_none(fields, "final_url"),
         "technologies": [_technology(text) for text in text_list(fields, "tech")],
@@ -91,11 +92,6 @@ def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) 
     return ToolOutcome(
         complete=True, reachable=bool(records), coverage={"host": job.host, "port": require_port(job)}
     )
-
-
-def _length(fields: Fields) -> int | None:
-    length = integer_or_none(fields, "content_length")
-    return length if length is not None and length >= 0 else None
 
 
 def _headers(fields: Fields) -> dict[str, str]:

@@ -15,10 +15,9 @@ from runlane.tools.adapters.adapter import (
     ToolJob,
     ToolOutcome,
 )
-from runlane.tools.adapters.options import PROVIDER_KEYS, ToolOptions, integer, word_list
+from runlane.tools.adapters.options import PROVIDER_KEYS, ToolOptions, integer, provider_file, word_list
 from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program, read_object, text_list
 from runlane.tools.hosts import is_under
-from runlane.tools.providers import provider_file
 from runlane.tools.records import RECORD_TYPES, Fields, MalformedRecord
 
 _MAX_NAMES: Final = 100_000

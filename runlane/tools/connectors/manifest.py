@@ -17,12 +17,13 @@ from runlane.tools import TOOLS, Category, FanOut, ProcessMode, Tool, Toolset
 from runlane.tools.adapters.adapter import Adapter, Command, OutputReader, PerJob, ToolContext, ToolJob
 from runlane.tools.adapters.nmap import NmapXmlReader
 from runlane.tools.adapters.options import Schema, ToolOptions
-from runlane.tools.connectors.arguments import expand_arguments, placeholder_error
 from runlane.tools.connectors.options import (
     DeclaredOptions,
     ShortArgument,
+    expand_arguments,
     option_type,
     option_value,
+    placeholder_error,
     require_printable,
 )
 from runlane.tools.connectors.records import RecordReader, job_line

@@ -8,10 +8,10 @@ import dns.rcode
 import dns.rrset
 import pytest
 
-from runlane.probes import dnsprobe, transfer
+from runlane.probes import dnsprobe, resolver
+from runlane.probes.dnsprobe import DEFAULT_WORDS
 from runlane.probes.job import BadInput, EgressDenied, ProbeOutcome
 from runlane.probes.resolver import DnsLookupError
-from runlane.probes.words import DEFAULT_WORDS
 from runlane.tools.hosts import normalize_name
 from tests.support.scanner.probe_servers import DnsServer, run_job, serve_dns
 
@@ -159,7 +159,7 @@ async def test_interrupted_transfer_falls_back_to_the_word_list() -> None:
 
 
 async def test_transfer_stops_at_the_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "MAX_RECORDS", 500)
+    monkeypatch.setattr(resolver, "MAX_TRANSFER_RECORDS", 500)
 
     def flood(query: dns.message.Message) -> list[bytes]:
         first = message(query, f"lab.test SOA {SOA}")
@@ -170,7 +170,7 @@ async def test_transfer_stops_at_the_record_limit(monkeypatch: pytest.MonkeyPatc
         host, _, port = server.address.rpartition(":")
         sock = socket.create_connection((host, int(port)))
         sock.setblocking(False)
-        copy = await transfer.transfer_zone(sock, "lab.test")
+        copy = await resolver.transfer_zone(sock, "lab.test")
 
     assert copy is not None
     assert not copy.is_complete
@@ -216,4 +216,4 @@ def test_default_words_are_distinct_labels() -> None:
     [("dev.lab.test", True), ("a.dev.lab.test", True), ("xdev.lab.test", False), ("lab.test", False)],
 )
 def test_delegation_covers_its_name_and_subdomains(name: str, expected: bool) -> None:
-    assert transfer.is_below_any(name, frozenset({"dev.lab.test"})) is expected
+    assert resolver.is_below_any(name, frozenset({"dev.lab.test"})) is expected

@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 
 from runlane.probes import web, webprobe
-from runlane.probes.body import BoundedBody
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeOutcome, ProbeTarget
-from runlane.probes.web import NoHttpResponse, WebClient
+from runlane.probes.web import BoundedBody, NoHttpResponse, WebClient
 from runlane.tools import Category, parse_records
 from runlane.tools.records import HttpRecord
 from runlane.tools.urls import parse_url

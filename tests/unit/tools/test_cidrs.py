@@ -6,9 +6,15 @@ from runlane.core.errors import Invalid
 from runlane.probes.egress import Egress
 from runlane.probes.job import EgressDenied, ProbeOptions
 from runlane.tools.addresses import is_allowed
-from runlane.tools.cidrs import MAX_CIDRS, parse_cidrs
-from runlane.tools.target_files import FileFormat, read_targets
-from runlane.tools.targets import Target, TargetKind, parse_target
+from runlane.tools.targets import (
+    MAX_CIDRS,
+    FileFormat,
+    Target,
+    TargetKind,
+    parse_cidrs,
+    parse_target,
+    read_targets,
+)
 
 SITE = ["10.1.0.0/16", "fd00:1::/48"]
 

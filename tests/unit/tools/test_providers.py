@@ -11,8 +11,7 @@ from runlane.scanner.children import Launcher
 from runlane.scanner.programs import ProgramHost
 from runlane.tools.adapters import config_errors, subfinder
 from runlane.tools.adapters.adapter import ToolContext, ToolJob
-from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
-from runlane.tools.providers import provider_file
+from runlane.tools.adapters.options import BadOption, ToolOptions, provider_file, read_options
 from tests.support.scanner.program_batches import make_batch, outcomes, run
 
 REFERENCES = {

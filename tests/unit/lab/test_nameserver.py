@@ -7,9 +7,9 @@ import dns.rdatatype
 import pytest
 
 from runlane.lab.model import APEX, WILDCARD, DnsName, Scenario, Zone
+from runlane.lab.nameserver import answer_query, build_zones, transfer_zone
 from runlane.lab.network import parse_base
 from runlane.lab.scenario import FULL
-from runlane.lab.zonedata import answer_query, build_zones, transfer_zone
 
 ZONES = build_zones(FULL, parse_base("127.7.0.0/24"))
 

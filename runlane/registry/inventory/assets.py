@@ -9,7 +9,9 @@ import orjson
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.events import Envelope
 from runlane.registry.inventory import events
+from runlane.registry.inventory.events import asset_discovered
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -21,12 +23,39 @@ from runlane.registry.inventory.observations import (
     deduplicate,
     zone_coverage,
 )
-from runlane.registry.inventory.seed import ensure_primary_assets
 from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
 from runlane.tools.records import SubdomainRecord
 from runlane.tools.targets import TargetKind
+
+_ENSURE: Final = """
+WITH target AS (
+  SELECT id, kind, value FROM targets
+  WHERE workspace_id = $1 AND id = ANY ($2::uuid[]) AND deleted_at IS NULL
+), own AS (
+  SELECT id AS target_id, value, true AS is_primary,
+         CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{}'::inet[] END AS addresses
+  FROM target
+  WHERE kind <> 'cidr'
+  UNION ALL
+  SELECT id, host(address), false, ARRAY[address]
+  FROM (SELECT id, host(network(value::cidr))::inet + step AS address
+        FROM target, generate_series(0, (1 << (CASE family(value::cidr) WHEN 4 THEN 32 ELSE 128 END
+                                               - masklen(value::cidr))) - 1) AS step
+        WHERE kind = 'cidr') AS inside
+)
+INSERT INTO assets (workspace_id, target_id, run_id, value, is_primary, addresses, first_seen, last_seen,
+                    created_at)
+SELECT $1, target_id, $3, value, is_primary, addresses, statement_timestamp(), statement_timestamp(),
+       coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $3), clock_timestamp())
+FROM own
+WHERE NOT EXISTS (SELECT FROM assets a
+                  WHERE a.workspace_id = $1 AND a.target_id = own.target_id AND a.value = own.value)
+ORDER BY target_id, value
+ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+RETURNING id, target_id, value
+"""
 
 _UPSERT: Final = """
 WITH merged AS (
@@ -74,8 +103,25 @@ WITH missing AS (
 SELECT * FROM counted WHERE at IS NOT NULL
 """
 
-
 _Key: TypeAlias = tuple[UUID, str]
+
+
+async def ensure_primary_assets(
+    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
+) -> list[Envelope]:
+    """Create the targets' initial assets, so that a step that fans out over assets has work immediately.
+
+    A domain or IP address is its own primary asset; a CIDR gets one non-primary asset per address. New assets
+    take the run's creation time, which keeps them in the scope of its steps. Existing assets are unchanged.
+    Works under row-level security.
+
+    Returns:
+        One event per new asset, for the caller's outbox. Empty if `run_id` is None.
+    """
+    rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
+    if run_id is None:
+        return []
+    return [asset_discovered(workspace_id, run_id, row["id"], row["target_id"], row["value"]) for row in rows]
 
 
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -88,7 +134,8 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
         seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
         for job, record in chunk:
             target = targets.get(job.target_id) if job.target_id is not None else None
-            if job.target_id is not None and target is not None and _is_inside(record, target):
+            is_inside = target and target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
+            if job.target_id is not None and is_inside:
                 seen.append(((job.target_id, record.name), job, record))
             else:
                 tracker.count_outside(job)
@@ -131,10 +178,6 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTrack
     if rows:
         gone = await query.fetch_all(conn, _CLOSE, events.AssetChange, *columns(rows), MISSES_TO_CLOSE)
         tracker.events += map(events.asset_disappeared, gone)
-
-
-def _is_inside(record: SubdomainRecord, target: PinnedTarget) -> bool:
-    return target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
 
 
 def _rank(record: SubdomainRecord) -> tuple[object, ...]:
