@@ -29,7 +29,6 @@ _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Check one origin."""
     egress = Egress(job.options)
     start = parse_url(candidate_urls(job.target)[0].origin)
     address = await egress.resolve_target(job.target)

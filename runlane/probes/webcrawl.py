@@ -46,7 +46,6 @@ class _Link:
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Crawl one origin."""
     egress = Egress(job.options)
     start = candidate_urls(job.target)[0]
     address = await egress.resolve_target(job.target)

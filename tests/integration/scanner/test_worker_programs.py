@@ -102,7 +102,7 @@ async def test_external_program_results_reach_inventory(
     attempts = await full_deployment.pool.fetch(
         "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
     )
-    unreadable = "1 part(s) of the output could not be read: a line of output is no JSON"
+    unreadable = "1 part(s) of the output could not be read: An output line is not valid JSON."
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
 
 

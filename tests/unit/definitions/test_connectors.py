@@ -271,7 +271,9 @@ def test_what_a_container_nests_deep_is_cut_where_it_is_read() -> None:
 def test_container_without_a_last_word_has_no_result() -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
 
-    assert reader.conclude(ProcessResult(0, "")).failure == "the container ended without a last word"
+    assert (
+        reader.conclude(ProcessResult(0, "")).failure == "The container exited without reporting completion."
+    )
 
 
 def test_fatal_of_a_connector_is_not_tried_again() -> None:

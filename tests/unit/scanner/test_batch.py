@@ -83,7 +83,9 @@ async def test_retryable_and_fatal_failures_have_different_outcomes(launcher: La
     failed = await run(launcher, spec(1, {"fail_first": 1}))
     fatal = await run(launcher, spec(1, {"fatal": "no such thing"}))
 
-    assert [(result.outcome, result.error) for result in failed] == [(Outcome.TOOL_FAILED, "failed as asked")]
+    assert [(result.outcome, result.error) for result in failed] == [
+        (Outcome.TOOL_FAILED, "Simulated failure.")
+    ]
     assert [(result.outcome, result.error) for result in fatal] == [(Outcome.FATAL, "no such thing")]
 
 
@@ -150,7 +152,7 @@ async def test_job_timeout_does_not_block_next_job(launcher: Launcher) -> None:
     results = await run(launcher, spec(2, {"sleep_ms": 60_000, "timeout_s": 0.3}, kind=tool(parallelism=1)))
 
     assert outcomes(results) == {"j0": Outcome.TOOL_FAILED, "j1": Outcome.TOOL_FAILED}
-    assert results[0].error == "timed out after 0.3 s"
+    assert results[0].error == "The job timed out after 0.3 s."
 
 
 async def test_cancelled_job_is_dropped_and_its_siblings_complete(launcher: Launcher) -> None:
