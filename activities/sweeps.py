@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
 import asyncpg
@@ -46,6 +46,7 @@ PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
 """Returns up to `limit` ids after a given id, in order."""
 PageAction: TypeAlias = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[ResultT]]]
 """Changes the given rows in one transaction and returns one value per changed row."""
+PartRunner: TypeAlias = Callable[[str], Awaitable["SweepPartResult"]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,33 +86,25 @@ class SweepActivities:
         self._screenshots = buckets.results.of_screenshots()
         self._results = ResultActivities(pool, buckets.results)
         self._periods = periods = config.retention
-        self._parts: Mapping[SweepPart, Callable[[str], Awaitable[SweepPartResult]]] = {
-            SweepPart.SILENT_WORKERS: partial(self._process_pages, workers.find_silent, workers.mark_offline),
-            SweepPart.MISSING_POLLS: partial(
-                self._process_pages,
-                partial(workers.find_not_polling, poll_s=config.poll_s),
-                partial(workers.handle_not_polling, poll_s=config.poll_s),
+
+        def paged(find: Callable[..., Any], action: Callable[..., Any], **options: object) -> PartRunner:
+            return partial(self._process_pages, partial(find, **options), partial(action, **options))
+
+        self._parts: Mapping[SweepPart, PartRunner] = {
+            SweepPart.SILENT_WORKERS: paged(workers.find_silent, workers.mark_offline),
+            SweepPart.MISSING_POLLS: paged(
+                workers.find_not_polling, workers.handle_not_polling, poll_s=config.poll_s
             ),
-            SweepPart.LATE_NUDGES: self._repeat_nudges,
+            SweepPart.LATE_NUDGES: partial(self._nudge, recovery.repeat_nudges),
             SweepPart.LOST_WORKFLOWS: self._restart_lost_workflows,
             SweepPart.ORPHANED_JOBS: self._recover_orphans,
-            SweepPart.SLOW_BATCHES: self._nudge_slow_batches,
-            SweepPart.FAILED_MERGES: partial(
-                self._process_pages, recovery.find_failed_merges, recovery.rerun_failed_merges
-            ),
+            SweepPart.SLOW_BATCHES: partial(self._nudge, finalization.nudge_slow_batches),
+            SweepPart.FAILED_MERGES: paged(recovery.find_failed_merges, recovery.rerun_failed_merges),
             SweepPart.FAR_FUTURE: self._reschedule_far_future,
             SweepPart.STALLED_RUNS: self._advance_stalled,
-            SweepPart.LATE_DELIVERIES: partial(
-                self._process_pages, deliveries.find_overdue, deliveries.reschedule_senders
-            ),
-            SweepPart.MISSED_FIRINGS: partial(
-                self._process_pages, firings.find_overdue, firings.record_missed
-            ),
-            SweepPart.OLD_JOBS: partial(
-                self._process_pages,
-                partial(retention.find_old_jobs, days=periods.jobs_days),
-                partial(retention.prune_jobs, days=periods.jobs_days),
-            ),
+            SweepPart.LATE_DELIVERIES: paged(deliveries.find_overdue, deliveries.reschedule_senders),
+            SweepPart.MISSED_FIRINGS: paged(firings.find_overdue, firings.record_missed),
+            SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
             SweepPart.STAGED_RESULTS: self._remove_results,
             SweepPart.STAGED_OBJECTS: self._remove_objects,
             SweepPart.UPLOADS: self._remove_uploads,
@@ -119,16 +112,8 @@ class SweepActivities:
             SweepPart.AUDIT_EVENTS: self._archive_audit,
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
-            SweepPart.WAITING_WORK: partial(
-                self._process_pages,
-                partial(sweeps.find_overdue, policy=config.aging),
-                partial(sweeps.raise_priorities, policy=config.aging),
-            ),
-            SweepPart.ENDED_WORK: partial(
-                self._process_pages,
-                partial(sweeps.find_archivable, days=periods.work_days),
-                partial(sweeps.archive_items, days=periods.work_days),
-            ),
+            SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
+            SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
         }
 
     @activity.defn
@@ -145,23 +130,20 @@ class SweepActivities:
     ) -> SweepPartResult:
         """Process pages until no rows are left or the time budget is used up."""
         clock = asyncio.get_running_loop().time
-        started_at, report, after = clock(), SweepCounts(), _parse_cursor(cursor)
+        started_at, counts, after = clock(), SweepCounts(), _parse_cursor(cursor)
         while True:
             async with self._pool.acquire() as conn:
                 found = await find(conn, after, PAGE_SIZE)
             done, failed = await self._apply(found, action)
-            report += SweepCounts(len(found), len(done), failed)
+            counts += SweepCounts(len(found), len(done), failed)
             if len(found) < PAGE_SIZE:
-                return _to_result(report)
+                return _to_result(counts)
             after = found[-1]
             if clock() - started_at > TIME_BUDGET_S:
-                return _to_result(report, str(after))
+                return _to_result(counts, str(after))
 
     async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
-        """Apply an action to all rows, or one by one if that fails.
-
-        Return the results and the failure count.
-        """
+        """Change all rows, or one by one if that fails. Return the results and the failure count."""
         if not found:
             return [], 0
         try:
@@ -186,10 +168,10 @@ class SweepActivities:
         async with self._pool.acquire() as conn, conn.transaction():
             return await action(conn, found)
 
-    async def _repeat_nudges(self, _cursor: str) -> SweepPartResult:
+    async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
         async with self._pool.acquire() as conn, conn.transaction():
-            repeated = await recovery.repeat_nudges(conn, PAGE_SIZE)
-        return _to_result(SweepCounts(repeated, repeated))
+            nudged = await nudge(conn, PAGE_SIZE)
+        return SweepPartResult(nudged, nudged)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
         """Reschedule commands and jobs that a clock jump pushed far into the future."""
@@ -198,12 +180,6 @@ class SweepActivities:
         result = await self._process_pages(recovery.find_far_future_runs, recovery.reschedule_jobs, cursor)
         result.examined, result.changed = result.examined + count, result.changed + count
         return result
-
-    async def _nudge_slow_batches(self, _cursor: str) -> SweepPartResult:
-        """Nudge workflows to finalize the results that their slow batches have staged so far."""
-        async with self._pool.acquire() as conn, conn.transaction():
-            nudged = await finalization.nudge_slow_batches(conn, PAGE_SIZE)
-        return _to_result(SweepCounts(nudged, nudged))
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
         """Restart the workflows of open runs that have none. A new workflow adopts the existing jobs.
@@ -241,10 +217,10 @@ class SweepActivities:
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
-        report = SweepCounts(nudged, nudged)
+        counts = SweepCounts(nudged, nudged)
         for start in range(0, len(found), FINALIZE_BATCH_SIZE):
-            report += await self._finalize(found[start : start + FINALIZE_BATCH_SIZE])
-        return _page_result(found, report)
+            counts += await self._finalize(found[start : start + FINALIZE_BATCH_SIZE])
+        return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
         """Finalize batches on behalf of their missing workflows, then nudge their runs."""
@@ -260,13 +236,10 @@ class SweepActivities:
         async with self._pool.acquire() as conn:
             found = await recovery.find_stalled(conn)
         nudged, failed = await self._apply(found, recovery.nudge_runs)
-        return _to_result(SweepCounts(len(found), len(nudged), failed))
+        return SweepPartResult(len(found), len(nudged), failed)
 
     async def _remove_results(self, cursor: str) -> SweepPartResult:
-        """Delete rows, then their objects.
-
-        Objects left by a crash in between are removed by a later sweep.
-        """
+        """Delete rows, then their objects. A later sweep removes objects left by a crash in between."""
         days = self._periods.results_days
         async with self._pool.acquire() as conn:
             found = await retention.find_orphaned_results(conn, _parse_cursor(cursor), PAGE_SIZE, days)
@@ -283,8 +256,8 @@ class SweepActivities:
             orphans = await staging.find_unreferenced_keys(conn, list(owners))
             await retention.emit_objects_cleaned(conn, {key: owners[key] for key in orphans})
         await self._storage.discard(orphans)
-        report = SweepCounts(len(objects), len(orphans))
-        return _to_result(report, objects[-1].key if len(objects) == PAGE_SIZE else "")
+        next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
+        return SweepPartResult(len(objects), len(orphans), cursor=next_key)
 
     async def _remove_uploads(self, cursor: str) -> SweepPartResult:
         """Delete expired uploads: first the rows, then their objects."""
@@ -301,9 +274,8 @@ class SweepActivities:
             cutoff = await retention.days_ago(conn, self._periods.results_days)
             orphans = await staging.find_unreferenced_keys(conn, older(objects, cutoff))
         await self._screenshots.discard(orphans)
-        return _to_result(
-            SweepCounts(len(objects), len(orphans)), objects[-1].key if len(objects) == PAGE_SIZE else ""
-        )
+        next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
+        return SweepPartResult(len(objects), len(orphans), cursor=next_key)
 
     async def _archive_audit(self, _cursor: str) -> SweepPartResult:
         """Archive the oldest audit events, verify the archive, and only then delete the rows."""
@@ -316,32 +288,29 @@ class SweepActivities:
         for key, body in ((archive.key, archive.body), (archive.manifest_key, archive.manifest)):
             await self._archive.put(key, body)
         await self._archive.load(archive.key, size_bytes=len(archive.body), sha256=archive.sha256)
-        archived = retention.ArchivedRange(
-            archive.first_id, archive.last_id, len(rows), archive.key, archive.sha256
-        )
         async with self._pool.acquire() as conn, conn.transaction():
-            await retention.delete_audit_events(conn, archived)
-        report = SweepCounts(len(rows), len(rows))
-        return _to_result(report, str(archive.last_id) if len(rows) == ARCHIVE_EVENTS else "")
+            await retention.delete_audit_events(conn, archive, len(rows))
+        counts = SweepCounts(len(rows), len(rows))
+        return _to_result(counts, str(archive.last_id) if len(rows) == ARCHIVE_EVENTS else "")
 
     async def _prune_outbox(self, cursor: str) -> SweepPartResult:
         """Drop old outbox partitions and prune the default one. Locked partitions wait for the next sweep."""
-        report = SweepCounts()
+        counts = SweepCounts()
         async with self._pool.acquire() as conn:
             for partition in [] if cursor else await retention.find_old_partitions(conn):
                 is_dropped = await retention.drop_partition(conn, partition)
-                report += SweepCounts(1, int(is_dropped is True), int(is_dropped is None))
+                counts += SweepCounts(1, int(is_dropped is True), int(is_dropped is None))
                 if is_dropped is None:
                     break  # Every attempt to get the lock blocks event writers.
             pruned = await retention.prune_default_partition(conn, PAGE_SIZE)
         return _to_result(
-            report + SweepCounts(pruned, pruned), "default_partition" if pruned == PAGE_SIZE else ""
+            counts + SweepCounts(pruned, pruned), "default_partition" if pruned == PAGE_SIZE else ""
         )
 
     async def _prune_rows(self, cursor: str) -> SweepPartResult:
         """Prune one page of one table. A table that fails is skipped so that the others are still pruned."""
         rules = retention.build_prune_rules(self._periods)
-        index = int(cursor or 0)
+        index, pruned, failed = int(cursor or 0), 0, 0
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 pruned = await retention.prune_rows(conn, rules[index], PAGE_SIZE)
@@ -349,21 +318,17 @@ class SweepActivities:
             if _is_outage(error):
                 raise
             log.warning("sweep_table_failed", table=rules[index].table, error=_summarize(error))
-            pruned, failed = 0, 1
-        else:
-            failed = 0
+            failed = 1
         next_index = index if pruned == PAGE_SIZE else index + 1
-        return _to_result(
-            SweepCounts(pruned, pruned, failed), str(next_index) if next_index < len(rules) else ""
-        )
+        return SweepPartResult(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
 
 
-def _to_result(report: SweepCounts, cursor: str = "") -> SweepPartResult:
-    return SweepPartResult(report.examined, report.changed, report.failed, cursor)
+def _to_result(counts: SweepCounts, cursor: str = "") -> SweepPartResult:
+    return SweepPartResult(counts.examined, counts.changed, counts.failed, cursor)
 
 
-def _page_result(found: Sequence[UUID], report: SweepCounts) -> SweepPartResult:
-    return _to_result(report, str(found[-1]) if len(found) == PAGE_SIZE else "")
+def _page_result(found: Sequence[UUID], counts: SweepCounts) -> SweepPartResult:
+    return _to_result(counts, str(found[-1]) if len(found) == PAGE_SIZE else "")
 
 
 def _parse_cursor(cursor: str) -> UUID:

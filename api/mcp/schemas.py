@@ -1,9 +1,3 @@
-"""Arguments and results of the MCP tools.
-
-They mirror the REST models, but results are truncated to fit an agent's context and name the truncated
-fields.
-"""
-
 from collections.abc import Mapping
 from typing import Final
 

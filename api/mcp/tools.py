@@ -1,4 +1,7 @@
-"""The MCP tools. Each mirrors a REST route, and its docstring is the description that agents read."""
+"""The MCP tools. Each mirrors a REST route, and its docstring is the description that agents read.
+
+Results are truncated to fit an agent's context.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -19,8 +22,7 @@ from api.mcp.schemas import (
 )
 from api.schemas import Answer
 from api.work_items.schemas import WorkItemDetail
-from runlane.work import admin
-from runlane.work import queries as work_queries
+from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
 from runlane.workspaces.api_keys import Scope
 
@@ -58,7 +60,7 @@ async def list_work_items(access: Access, arguments: ListItemsArguments) -> List
     Use status "failed" to find items that need attention, then check kind, last_error and failures. For the
     next page, pass the result's `next` as `after`. Sort by "created_at" to get the oldest first.
     """
-    page = await work_queries.list_items(access.conn, access.workspace_id, arguments.filters, arguments.page)
+    page = await queries.list_items(access.conn, access.workspace_id, arguments.filters, arguments.page)
     items = [truncate_entry(vars(item)) for item in page.items]
     return ListItemsResult.model_validate({"items": items, "next": page.next})
 
@@ -69,7 +71,7 @@ async def get_work_item(access: Access, arguments: GetItemArguments) -> GetItemR
     last_error explains a failure, and attempts shows which worker ran the item and when. blocked_by lists the
     items that a pending item is waiting for; retry any failed ones first.
     """
-    found = await work_queries.get_item(access.conn, access.workspace_id, arguments.id)
+    found = await queries.get_item(access.conn, access.workspace_id, arguments.id)
     return truncate_item(WorkItemDetail.model_validate(found))
 
 

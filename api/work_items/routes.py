@@ -29,8 +29,7 @@ from api.work_items.schemas import (
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import Answer
-from runlane.work import KindRegistry, admin, dead_letters, enqueue
-from runlane.work import queries as work_queries
+from runlane.work import KindRegistry, admin, dead_letters, enqueue, queries
 from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
 from runlane.work.states import WorkStatus
@@ -43,8 +42,8 @@ ItemPath = Annotated[ItemId, Path(description="The item's UUID, with or without 
 @router.get("/work-items")
 async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
     """List work items, newest first. The sort key is `created_at`."""
-    page = await work_queries.list_items(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[WorkItem].model_validate(page, from_attributes=True)
+    page = await queries.list_items(access.conn, access.workspace_id, query.filters, query.page)
+    return PageOf[WorkItem].model_validate(page)
 
 
 @router.post("/work-items", status_code=201, responses=problems(Conflict))
@@ -57,7 +56,7 @@ async def enqueue_work_items(
     async def create() -> Answer:
         items = _validate_items(opened.registry, body.items, access)
         results = await enqueue.enqueue_with_audit(conn, access.workspace_id, items, access.act(body.reason))
-        result = EnqueuedItems.model_validate({"items": results}, from_attributes=True)
+        result = EnqueuedItems.model_validate({"items": results})
         return Answer(201, result.model_dump(mode="json"))
 
     result = await idempotency.once(conn, keyed(access, "POST /v1/work-items", key, body), create)
@@ -67,7 +66,7 @@ async def enqueue_work_items(
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
     """Count work items by lane, kind and status."""
-    found = await work_queries.count_items(access.conn, access.workspace_id)
+    found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
@@ -85,7 +84,7 @@ async def list_work_dead_letters(
     page = await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )
-    return PageOf[WorkDeadLetter].model_validate(page, from_attributes=True)
+    return PageOf[WorkDeadLetter].model_validate(page)
 
 
 @router.post("/work-items/retry")
@@ -107,7 +106,7 @@ async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
     """Get a work item with its history, dependencies and blockers, even if it is archived."""
-    found = await work_queries.get_item(access.conn, access.workspace_id, item_id)
+    found = await queries.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
 

@@ -42,7 +42,11 @@ class Backoff:
 async def pause(duration: timedelta, *events: asyncio.Event) -> bool:
     """Sleep for `duration` or until one of the events is set. Return whether an event ended the sleep."""
     if len(events) == 1:  # Avoid creating a task: some callers are woken thousands of times per second.
-        return await _pause_until(duration, events[0])
+        try:
+            async with asyncio.timeout(duration.total_seconds()):
+                return await events[0].wait()
+        except TimeoutError:
+            return False
     waiters = [asyncio.ensure_future(event.wait()) for event in events]
     try:
         done, _ = await asyncio.wait(
@@ -52,11 +56,3 @@ async def pause(duration: timedelta, *events: asyncio.Event) -> bool:
         for waiter in waiters:
             waiter.cancel()
     return bool(done)
-
-
-async def _pause_until(duration: timedelta, event: asyncio.Event) -> bool:
-    try:
-        async with asyncio.timeout(duration.total_seconds()):
-            return await event.wait()
-    except TimeoutError:
-        return False

@@ -156,8 +156,8 @@ _IS_FAR_FUTURE: Final = f"""j.{LIVE_JOB} AND j.dispatch_id IS NULL AND j.status 
 
 _FIND_FAR_FUTURE: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.id > $1 AND h.closed_at IS NULL AND EXISTS (SELECT FROM jobs j
-WHERE j.run_id = h.id AND {_IS_FAR_FUTURE})
+WHERE h.id > $1 AND h.closed_at IS NULL
+  AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_FAR_FUTURE})
 ORDER BY h.id LIMIT $2
 """
 
@@ -171,8 +171,8 @@ _MISSCHEDULED_RUNS: Final = f"SELECT DISTINCT j.run_id FROM jobs j WHERE {_IS_MI
 
 _RESCHEDULE_JOBS: Final = f"""
 UPDATE jobs SET due_at = clock_timestamp()
-WHERE (id, workspace_id) IN (SELECT j.id, j.workspace_id FROM jobs j
-WHERE {_IS_MISSCHEDULED} FOR UPDATE SKIP LOCKED)
+WHERE (id, workspace_id) IN (
+  SELECT j.id, j.workspace_id FROM jobs j WHERE {_IS_MISSCHEDULED} FOR UPDATE SKIP LOCKED)
 """
 
 # Deliveries are excluded because their back-off can legitimately last a day.

@@ -6,7 +6,7 @@ Source: job registry specification, "Retention".
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
@@ -15,6 +15,7 @@ import asyncpg
 from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
 from runlane.bus import outbox
+from runlane.bus.audit_log import Archive
 from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.core import names
 from runlane.db import query
@@ -61,17 +62,6 @@ FROM audit_events ORDER BY audit_id LIMIT $1
 """
 
 
-@dataclass(frozen=True, slots=True)
-class ArchivedRange:
-    """A range of audit events and the object in which they are archived."""
-
-    first_id: int
-    last_id: int
-    events: int
-    key: str
-    sha256: bytes
-
-
 async def find_old_partitions(conn: Connection) -> list[str]:
     """Return the outbox partitions that are old enough to drop, oldest first."""
     return await query.fetch_values(conn, _OLD_PARTITIONS)
@@ -98,13 +88,14 @@ async def find_old_audit_events(conn: Connection, limit: int, days: int) -> Sequ
     return rows[:old_count]
 
 
-async def delete_audit_events(conn: Connection, archived: ArchivedRange) -> None:
+async def delete_audit_events(conn: Connection, archive: Archive, count: int) -> None:
     """Delete archived audit events and record the archive's location.
 
     Raises:
         asyncpg.PostgresError: The rows do not match the archive, or are too recent.
     """
-    await conn.execute("SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)", *astuple(archived))
+    arguments = archive.first_id, archive.last_id, count, archive.key, archive.sha256
+    await conn.execute("SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)", *arguments)
 
 
 # Ids sort by creation time, and a job finishes after it is created. The bound on the id therefore skips all

@@ -65,7 +65,7 @@ ORDER BY w.id LIMIT $2
 _FLAG_NOT_POLLING: Final = f"""
 UPDATE workers w SET not_polling = i.toolsets, not_polling_since = clock_timestamp()
 FROM (SELECT w.id, {_IDLE_TOOLSETS} AS toolsets FROM workers w
-WHERE w.id = ANY($1::uuid[]) AND {_IS_OBSERVED}) i
+      WHERE w.id = ANY($1::uuid[]) AND {_IS_OBSERVED}) i
 WHERE w.id = i.id AND w.not_polling = '{{}}' AND i.toolsets <> '{{}}'
 RETURNING w.id
 """.replace("{s}", "$2")

@@ -218,8 +218,8 @@ def _recovery_event(row: Record) -> Envelope:
 
 _IS_WAITING: Final = f"""
 {RUNNABLE_WORK} AND w.lane = ANY($1::text[]) AND w.kind = ANY($2::text[]) AND NOT (
-  {_IS_SUSPECT} AND EXISTS (SELECT FROM work_items w
-  WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
+  {_IS_SUSPECT} AND EXISTS (
+    SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $4))
 """
 
 # Leases of all lanes count, because every claim recovers them all.

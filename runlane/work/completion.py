@@ -109,12 +109,18 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     await add_usage(conn, rows)
     await _release_dependents(conn, rows)
     await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
-    updated = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
-    enqueued = await _enqueue_follow_ups(conn, {e.ref: e for e in reports if e.ref in updated}.values())
-    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in updated])
-    return [
-        _completion_result(ref, updated.get(ref), rejections.get(ref), enqueued.get(ref, ())) for ref in refs
-    ]
+    is_late = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
+    accepted = {report.ref: report for report in reports if report.ref in is_late}
+    enqueued = await _enqueue_follow_ups(conn, accepted.values())
+    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in accepted])
+
+    def result(ref: ClaimRef) -> ReportResult:
+        if rejection := rejections.get(ref):
+            return ReportResult(ref.id, ReportOutcome.REJECTED, rejection)
+        outcome = ReportOutcome.LATE_DONE if is_late.get(ref) else ReportOutcome.DONE
+        return ReportResult(ref.id, outcome, enqueued=enqueued.get(ref, ()))
+
+    return [result(ref) for ref in refs]
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
@@ -127,9 +133,8 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
     if not edges:
         return
     satisfied = Counter((row["workspace_id"], row["item_id"]) for row in edges)
-    waiting = await conn.fetch(
-        _UNBLOCK_DEPENDENTS, [w for w, _ in satisfied], [i for _, i in satisfied], list(satisfied.values())
-    )
+    counts = [(*item, count) for item, count in satisfied.items()]
+    waiting = await conn.fetch(_UNBLOCK_DEPENDENTS, *zip(*counts, strict=True))
     if any(row["status"] == WorkStatus.RUNNABLE for row in waiting):
         await conn.execute(NOTIFY_WORKERS)
 
@@ -171,17 +176,6 @@ def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
     """Offset a follow-up's dependency indexes to its position in the chunk, and record its parent."""
     after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
-
-
-def _completion_result(
-    ref: ClaimRef,
-    is_late: bool | None,
-    rejection: RejectionReason | None,
-    enqueued: tuple[EnqueueResult, ...],
-) -> ReportResult:
-    if rejection is not None:
-        return ReportResult(ref.id, ReportOutcome.REJECTED, rejection)
-    return ReportResult(ref.id, ReportOutcome.LATE_DONE if is_late else ReportOutcome.DONE, enqueued=enqueued)
 
 
 _ADD_USAGE: Final = """

@@ -97,23 +97,20 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
     )
     await add_usage(conn, rows)
     await outbox.insert(conn, [_failure_event(row) for row in rows])
-    updated = {ClaimRef(row["workspace_id"], row["id"], row["token"]): row["is_repeated"] for row in rows}
-    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in updated])
-    return [_failure_result(ref, updated.get(ref), rejections.get(ref)) for ref in refs]
+    results = {}
+    for row in rows:
+        outcome = ReportOutcome.RETRIED if row["is_repeated"] else ReportOutcome.FAILED
+        results[ClaimRef(row["workspace_id"], row["id"], row["token"])] = ReportResult(row["id"], outcome)
+    rejections = await explain_rejections(conn, [ref for ref in refs if ref not in results])
+    for ref, reason in rejections.items():  # None: this claim has already completed its item.
+        results[ref] = ReportResult(ref.id, ReportOutcome.REJECTED, reason or RejectionReason.DONE)
+    return [results[ref] for ref in refs]
 
 
 def _failure_event(row: Record) -> Envelope:
     if row["is_repeated"]:
         return events.item_retried(row, row["error"])
     return events.item_failed(row, row["reason"], row["error"])
-
-
-def _failure_result(
-    ref: ClaimRef, will_retry: bool | None, rejection: RejectionReason | None
-) -> ReportResult:
-    if will_retry is None:  # A claim that has completed its item cannot fail it.
-        return ReportResult(ref.id, ReportOutcome.REJECTED, rejection or RejectionReason.DONE)
-    return ReportResult(ref.id, ReportOutcome.RETRIED if will_retry else ReportOutcome.FAILED)
 
 
 _COLUMNS: Final = work_dead_letters.c

@@ -14,7 +14,7 @@ def render_kinds() -> str:
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`; edit there. -->",
         "# Kinds of work",
         "Runlane declares these kinds, and an installed package must provide their handlers, as\n"
-        "[Work queue](../work-queue.md) describes. Higher priorities are claimed first.",
+        "[Work queue](../guides/work-queue.md) describes. Higher priorities are claimed first.",
         "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
         "## Payloads",

@@ -1,9 +1,3 @@
-"""The usage and follow-up items that a handler reports.
-
-They are buffered while the handler runs. Follow-ups are written in the transaction that completes the item,
-so a failed attempt creates none and a retried item creates them once.
-"""
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -148,11 +148,11 @@ INSERT INTO work_items
 SELECT $1, i.id, i.kind, i.lane,
   CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
   i.priority, i.key, i.body_hash, i.source, i.open_deps,
-  coalesce(i.run_after, asked.at + i.delay)
+  coalesce(i.run_after, clock.at + i.delay)
 FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
             $10::timestamptz[], $11::interval[])
   AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay),
-  (SELECT clock_timestamp() AS at) AS asked
+  (SELECT clock_timestamp() AS at) AS clock
 ORDER BY i.key, i.id
 ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING
 """

@@ -4,11 +4,12 @@ Enqueuing and claiming emit no events, because they happen thousands of times pe
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
 from runlane.core import names
 from runlane.db.connection import Record
-from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope
+from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.events.leaf import PayloadT
 from runlane.events.payloads.work import (
     WorkItemCancelled,
@@ -20,20 +21,14 @@ from runlane.events.payloads.work import (
 
 
 def item_done(row: Record, *, is_late: bool) -> Envelope:
-    payload = WorkItemDone(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], is_late=is_late)
+    payload = WorkItemDone(**_identify(row), is_late=is_late)
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
 
 
 def item_failed(row: Record, reason: str, error: str) -> Envelope:
     """Build the event for an item that was dead-lettered."""
     payload = WorkItemFailed(
-        item_id=row["id"],
-        kind=row["kind"],
-        attempt=row["attempt"],
-        reason=reason,
-        error=error,
-        failures=row["failures"],
-        epoch=row["epoch"],
+        **_identify(row), reason=reason, error=error, failures=row["failures"], epoch=row["epoch"]
     )
     return _event(EVENT_CATALOG.work_item.failed, payload, row, row["epoch"])
 
@@ -41,9 +36,7 @@ def item_failed(row: Record, reason: str, error: str) -> Envelope:
 def item_retried(row: Record, error: str) -> Envelope:
     """Build the event for a failed attempt that will be retried automatically."""
     payload = WorkItemRetried(
-        item_id=row["id"],
-        kind=row["kind"],
-        attempt=row["attempt"],
+        **_identify(row),
         is_by_hand=False,
         failures=row["failures"],
         run_after=row["run_after"].isoformat(),
@@ -53,29 +46,19 @@ def item_retried(row: Record, error: str) -> Envelope:
 
 
 def item_retried_manually(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
-    payload = WorkItemRetried(
-        item_id=row["id"],
-        kind=row["kind"],
-        attempt=row["attempt"],
-        is_by_hand=True,
-        failures=0,
-        run_after=None,
-        error=None,
-    )
+    payload = WorkItemRetried(**_identify(row), is_by_hand=True, failures=0, run_after=None, error=None)
     leaf = EVENT_CATALOG.work_item.retried
     return _event(leaf, payload, row, f"epoch/{row['epoch']}", cause=cause, actor=audit.actor)
 
 
 def item_released(row: Record, outcome: str) -> Envelope:
     """Build the event for a lease that expired or was released."""
-    payload = WorkItemReleased(item_id=row["id"], kind=row["kind"], attempt=row["attempt"], outcome=outcome)
+    payload = WorkItemReleased(**_identify(row), outcome=outcome)
     return _event(EVENT_CATALOG.work_item.released, payload, row, row["attempt"])
 
 
 def item_cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envelope:
-    payload = WorkItemCancelled(
-        item_id=row["id"], kind=row["kind"], attempt=row["attempt"], reason=audit.clean_reason
-    )
+    payload = WorkItemCancelled(**_identify(row), reason=audit.clean_reason)
     leaf = EVENT_CATALOG.work_item.cancelled
     return _event(leaf, payload, row, row["epoch"], cause=cause, actor=audit.actor)
 
@@ -92,21 +75,12 @@ def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditCont
     )
 
 
+def _identify(row: Record) -> dict[str, Any]:
+    return {"item_id": row["id"], "kind": row["kind"], "attempt": row["attempt"]}
+
+
 def _event(
-    leaf: Leaf[PayloadT],
-    payload: PayloadT,
-    row: Record,
-    ordinal: int | str,
-    *,
-    cause: str | None = None,
-    actor: Actor | None = None,
+    leaf: Leaf[PayloadT], payload: PayloadT, row: Record, ordinal: int | str, **extra: Any
 ) -> Envelope:
-    return envelope(
-        leaf,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.work_item_subject(row["id"]),
-        ordinal=ordinal,
-        cause=cause,
-        actor=actor,
-    )
+    workspace_id, subject = row["workspace_id"], names.work_item_subject(row["id"])
+    return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal, **extra)

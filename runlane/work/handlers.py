@@ -1,4 +1,8 @@
-"""The `@handler` decorator and the context that a handler receives."""
+"""The `@handler` decorator and the context that a handler receives.
+
+A handler's usage and follow-ups are buffered while it runs. Follow-ups are written in the transaction that
+completes the item, so a failed attempt creates none and a retried item creates them once.
+"""
 
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
@@ -25,9 +29,7 @@ class CurrentItem(Generic[PayloadT_co]):
     kind: str
     payload: PayloadT_co
     attempt: int
-    """Increases with every claim and never repeats, so it can serve as a fencing token for external
-    writes.
-    """
+    """Increases with every claim, so it can serve as a fencing token for external writes."""
 
 
 class HandlerContext(Protocol[PayloadT_co]):

@@ -17,7 +17,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_of_values, is_overlong, is_transient
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
-from runlane.work.model import AttemptFailure, AttemptSuccess, ReportResult
+from runlane.work.model import AttemptFailure, AttemptSuccess
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
 
 log = structlog.get_logger(__name__)
@@ -59,12 +59,8 @@ class BatchCompleter:
             try:
                 # Acquired here so that no item is blamed for an outage.
                 async with self._pool.acquire() as conn:
-                    await self._write(
-                        conn, [item for item in batch if isinstance(item.result, AttemptSuccess)]
-                    )
-                    await self._write(
-                        conn, [item for item in batch if isinstance(item.result, AttemptFailure)]
-                    )
+                    for kind in (AttemptSuccess, AttemptFailure):
+                        await self._write(conn, [item for item in batch if isinstance(item.result, kind)])
                 backoff.reset()
                 batch_size = min(2 * batch_size, MAX_BATCH_SIZE)
             except DRIVER_ERRORS as error:
@@ -81,8 +77,11 @@ class BatchCompleter:
         if not items:
             return
         reports = [item.result for item in items if item.result is not None]
+        successes = [report for report in reports if isinstance(report, AttemptSuccess)]
+        failures = [report for report in reports if isinstance(report, AttemptFailure)]
         try:
-            results = await self._commit(conn, reports)
+            async with conn.transaction():
+                results = [*await complete_items(conn, successes), *await fail_attempts(conn, failures)]
         except (RunlaneError, *DRIVER_ERRORS) as error:
             if is_transient(error) and (len(items) > 1 or not is_overlong(error)):
                 raise
@@ -98,14 +97,6 @@ class BatchCompleter:
                     outcome = result.rejection or result.outcome
                     self._log.info("work_ended", **item.outcome_log_fields(outcome))
                     self._close(item)
-
-    async def _commit(
-        self, conn: Connection, reports: Sequence[AttemptSuccess | AttemptFailure]
-    ) -> list[ReportResult]:
-        finished = [report for report in reports if isinstance(report, AttemptSuccess)]
-        failed = [report for report in reports if isinstance(report, AttemptFailure)]
-        async with conn.transaction():
-            return [*await complete_items(conn, finished), *await fail_attempts(conn, failed)]
 
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
         """Postpone a result that timed out, turn an invalid one into a failure, and abandon any other."""

@@ -38,9 +38,7 @@ log = structlog.get_logger(__name__)
 STOP_GRACE: Final = timedelta(seconds=10)  # Time between asking a handler to stop and killing it.
 SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
 CHECK_INTERVAL: Final = timedelta(seconds=30)  # Fallback for lost notifications.
-POLL_REQUEST_TIMEOUT: Final = timedelta(
-    seconds=5
-)  # Time to wait for a requested poll before requesting it again.
+POLL_REQUEST_TIMEOUT: Final = timedelta(seconds=5)  # A poll that has not started is requested again.
 MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
 
 
@@ -92,6 +90,8 @@ class WorkExecutor:
     """A runner of work items with one pre-started handler process per slot."""
 
     def __init__(self, pool: Pool, config: ExecutorConfig) -> None:
+        self.worker = config.worker
+        self.kinds = list(config.leases)
         self._pool = pool
         self._config = config
         self._log = log.bind(worker=config.worker)
@@ -118,13 +118,10 @@ class WorkExecutor:
         """
         executor = cls(pool, config)
         children = await executor._processes.start(config.slots.total)
-        loops: dict[str, Callable[[], Awaitable[None]]] = {
-            "completer": executor._completer.run,
-            "lease_renewer": executor._renewer.run,
-            "listener": partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now),
-        }
-        for name, run_loop in loops.items():
-            executor._spawn(keep_going(name, run_loop))
+        listen = partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now)
+        executor._spawn(keep_going("completer", executor._completer.run))
+        executor._spawn(keep_going("lease_renewer", executor._renewer.run))
+        executor._spawn(keep_going("listener", listen))
         for child in children:
             executor._spawn(executor._processes.supervise(child))
         try:
@@ -136,16 +133,6 @@ class WorkExecutor:
             await executor._processes.close()
 
     @property
-    def worker(self) -> str:
-        """The name under which items are claimed."""
-        return self._config.worker
-
-    @property
-    def kinds(self) -> list[str]:
-        """The kinds that this executor can run."""
-        return list(self._config.leases)
-
-    @property
     def busy(self) -> int:
         """The number of occupied slots."""
         return len(self._busy)
@@ -154,7 +141,7 @@ class WorkExecutor:
         """Return how many items a lane may claim now."""
         if self._is_draining:
             return 0
-        extracting = sum(item.is_extraction for item in self._busy)
+        extracting = sum(item.claimed.lane == ClaimLane.EXTRACTION for item in self._busy)
         return self._config.slots.capacity(
             lane, extracting, len(self._busy) - extracting, self._processes.alive
         )

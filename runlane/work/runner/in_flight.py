@@ -8,7 +8,7 @@ from runlane.core import names
 from runlane.core.errors import RunlaneError
 from runlane.events import scrub_text
 from runlane.work.failures import LifecycleTimeout, TransientError, format_error
-from runlane.work.kinds import AttemptLimits, ClaimLane
+from runlane.work.kinds import AttemptLimits
 from runlane.work.model import AttemptFailure, AttemptSuccess, ClaimedItem, LeaseRenewal, NewItem
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.ipc import FailureMessage, FollowUpSpec, SuccessMessage
@@ -40,10 +40,6 @@ class InFlightItem:
             "kind": self.claimed.kind,
             "attempt": self.claimed.attempt,
         }
-
-    @property
-    def is_extraction(self) -> bool:
-        return self.claimed.lane == ClaimLane.EXTRACTION
 
     def outcome_log_fields(self, outcome: str) -> dict[str, object]:
         """Return the fields of the `work_ended` log event."""

@@ -92,10 +92,7 @@ class LeaseRenewer:
     async def _renew(
         self, items: Sequence[InFlightItem], min_lease: timedelta = timedelta(0)
     ) -> set[ClaimRef]:
-        """Renew leases and return the lost claims.
-
-        The caller holds the lock, which keeps progress in order.
-        """
+        """Renew leases and return the lost claims. Hold the lock, which keeps progress in order."""
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]
         try:

@@ -201,7 +201,7 @@ async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
 
 async def test_unknown_tool_is_told_which_there_are(url: str, caller: Caller) -> None:
     async with agent(caller.key, url) as client:
-        with pytest.raises(MCPError, match=r"tool\.unknown: there are list_work_items, get_work_item"):
+        with pytest.raises(MCPError, match=r"tool\.unknown: Use one of list_work_items, get_work_item"):
             await client.call_tool("cancel_work_item", {"id": str(uuid4())})
 
 
