@@ -116,7 +116,8 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
         raise MCPError(INVALID_PARAMS, f"tool.unknown: Use one of {known}.", {"code": "tool.unknown"})
     request = cast(Request, context.request)  # Always set by the HTTP transport.
     try:
-        return _to_result(await _call(tool, request, params.arguments or {}))
+        content = (await _call(tool, request, params.arguments or {})).model_dump(mode="json")
+        return CallToolResult(content=[_text(content)], structured_content=content)
     except Exception as error:  # noqa: BLE001  # The SDK would send the raw exception text to the client.
         problem = problem_of(error, names.MCP_PATH).as_json(request_id_of(request.scope))
         return CallToolResult(content=[_text(problem)], is_error=True)
@@ -129,11 +130,6 @@ async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, 
     except ValidationError as error:
         errors = [{**item, "loc": ("arguments", *item["loc"])} for item in error.errors()]
         raise RequestValidationError(errors) from error
-
-
-def _to_result(response: Answer) -> CallToolResult:
-    content = response.model_dump(mode="json")
-    return CallToolResult(content=[_text(content)], structured_content=content)
 
 
 def _text(content: Mapping[str, object]) -> TextContent:

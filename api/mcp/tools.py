@@ -7,24 +7,20 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from pydantic import BaseModel
+import orjson
+from pydantic import BaseModel, Field
 
 from api.dependencies import Access
-from api.mcp.schemas import (
-    GetItemArguments,
-    GetItemResult,
-    ListItemsArguments,
-    ListItemsResult,
-    RetryItemArguments,
-    RetryItemResult,
-    truncate_entry,
-    truncate_item,
-)
-from api.schemas import Answer
-from api.work_items.schemas import WorkItemDetail
+from api.schemas import Answer, ReasonRequest, Request
+from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
 from runlane.workspaces.api_keys import Scope
+
+MAX_PAGE_SIZE: Final = 50
+MAX_ENTRIES: Final = 10  # Lists inside an item keep their last entries.
+MAX_TEXT_LENGTH: Final = 500
+MAX_OBJECT_BYTES: Final = 4096  # Larger objects, such as payloads, are replaced by {}.
 
 _QUEUED: Final = (
     "The item was queued, not done. Call get_work_item until its status is done or failed. Its dependents "
@@ -32,6 +28,41 @@ _QUEUED: Final = (
 )
 
 ArgumentsT = TypeVar("ArgumentsT", bound=BaseModel)
+
+
+class ListItemsArguments(WorkQuery):
+    """Filters and pagination for listing work items."""
+
+    limit: int = Field(20, ge=1, le=MAX_PAGE_SIZE, description="Maximum number of items per page.")
+
+
+class GetItemArguments(Request):
+    """The work item to fetch."""
+
+    id: ItemId = Field(description="The item's id, as `work_item:<uuid>` or `<uuid>`.")
+
+
+class RetryItemArguments(GetItemArguments, ReasonRequest):
+    """The failed work item to retry, and the reason."""
+
+
+class ListItemsResult(Answer):
+    """A page of work items."""
+
+    items: list[WorkItem] = Field(description=f"`last_error` is truncated to {MAX_TEXT_LENGTH} characters.")
+    next: str | None = Field(description="Pass as `after` to get the next page. Null on the last page.")
+
+
+class GetItemResult(WorkItemDetail):
+    """A work item with its most recent history."""
+
+    partial: list[str] = Field(description="Truncated fields. Use `GET /v1/work-items/{id}` for more.")
+
+
+class RetryItemResult(WorkItemChanged):
+    """A work item that has been queued for a retry."""
+
+    note: str = Field(description="An explanation of the result and the next step.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +92,7 @@ async def list_work_items(access: Access, arguments: ListItemsArguments) -> List
     next page, pass the result's `next` as `after`. Sort by "created_at" to get the oldest first.
     """
     page = await queries.list_items(access.conn, access.workspace_id, arguments.filters, arguments.page)
-    items = [truncate_entry(vars(item)) for item in page.items]
+    items = [_truncate_entry(vars(item)) for item in page.items]
     return ListItemsResult.model_validate({"items": items, "next": page.next})
 
 
@@ -72,7 +103,7 @@ async def get_work_item(access: Access, arguments: GetItemArguments) -> GetItemR
     items that a pending item is waiting for; retry any failed ones first.
     """
     found = await queries.get_item(access.conn, access.workspace_id, arguments.id)
-    return truncate_item(WorkItemDetail.model_validate(found))
+    return _truncate_item(WorkItemDetail.model_validate(found))
 
 
 async def retry_work_item(access: Access, arguments: RetryItemArguments) -> RetryItemResult:
@@ -100,3 +131,29 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     ),
 )
 TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
+
+
+def _truncate_item(item: WorkItemDetail) -> GetItemResult:
+    """Truncate an item's lists and large objects, and name them in `partial`."""
+    full = item.model_dump(mode="json")
+    truncated = {name: _truncate_value(value) for name, value in full.items()}
+    partial = [name for name, value in full.items() if truncated[name] != value]
+    return GetItemResult.model_validate({**truncated, "partial": partial})
+
+
+def _truncate_entry(entry: Mapping[str, object]) -> dict[str, object]:
+    """Truncate the long strings in one list entry."""
+    return {name: _truncate_text(value) for name, value in entry.items()}
+
+
+def _truncate_value(value: object) -> object:
+    match value:
+        case list():
+            return [_truncate_entry(entry) for entry in value[-MAX_ENTRIES:]]
+        case dict() if len(orjson.dumps(value)) > MAX_OBJECT_BYTES:
+            return {}
+    return value
+
+
+def _truncate_text(value: object) -> object:
+    return f"{value[:MAX_TEXT_LENGTH]}…" if isinstance(value, str) and len(value) > MAX_TEXT_LENGTH else value

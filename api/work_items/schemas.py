@@ -11,8 +11,8 @@ from api.dependencies import PageQuery
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
 from runlane.core import names
 from runlane.work.admin import CHUNK_SIZE
-from runlane.work.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
+from runlane.work.handlers import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
 from runlane.work.kinds import PRIORITIES, ClaimLane
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter

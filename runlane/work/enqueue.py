@@ -20,7 +20,7 @@ from runlane.core.json_values import is_unstorable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.idempotency import hash_body
-from runlane.work.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH
+from runlane.work.handlers import MAX_DEPENDENCIES, MAX_KEY_LENGTH
 from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance
 from runlane.work.states import WorkStatus
 

@@ -11,7 +11,7 @@ from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
 from runlane.events import scrub_text
-from runlane.work.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
+from runlane.work.handlers import MAX_AMOUNT, MAX_USAGE_COUNTERS
 from runlane.work.states import WorkStatus
 
 MAX_ITEMS: Final = 10_000

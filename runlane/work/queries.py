@@ -20,7 +20,7 @@ from runlane.db.tables import (
     work_items,
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
-from runlane.work.effects import MAX_DEPENDENCIES
+from runlane.work.handlers import MAX_DEPENDENCIES
 from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
 

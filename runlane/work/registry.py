@@ -16,9 +16,8 @@ from pydantic import ValidationError
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import MAX_ERRORS, MAX_PATH_LENGTH, field_errors
-from runlane.work.effects import ValidatedWork
 from runlane.work.failures import format_error
-from runlane.work.handlers import PayloadT, WorkHandler
+from runlane.work.handlers import PayloadT, ValidatedWork, WorkHandler
 from runlane.work.kinds import BUILT_IN_KINDS, WorkKind
 from runlane.work.payloads import Payload
 

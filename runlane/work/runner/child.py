@@ -22,8 +22,7 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.core.processes import adopt_orphans, kill_descendants, kill_marked
-from runlane.work.effects import AttemptEffects, FollowUp, FollowUpOptions
-from runlane.work.handlers import CurrentItem
+from runlane.work.handlers import AttemptEffects, CurrentItem, FollowUp, FollowUpOptions
 from runlane.work.kinds import WorkKind
 from runlane.work.payloads import Payload
 from runlane.work.registry import KindRegistry, load_registry

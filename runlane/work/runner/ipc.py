@@ -6,7 +6,6 @@ once. For each request it then sends any number of `ProgressMessage` and `Extend
 strictly validated.
 """
 
-import json
 import struct
 import traceback
 from collections.abc import Mapping
@@ -19,7 +18,8 @@ from uuid import UUID
 from pydantic import BaseModel, Field, TypeAdapter
 
 from runlane.core.validation import StrictModel
-from runlane.work.effects import (
+from runlane.work.failures import FailureClassification, PermanentError, classify
+from runlane.work.handlers import (
     MAX_AMOUNT,
     MAX_DEPENDENCIES,
     MAX_FOLLOW_UPS,
@@ -27,7 +27,6 @@ from runlane.work.effects import (
     MAX_START_DELAY,
     FollowUp,
 )
-from runlane.work.failures import FailureClassification, PermanentError, classify
 from runlane.work.kinds import PRIORITIES, ClaimLane
 from runlane.work.retry_backoff import MAX_REQUESTED_DELAY
 
@@ -51,11 +50,6 @@ class AttemptRequest(BaseModel):
     kind: str
     payload: str
     attempt: int
-
-
-def encode(message: Mapping[str, object]) -> bytes:
-    """Serialize and frame a message for a child."""
-    return frame(json.dumps(message, separators=(",", ":")).encode())
 
 
 def frame(body: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """The pool of handler processes: one per slot, replaced whenever it exits."""
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from runlane.work.runner.ipc import (
     ProgressMessage,
     ReadyMessage,
     SuccessMessage,
-    encode,
+    frame,
     parse_message,
 )
 
@@ -191,7 +192,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     def _write(self, message: dict[str, object]) -> None:
         pipe = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(_STDIN))
         if self.is_alive and not pipe.is_closing():
-            pipe.write(encode(message))
+            pipe.write(frame(json.dumps(message).encode()))
 
 
 class ProcessPool:

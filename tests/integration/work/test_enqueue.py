@@ -11,8 +11,8 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.work.completion import complete_items
-from runlane.work.effects import MAX_KEY_LENGTH
 from runlane.work.enqueue import enqueue
+from runlane.work.handlers import MAX_KEY_LENGTH
 from runlane.work.model import AttemptSuccess, NewItem
 from runlane.work.states import WorkStatus
 from tests.support.waiting import until

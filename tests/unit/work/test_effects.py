@@ -7,7 +7,7 @@ import pytest
 
 from runlane.core.errors import Invalid
 from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
-from runlane.work.effects import MAX_AMOUNT, MAX_DEPENDENCIES, MAX_FOLLOW_UPS, AttemptEffects
+from runlane.work.handlers import MAX_AMOUNT, MAX_DEPENDENCIES, MAX_FOLLOW_UPS, AttemptEffects
 
 OTHER = UUID(int=1)
 PLAIN = FollowUpOptions()

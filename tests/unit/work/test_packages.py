@@ -22,9 +22,8 @@ from runlane.work import (
     PermanentError,
     WorkKind,
 )
-from runlane.work.effects import AttemptEffects
 from runlane.work.failures import classify
-from runlane.work.handlers import PayloadT_co
+from runlane.work.handlers import AttemptEffects, PayloadT_co
 from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.registry import ENTRY_POINT_GROUP, load_registry
 from tests.support.paths import ROOT

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
 from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
-from runlane.work.effects import AttemptEffects
 from runlane.work.failures import classify
+from runlane.work.handlers import AttemptEffects
 from runlane.work.retry_backoff import BASE_DELAY, MAX_DELAY, MAX_REQUESTED_DELAY, retry_delay
 from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
 
