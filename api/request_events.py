@@ -1,11 +1,10 @@
-"""Events that mirror a request: declared beside the route, written in its transaction.
+"""The `@emits` decorator, which publishes an audit event for a successful API request.
 
     @router.post("")
-    @emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=answered("name")))
-    async def create(access: WriteTargets, body: NewGroup) -> GroupDetail:
+    @emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=response_fields("name"))
+    async def create_group(access: WriteTargets, body: ...) -> ...:
 
-The route runs as it would; what it was given and what it answers are then read by the extractors. The event
-belongs to the operation: if it cannot be written, the request fails and nothing is changed.
+The event is written in the request's transaction, so the request fails if the event cannot be written.
 Source: Event bridge, Publishing.
 """
 
@@ -13,13 +12,14 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import wraps
-from typing import Final, ParamSpec, TypeAlias, TypeVar
+from typing import Final, ParamSpec, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 from pydantic import BaseModel, JsonValue
 
 from api.dependencies import Access
 from runlane.bus import outbox
+from runlane.bus.audit import RequestAuditEntry, record_audit
 from runlane.core.errors import Defect
 from runlane.events import Leaf, envelope, scrub_text
 from runlane.events.payloads.administration import RequestPayload
@@ -30,128 +30,69 @@ AnswerT = TypeVar("AnswerT", bound=BaseModel)
 RequestT = TypeVar("RequestT", bound=RequestPayload)
 
 MAX_LISTED: Final = 20
-"""Entries of a list that an event repeats; of a longer one it says how many there are."""
+"""A longer list is replaced by its length in the event."""
+
+Extractor: TypeAlias = Callable[[Mapping[str, JsonValue], BaseModel], Mapping[str, JsonValue]]
+"""Builds event fields from the response and the body fields that the caller set, except `reason`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
-    """A request that was carried out: what its route was given, by name, and what it answers."""
-
-    given: Mapping[str, object]
-    answer: BaseModel
-
-    @property
-    def access(self) -> Access:
-        """Who asked, in the open transaction.
-
-        Raises:
-            Defect: `access` is something else.
-        """
-        access = self.given["access"]
-        if not isinstance(access, Access):
-            raise Defect(f"an Access is needed, not {type(access).__name__}")
-        return access
-
-    @property
-    def body(self) -> Mapping[str, JsonValue]:
-        """What the caller said, without what it left out."""
-        body = self.given.get("body")
-        return body.model_dump(mode="json", exclude_unset=True) if isinstance(body, BaseModel) else {}
+def answered(*fields: str) -> Extractor:
+    return lambda _body, response: response.model_dump(mode="json", include=set(fields))
 
 
-Extract: TypeAlias = Callable[[Call], Mapping[str, JsonValue]]
-
-
-def asked(call: Call) -> Mapping[str, JsonValue]:
-    """Everything that the caller said, but the reason."""
-    return {name: value for name, value in call.body.items() if name != "reason"}
-
-
-def nothing(_call: Call) -> Mapping[str, JsonValue]:
-    """No more than is there anyway."""
-    return {}
-
-
-def answered(*fields: str) -> Extract:
-    """These fields of the answer."""
-    return lambda call: call.answer.model_dump(mode="json", include=set(fields))
-
-
-def always(_call: Call) -> bool:
-    """Each request that was carried out is told of."""
-    return True
-
-
-def has_changed(call: Call) -> bool:
-    """Whether the answer says that anything was changed."""
-    return bool(call.answer.model_dump(include={"changed"}).get("changed"))
-
-
-@dataclass(frozen=True, slots=True)
-class Mirror:
-    """How an event is read off a request.
-
-    `subject` makes the subject of the id in the answer; `is_due`: whether there is anything to tell.
-    """
-
-    subject: Callable[[UUID], str]
-    changes: Extract = asked
-    metadata: Extract = nothing
-    is_due: Callable[[Call], bool] = always
+def has_changed(response: BaseModel) -> bool:
+    return bool(getattr(response, "changed", False))
 
 
 def emits(
-    leaf: Leaf[RequestT], mirror: Mirror
+    leaf: Leaf[RequestT],
+    subject: Callable[[UUID], str],
+    *,
+    changes: Extractor = lambda body, _response: body,
+    metadata: Extractor = lambda _body, _response: {},
+    when: Callable[[BaseModel], bool] = lambda _response: True,
 ) -> Callable[[Callable[P, Awaitable[AnswerT]]], Callable[P, Awaitable[AnswerT]]]:
-    """Has a route publish a leaf. Its answer has an `id` and a `version`, which grows with each change.
+    """Make a route publish `leaf`. `subject` builds the event's subject from the response's `id`.
 
     Raises:
-        Defect: at import, of a route without `access`, or with another answer.
+        Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.
     """
 
-    def declare(route: Callable[P, Awaitable[AnswerT]]) -> Callable[P, Awaitable[AnswerT]]:
-        _require_readable(route)
+    def decorate(route: Callable[P, Awaitable[AnswerT]]) -> Callable[P, Awaitable[AnswerT]]:
+        signature = inspect.signature(route)
+        fields = getattr(signature.return_annotation, "model_fields", {})
+        if "access" not in signature.parameters or not {"id", "version"} <= fields.keys():
+            raise Defect(
+                f"Route {route.__name__} has no `access` parameter or returns no `id` and `version`."
+            )
 
         @wraps(route)
-        async def emitting(*args: P.args, **kwargs: P.kwargs) -> AnswerT:
-            answer = await route(*args, **kwargs)
-            call = Call(kwargs, answer)
-            if mirror.is_due(call):
-                await _publish(leaf, mirror, call)
-            return answer
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> AnswerT:
+            response = await route(*args, **kwargs)
+            if not when(response):
+                return response
+            access, model = cast("Access", kwargs["access"]), kwargs.get("body")
+            body = model.model_dump(mode="json", exclude_unset=True) if isinstance(model, BaseModel) else {}
+            reason = cast("str | None", kwargs.get("reason", body.pop("reason", None)))
+            resource = response.model_dump(include={"id", "version"})
+            entry = RequestAuditEntry(
+                leaf,
+                access.workspace_id,
+                subject(resource["id"]),
+                ordinal=str(resource["version"]),
+                changes=_summarize_lists(changes(body, response)),
+                metadata=_summarize_lists(metadata(body, response)),
+            )
+            await record_audit(access.conn, access.act(reason), entry)
+            return response
 
-        return emitting
+        return wrapper
 
-    return declare
-
-
-def _require_readable(route: Callable[..., object]) -> None:
-    signature = inspect.signature(route)
-    answer = signature.return_annotation
-    fields = answer.model_fields if isinstance(answer, type) and issubclass(answer, BaseModel) else {}
-    if "access" not in signature.parameters or not {"id", "version"} <= fields.keys():
-        raise Defect(f"{route.__qualname__} has no `access`, or no `id` and `version` in its answer")
-
-
-async def _publish(leaf: Leaf[RequestT], mirror: Mirror, call: Call) -> None:
-    access, answer = call.access, call.answer.model_dump(include={"id", "version"})
-    reason = call.given.get("reason", call.body.get("reason"))
-    payload = leaf.payload(
-        resource_id=answer["id"],
-        reason=scrub_text(reason) if isinstance(reason, str) else None,
-        changes={name: _short(value) for name, value in mirror.changes(call).items()},
-        metadata={name: _short(value) for name, value in mirror.metadata(call).items()},
-    )
-    event = envelope(
-        leaf,
-        fit(payload),
-        workspace_id=access.workspace_id,
-        subject=mirror.subject(answer["id"]),
-        ordinal=str(answer["version"]),
-        actor=access.actor,
-    )
-    await outbox.insert(access.conn, [event])
+    return decorate
 
 
-def _short(value: JsonValue) -> JsonValue:
-    return {"count": len(value)} if isinstance(value, list) and len(value) > MAX_LISTED else value
+def _summarize_lists(fields: Mapping[str, JsonValue]) -> dict[str, JsonValue]:
+    return {
+        name: {"count": len(value)} if isinstance(value, list) and len(value) > MAX_LISTED else value
+        for name, value in fields.items()
+    }

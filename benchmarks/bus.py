@@ -22,7 +22,6 @@ from redis.asyncio import Redis
 from benchmarks.growth import own_database
 from benchmarks.report import Bound
 from lanes.consumer import ordered
-from lanes.consumer.base import open_bus
 from lanes.consumer.counters import Tally
 from lanes.consumer.ordered import OrderedLoop
 from lanes.consumer.runner import LaneConfig, run_lane
@@ -173,7 +172,7 @@ class Bench:
             await reader.ensure_group()
             _, bare_s = await self._timed(lambda: _read_bare(reader), flush=False)
             await stream.LaneReader(self._redis, LANE).ensure_group()
-            loop = OrderedLoop(NoSink(), conn, open_bus(self._redis, LANE), Tally())
+            loop = OrderedLoop(NoSink(), conn, self._redis, Tally())
             _, lane_s = await self._timed(lambda: _turn_until(loop, conn, first + EVENTS - 1), flush=False)
         return bare_s / lane_s
 

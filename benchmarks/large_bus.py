@@ -59,7 +59,7 @@ WHERE run_id = $1 AND type LIKE 'job.%' GROUP BY recipient, type
 
 _LOST: Final = "SELECT lane, lost FROM lane_checkpoints ORDER BY lane"
 
-_HEALS: Final = re.compile(rb"lane_heals.*")
+_HEALS: Final = re.compile(rb"lane_backfilling.*")
 _WORD: Final = re.compile(rb"(lane|first|last)\W+(\w+)")
 
 

@@ -1,1 +1,1 @@
-"""What runs beside the requests: outbox relay, command relay and the consumers of the event stream."""
+"""The lanes process: the outbox and command relays, the event consumers and background tasks."""

@@ -1,4 +1,4 @@
-"""Outages of the servers that lanes live on: which errors are nobody's fault, and when to go on."""
+"""Classification of PostgreSQL and Redis outages, and the retry delays of the lanes process."""
 
 from datetime import timedelta
 from typing import Final
@@ -13,23 +13,19 @@ MOST_PAUSE: Final = timedelta(seconds=5)
 
 
 def new_backoff() -> Backoff:
-    """Pauses of a loop or part that failed: a quarter of a second, doubled each time up to 5 s, ± 20 %."""
     return Backoff(FIRST_PAUSE, MOST_PAUSE)
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether a server was away, full or busy: later the same may go through, and no event is to blame."""
+    """Return whether a server was unavailable or overloaded, so that a retry may succeed."""
     return isinstance(error, RedisError) or errors.is_transient(error)
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether a server was away, full or busy while an event was handled, so that the event is not to blame.
-
-    A statement that took too long is no outage: the server answered, and rolled it back for us.
-    """
+    """Return whether an error must not count against an event. A statement timeout does count."""
     return is_transient(error) and not errors.is_overlong(error)
 
 
 def is_turn_lost(error: BaseException) -> bool:
-    """Whether the database is out of reach: it has ended our transaction, or will, and others may go on."""
+    """Return whether a database outage has ended the transaction, and with it the lane's lock."""
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

@@ -17,22 +17,21 @@ Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
 
 
 class LettersQuery(PageQuery):
-    """Which dead letters, and which page of them."""
+    """Filters and pagination for dead letters."""
 
-    lane: LaneName | None = Field(None, description="only of this lane")
-    type: EventType | None = Field(None, description="only of events of this type")
-    status: LetterStatus | None = Field(None, description="open, asked or redriven")
-    since: Moment | None = Field(None, description="given up at this time or later")
-    until: Moment | None = Field(None, description="given up before")
+    lane: LaneName | None = Field(None, description="Filter by lane.")
+    type: EventType | None = Field(None, description="Filter by event type.")
+    status: LetterStatus | None = Field(None, description="`open`, `asked` (awaiting redrive) or `redriven`.")
+    since: Moment | None = Field(None, description="Only dead letters created at or after this time.")
+    until: Moment | None = Field(None, description="Only dead letters created before this time.")
 
     @property
     def letters(self) -> Letters:
-        """The letters that fit."""
         return Letters(None, self.lane, self.type, self.status, self.since, self.until)
 
 
 class ChosenLetters(ReasonRequest):
-    """Which dead letters; at least one condition. The oldest 500 that fit."""
+    """A selection of the oldest 500 matching dead letters. At least one filter is required."""
 
     ids: Annotated[list[UUID], Field(max_length=CHUNK)] | None = None
     lane: LaneName | None = None
@@ -40,48 +39,47 @@ class ChosenLetters(ReasonRequest):
 
     @property
     def letters(self) -> Letters:
-        """The letters that fit."""
         return Letters(self.ids, self.lane, self.type)
 
 
 class LettersTouched(Answer):
-    """How many dead letters it was."""
+    """The number of affected dead letters."""
 
     letters: int
 
 
 class DeadLetterHead(Answer):
-    """An event that a lane has given up."""
+    """An event that a lane failed to handle."""
 
     id: UUID
     lane: str
     event_id: UUID
-    sequence: int = Field(validation_alias="bus_seq", description="its place on the bus")
+    sequence: int = Field(validation_alias="bus_seq", description="Sequence number of the event.")
     type: str
     subject: str
-    entry_id: str | None = Field(description="its entry on the stream; null: it was read from the outbox")
+    entry_id: str | None = Field(description="Stream entry ID; null if the event was read from the outbox.")
     attempts: int
     error: str
     status: LetterStatus
     first_failed_at: datetime
-    created_at: datetime = Field(description="when the last attempt failed, and it was given up")
+    created_at: datetime = Field(description="When the last attempt failed.")
     requested_at: datetime | None
-    redrives: int = Field(description="how often its lane has handled it once more")
+    redrives: int = Field(description="Number of redrives so far.")
     redriven_at: datetime | None
-    redrive_error: str | None = Field(description="why the last redrive failed")
+    redrive_error: str | None = Field(description="Error of the latest redrive.")
 
 
 class DeadLetter(DeadLetterHead):
-    """A dead letter with its envelope."""
+    """A dead letter, including the full event."""
 
-    fields: dict[str, str] = Field(description="the whole envelope, as the fields of its entry")
+    fields: dict[str, str] = Field(description="All fields of the stream entry.")
 
 
 class UnroutableEntry(Answer):
-    """An entry of the stream that belongs to no workspace, or to no known event."""
+    """A stream entry without a workspace or a known event type."""
 
     id: UUID
-    lane: str = Field(description="the lane that met it first")
+    lane: str = Field(description="The first lane that read the entry.")
     entry_id: str
     type: str | None
     fields: dict[str, str]
@@ -90,92 +88,93 @@ class UnroutableEntry(Answer):
 
 
 class EventsQuery(PageQuery):
-    """Which events, and which page of them. The newest come first."""
+    """Filters and pagination for events."""
 
-    type: EventType | None = Field(None, description="only of this type")
-    subject: Subject | None = Field(None, description="only about this, such as `run/…`")
-    since: Moment | None = Field(None, description="recorded at this time or later")
-    until: Moment | None = Field(None, description="recorded before")
+    type: EventType | None = Field(None, description="Filter by event type.")
+    subject: Subject | None = Field(None, description="Filter by subject, such as `run/<id>`.")
+    since: Moment | None = Field(None, description="Only events recorded at or after this time.")
+    until: Moment | None = Field(None, description="Only events recorded before this time.")
 
     @property
     def events(self) -> Events:
-        """The events that fit."""
         return Events(self.type, self.subject, self.since, self.until)
 
 
 class PlatformEventsQuery(EventsQuery):
-    """Which events of all workspaces."""
+    """Filters and pagination for events across workspaces."""
 
-    workspace: UUID | None = Field(None, description="only of this workspace")
+    workspace: UUID | None = Field(None, description="Filter by workspace ID.")
 
 
 class Event(Answer):
     """An event on the bus."""
 
-    sequence: int = Field(description="its place on the bus")
+    sequence: int = Field(description="Position in the global event order.")
     event_id: UUID
     workspace_id: UUID
     type: str
     subject: str
     occurred_at: datetime
-    attributes: dict[str, object] = Field(description="who caused it, and what else the envelope says")
+    attributes: dict[str, object] = Field(description="CloudEvents extension attributes, such as the actor.")
     data: dict[str, object]
-    kept_in: str = Field(description="`outbox`, or `audit`: only what is audited is kept for longer")
+    stored_in: str = Field(description="`outbox`, or `audit` for an older event read from the audit log.")
 
 
 class EventPage(Answer):
     """One page of events."""
 
     items: list[Event]
-    next: str | None = Field(description="give it as `after` to get the next page; null at the end")
-    whole_after: int = Field(
-        description="every event behind this place on the bus is here and can be replayed; of earlier ones "
-        "only those that are audited"
+    next: str | None = Field(description="Pass as `after` to get the next page; null on the last page.")
+    complete_after: int = Field(
+        description=(
+            "All events after this sequence number can be listed and replayed. Earlier events are "
+            "available only if they were audited."
+        )
     )
 
 
 class LaneStatus(Answer):
-    """How a lane is."""
+    """The health, lag and counters of a lane."""
 
     lane: str
-    health: str = Field(description="ok, failing, lagging, down or paused")
-    last_seq: int = Field(description="everything up to here was handled")
+    health: str = Field(description="`ok`, `failing`, `lagging`, `down` or `paused`.")
+    last_seq: int = Field(description="All events up to this sequence number have been handled.")
     read_seq: int
     lag_events: int
-    lag_s: float = Field(description="age of the oldest event that is not handled")
-    pending: int | None = Field(description="delivered and not acknowledged; null: not known")
+    lag_s: float = Field(description="Age of the oldest unhandled event, in seconds.")
+    pending: int | None = Field(description="Entries delivered but not acknowledged; null if unknown.")
     oldest_pending_s: float | None
-    dead_letters: int = Field(description="letters that wait for somebody")
+    dead_letters: int = Field(description="Number of open dead letters.")
     acked: int
     skipped: int
     failed: int
     dead: int
     lost: int
     unknown: int
-    lock_conflicts: int = Field(description="looks of an instance while another one drove the lane")
-    locks_lost: int = Field(description="turns that were taken away in the middle")
+    lock_conflicts: int = Field(description="Times an instance found the lane locked by another.")
+    locks_lost: int = Field(description="Times an instance lost the lane's lock during a batch.")
     last_error: str | None
     last_error_at: datetime | None
-    heartbeat_at: datetime | None = Field(description="last sign of life")
-    paused_at: datetime | None = Field(description="when somebody has stopped it; null: it runs")
+    heartbeat_at: datetime | None = Field(description="When the lane last reported that it is running.")
+    paused_at: datetime | None = Field(description="When the lane was paused; null if it is not paused.")
     paused_by: str | None
     pause_reason: str | None
 
 
 class LaneChanged(Answer):
-    """What was done to a lane."""
+    """The result of pausing or resuming a lane."""
 
     lane: str
-    changed: bool = Field(description="false: it was so before")
+    changed: bool = Field(description="False if the lane was already in the requested state.")
 
 
 class BusStatus(Answer):
-    """How the bus is."""
+    """The status of the outbox and of all lanes."""
 
     last_seq: int
     published_seq: int
-    epoch: int = Field(description="grows when the stream was lost and begun anew")
+    epoch: int = Field(description="Increases each time the stream is recreated.")
     unpublished: int
     oldest_unpublished_s: float
-    commands_aside: int = Field(description="commands that fail in a way that nobody foresaw")
+    commands_parked: int = Field(description="Commands awaiting a retry after an unexpected error.")
     lanes: list[LaneStatus]

@@ -8,7 +8,7 @@ from fastapi import APIRouter, Path, Query, Response
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
-from api.request_events import Mirror, answered, emits, has_changed
+from api.request_events import answered, emits, has_changed
 from api.schemas import (
     PageOf,
     ReasonQuery,
@@ -111,7 +111,7 @@ async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group
 
 
 @router.post("/target-groups", status_code=201, responses=problems(Conflict))
-@emits(EVENT_CATALOG.asset_group.created, Mirror(names.group_subject, metadata=GROUP_METADATA))
+@emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=GROUP_METADATA)
 async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
     """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
     conn, creator = access.conn, access.principal.name
@@ -130,7 +130,7 @@ async def get_target_group(access: ReadTargets, group_id: GroupId, response: Res
     "/target-groups/{group_id}",
     responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
 )
-@emits(EVENT_CATALOG.asset_group.updated, Mirror(names.group_subject, metadata=GROUP_METADATA))
+@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA)
 async def update_target_group(
     access: WriteTargets, group_id: GroupId, body: GroupPatch, response: Response, if_match: IfMatch = None
 ) -> GroupDetail:
@@ -141,7 +141,7 @@ async def update_target_group(
 
 
 @router.delete("/target-groups/{group_id}", responses=problems(NotFound, Conflict))
-@emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject, metadata=GROUP_METADATA))
+@emits(EVENT_CATALOG.asset_group.deleted, names.group_subject, metadata=GROUP_METADATA)
 async def delete_target_group(
     access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
 ) -> GroupDetail:
@@ -159,10 +159,7 @@ async def list_target_group_targets(access: ReadTargets, group_id: GroupId, quer
 
 
 @router.post("/target-groups/{group_id}/members", responses=problems(NotFound))
-@emits(
-    EVENT_CATALOG.asset_group.updated,
-    Mirror(names.group_subject, metadata=GROUP_METADATA, is_due=has_changed),
-)
+@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA, when=has_changed)
 async def add_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
@@ -174,10 +171,7 @@ async def add_target_group_members(
 
 # A POST, because up to 10,000 members need a request body, which DELETE does not define.
 @router.post("/target-groups/{group_id}/members/remove", responses=problems(NotFound))
-@emits(
-    EVENT_CATALOG.asset_group.updated,
-    Mirror(names.group_subject, metadata=GROUP_METADATA, is_due=has_changed),
-)
+@emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA, when=has_changed)
 async def remove_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:

@@ -1,11 +1,10 @@
-"""What every lane does in a turn: read, hand on, keep the checkpoint; what it meets on the way is said here.
+"""The consumer loop shared by ordered and unordered lanes.
 
-One transaction per turn holds everything: the lock that makes the instance the only one, the sink's rows and
-the checkpoint. The acknowledgement follows the commit; when it is lost, the entry comes again, and what is in
-the transaction says that it was handled.
+Each iteration is one transaction that covers the lane's lock, the sink's writes and the checkpoint. Entries
+are acknowledged after the commit. If that fails, the checkpoint or inbox identifies them as duplicates.
 
-What comes for the first time goes to the sink together. What was pending before, or comes from the outbox,
-may have failed or ended a process: it is in hand meanwhile (see `runlane.bus.retries`), one by one if it failed.
+New events reach the sink as a batch. A redelivered or backfilled event may have crashed a process, so it is
+marked as in flight (see `runlane.bus.retries`). After a failure, events are handled one at a time.
 """
 
 import asyncio
@@ -40,27 +39,25 @@ MAX_ATTEMPTS: Final = 5
 """Failed or crashed attempts until an event is dead-lettered. Source: Event bridge, Delivery guarantees."""
 
 BATCH: Final = 200
-"""Entries of one turn of a lane without order."""
+"""Entries per iteration of an unordered lane."""
 
 HEAL_BATCH: Final = 500
-"""Events of one turn that are read from the outbox."""
 
 BLOCK: Final = timedelta(seconds=2)
-"""How long an idle lane waits for an entry until it looks around. It waits between turns: an open transaction
-would keep the server from tidying up behind all others."""
+"""How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
 
 STANDBY: Final = timedelta(seconds=1)
-"""Pause of an instance while another drives the lane, or nobody may."""
+"""Poll interval while the lane is paused or another instance holds its lock."""
 
 PAUSED: Final = timedelta(seconds=30)
-"""An instance that stands still for so long in the middle of a turn loses it: its host may be frozen."""
+"""An instance that stalls in a transaction for this long loses the lane's lock. Its host may be frozen."""
 
 _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handler calls.", ["lane"])
 
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """What a turn tries: the events of the sink's call, and up to where what was read with them reaches."""
+    """The events passed to the sink, and the last sequence number of the batch that they came from."""
 
     events: Sequence[BusEvent] = ()
     last: int = 0
@@ -69,58 +66,38 @@ class Tried:
 
 @dataclass(slots=True)
 class Done:
-    """What may be acknowledged once the turn is committed: entries, and events whose attempts are over."""
+    """The messages to acknowledge and the failure counts to clear after the commit."""
 
     arrivals: list[Arrival] = field(default_factory=list)
     attempted: list[int] = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True)
-class Bus:
-    """What a lane has of the stream's server."""
-
-    reader: stream.LaneReader
-    attempts: Attempts
-    redrives: Attempts
-    """At letters, which are handled apart from the turns."""
-
-
-def open_bus(redis: Redis, lane: str) -> Bus:
-    """Over one connection of the lane's own."""
-    return Bus(stream.LaneReader(redis, lane), Attempts(redis, lane), Attempts(redis, lane, "redrives"))
-
-
 class LaneLoop(ABC):
-    """One instance of a lane, on one connection to each server."""
+    """One instance of a lane, with dedicated PostgreSQL and Redis connections."""
 
-    def __init__(self, sink: Sink, conn: Connection, bus: Bus, tally: Tally) -> None:
+    def __init__(self, sink: Sink, conn: Connection, redis: Redis, tally: Tally) -> None:
         self._sink = sink
         self._conn = conn
-        self._reader = bus.reader
-        self._attempts = bus.attempts
+        self._reader = stream.LaneReader(redis, sink.lane)
+        self._attempts = Attempts(redis, sink.lane)
         self._lane: str = sink.lane
         self._tally = tally
         self._handler_seconds = _HANDLER_SECONDS.labels(sink.lane)
-        self._letters = Letters(conn, bus.reader, sink.lane, tally)
-        self._redriver = Redriver(sink, conn, bus.reader, bus.redrives)
+        self._letters = Letters(conn, self._reader, sink.lane, tally)
+        self._redriver = Redriver(sink, conn, self._reader, Attempts(redis, sink.lane, "redrives"))
         self._tried = Tried()
         self._is_idle = False
-        """Whether nothing was there to be done in the last turn."""
-        self._careful_until = 0
-        """Up to this sequence events go one by one: one of them has failed before."""
-        self._is_heir = True
-        """Whether somebody else drove the lane, or a turn failed: what is pending is to be looked at."""
-        self._given = 0
-        """The newest number that the bus is known to have given."""
-        self._left_after: str | None = None
-        """Id behind which entries that were left pending are still to be picked up; None: all are."""
+        self._careful_until = 0  # Events up to this sequence number are handled one at a time.
+        self._is_heir = True  # Set on start, after a failure and after another instance held the lock.
+        self._given = 0  # The highest sequence number known to have been assigned.
+        self._left_after: str | None = None  # None once all inherited pending entries have been read.
 
     @abstractmethod
     async def _attend(self, at: Position) -> Done:
-        """Reads and handles once, inside the turn's transaction; returns what may be acknowledged."""
+        """Read and handle one batch inside the iteration's transaction."""
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Turns until `stop`. An error of a server is raised, one of the sink is counted and tried again."""
+        """Consume events until `stop` is set. Outages are raised; sink errors are counted and retried."""
         backoff = new_backoff()
         while not stop.is_set():
             await self._redriver.look()
@@ -130,7 +107,8 @@ class LaneLoop(ABC):
                 is_driving = await self.turn()
             except Exception as error:
                 await self._blame(error)
-                log.exception("lane_failed", lane=self._lane, sequence=self._first_tried())
+                sequence = self._tried.events[0].sequence if self._tried.events else None
+                log.exception("lane_failed", lane=self._lane, sequence=sequence)
                 await pause(backoff.next(), stop)
             else:
                 backoff.reset()
@@ -138,7 +116,7 @@ class LaneLoop(ABC):
                     await pause(STANDBY, stop)
 
     async def turn(self) -> bool:
-        """Reads and handles once; False when another instance drives the lane, or it is paused."""
+        """Run one iteration. Return False if the lane is paused or another instance holds its lock."""
         self._tried, self._is_idle = Tried(), False
         try:
             async with self._conn.transaction():
@@ -150,7 +128,8 @@ class LaneLoop(ABC):
                 if at.is_paused:
                     return False
                 if self._is_heir:
-                    await self._inherit()
+                    await self._attempts.blame_left()
+                    self._left_after, self._is_heir = "0", False
                 done = await self._attend(at)
         except stream.GroupLost:
             await self._regroup()
@@ -163,16 +142,11 @@ class LaneLoop(ABC):
         self._tally.counts.update(arrival.outcome for arrival in done.arrivals if not arrival.is_ghost)
         return True
 
-    async def _inherit(self) -> None:
-        await self._attempts.blame_left()
-        self._left_after = "0"
-        self._is_heir = False
-
     async def _regroup(self) -> None:
-        """Makes the group anew, from the start of the stream.
+        """Recreate the consumer group at the start of the stream.
 
-        What was pending is forgotten with the group, so the lane first goes back to its checkpoint: what was
-        handled behind it the inbox knows, what does not come again is read from the outbox.
+        The pending list was lost with the group, so the lane first rewinds to its checkpoint. The inbox
+        filters out duplicates, and events that are missing from the stream are read from the outbox.
         """
         async with self._conn.transaction():
             if await checkpoints.take_turn(self._conn, self._lane) is None:
@@ -181,15 +155,15 @@ class LaneLoop(ABC):
         await self._reader.ensure_group()
 
     async def _arrive(self, entries: Sequence[Entry]) -> list[Arrival]:
-        """Looks at entries. One whose number the bus has not given is of a stranger, and moves nothing."""
+        """Classify entries. A sequence number that the relay never assigned must not move the checkpoint."""
         arrivals = [arrive(entry, self._wants) for entry in entries]
         if any(arrival.sequence > self._given for arrival in arrivals):
-            # read after the entries: numbers are committed before they are published
+            # Read this after the entries, because numbers are committed before they are published.
             self._given = await checkpoints.given(self._conn)
         return [each if each.sequence <= self._given else without_place(each) for each in arrivals]
 
     async def _idle(self, at: Position) -> Done:
-        """Nothing came. What had been published all the same must have been trimmed: it is in the outbox."""
+        """Handle an empty read. Events that were published but never read must have been trimmed."""
         if at.published_seq > at.read_seq:
             return await self._heal(at, at.published_seq)
         await self._move(at, checkpoints.Advance(at.read_seq))
@@ -197,9 +171,9 @@ class LaneLoop(ABC):
         return Done()
 
     async def _heal(self, at: Position, until: int) -> Done:
-        """Handles what the stream no longer had from the outbox, in order, or counts it as lost."""
+        """Handle events that are missing from the stream by reading the outbox, or count them as lost."""
         first = at.read_seq + 1
-        log.warning("lane_heals", lane=self._lane, first=first, last=until)
+        log.warning("lane_backfilling", lane=self._lane, first=first, last=until)
         self._left_after = "0"
         events = await outbox.read(self._conn, first, until, HEAL_BATCH)
         if events and events[0].sequence == first:
@@ -212,10 +186,10 @@ class LaneLoop(ABC):
         return Done()
 
     async def _hand_in_order(self, at: Position, run: list[Arrival], *, is_new: bool) -> Done:
-        """Hands events to the sink and moves the checkpoint behind them; the first that fails ends the turn.
+        """Pass consecutive events to the sink and advance the checkpoint. A failure aborts the iteration.
 
-        `is_new`: none of them was delivered before. A run whose first event has failed goes one by one, to
-        find the one that fails.
+        `is_new` means that none of them was delivered before. If the first one has failed before, the batch
+        is handled one event at a time to isolate the cause.
         """
         run = await self._fit(run)
         done = Done(run)
@@ -242,20 +216,22 @@ class LaneLoop(ABC):
         return done
 
     async def _fit(self, arrivals: list[Arrival]) -> list[Arrival]:
-        """The first of `arrivals`, no more than the sink handles in one turn."""
+        """Shorten a batch to the size that the sink can handle in one transaction."""
         events = [arrival.event for arrival in arrivals if arrival.event]
         number = await self._sink.fitting(self._conn, events) if len(events) > 1 else len(events)
         if number == len(events):
             return arrivals
-        return arrivals[: next(at for at, arrival in enumerate(arrivals) if arrival.event is events[number])]
+        return arrivals[
+            : next(index for index, arrival in enumerate(arrivals) if arrival.event is events[number])
+        ]
 
     @abstractmethod
     async def _move(self, at: Position, to: checkpoints.Advance) -> None:
-        """Writes how far the lane came."""
+        """Write the lane's progress."""
 
     @abstractmethod
     async def _receive(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Those of `events` that the lane has not handled before; it has received all of them from now on."""
+        """Record events as received and return those that the lane has not handled before."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
         fresh = await self._receive(events)
@@ -265,14 +241,14 @@ class LaneLoop(ABC):
             self._handler_seconds.observe(perf_counter() - began)
 
     async def _give_up(self, arrival: Arrival) -> None:
-        """Sets an event aside that failed for good, unless it was handled after all: from now on it was."""
+        """Dead-letter an event and record it as received, unless it has already been handled."""
         if arrival.event and await self._receive([arrival.event]):
             story = await self._attempts.story(arrival.sequence)
             entry_id = arrival.entry.id if arrival.entry else None
             await self._letters.give_up(arrival.event, entry_id, story, MAX_ATTEMPTS)
 
     async def _blame(self, error: Exception) -> None:
-        """Notes whose fault a failed turn was. Raises the error again when it was a server's."""
+        """Count a failed iteration against its event, or re-raise the error if it was an outage."""
         tried = self._tried
         self._is_heir = True
         if is_outage(error) or (not tried.events and is_transient(error)):
@@ -280,7 +256,7 @@ class LaneLoop(ABC):
                 self._tally.counts["locks_lost"] += 1
             if perf_counter() - tried.since < PAUSED.total_seconds():
                 await self._attempts.put_down()
-            # else it stood still until the server ended its turn: to whoever comes next, it has crashed
+            # Otherwise PostgreSQL ended a stalled transaction, and the next instance counts a crash.
             raise error
         reason = describe(error)
         if len(tried.events) == 1:
@@ -289,9 +265,6 @@ class LaneLoop(ABC):
             await self._attempts.put_down()
         self._tally.note_failure(reason)
         self._careful_until = max(self._careful_until, tried.last)
-
-    def _first_tried(self) -> int | None:
-        return self._tried.events[0].sequence if self._tried.events else None
 
     def _wants(self, event_type: str) -> bool:
         return is_subscribed(self._sink.lane, event_type) and self._sink.accepts(event_type)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Tally:
-    """The counts of one lane since the process started.
+    """The counts of one lane that have not been reported yet.
 
     Keys: `acked` (handled or dead-lettered), `skipped` (not subscribed), `unknown` (undecodable), `failed`
     (attempts), `dead` (dead-lettered) and `lost` (deleted before delivery).
@@ -20,14 +20,3 @@ class Tally:
         """Count a failed handler attempt."""
         self.counts["failed"] += 1
         self.last_error = error
-
-
-@dataclass(slots=True)
-class Tallies:
-    """The counts of all lanes in the process."""
-
-    lanes: dict[str, Tally] = field(default_factory=dict)
-
-    def of(self, lane: str) -> Tally:
-        """Return the counts of a lane, creating them on first use."""
-        return self.lanes.setdefault(lane, Tally())

@@ -1,6 +1,6 @@
-"""What a lane gives up: a row in the turn's transaction, and a copy on the dead-letter stream.
+"""Dead-lettering: a row in the lane's transaction and a copy in Redis.
 
-The copy is written before the commit, and once only: a turn that is rolled back gives the event up again.
+The copy is written before the commit. It is deduplicated, because a rollback dead-letters the event again.
 """
 
 from datetime import UTC, datetime
@@ -23,11 +23,11 @@ from runlane.events.wire import format_time, to_fields
 log = structlog.get_logger(__name__)
 
 MAX_CAUSE: Final = 500
-"""Characters that are kept of an error. Source: the limit of a letter's row."""
+"""The length limit of the `dead_letters.error` column."""
 
 MAX_FIELDS: Final = 50
 MAX_FIELD_BYTES: Final = 4_096
-"""What is kept of an entry that somebody else has put on the stream."""
+"""Limits on the stored part of an unroutable entry."""
 
 _REFUSED_COPIES: Final = Counter(
     "bridge_dlq_refused_copies_total", "Dead letters that could not be copied to Redis.", ["lane"]
@@ -35,8 +35,6 @@ _REFUSED_COPIES: Final = Counter(
 
 
 class Letters:
-    """Gives events up in the name of a lane."""
-
     def __init__(self, conn: Connection, reader: LaneReader, lane: str, tally: Tally) -> None:
         self._conn = conn
         self._reader = reader
@@ -45,7 +43,7 @@ class Letters:
         self._refused_copies = _REFUSED_COPIES.labels(lane)
 
     async def give_up(self, event: BusEvent, entry_id: str | None, story: Story, attempts: int) -> None:
-        """Sets an event aside that failed for good."""
+        """Dead-letter an event that has used up its attempts."""
         sent, fields, error = event.envelope, to_fields(event), clean_text(story.error, MAX_CAUSE)
         given_up = GivenUp(
             self._lane, sent.workspace_id, sent.id, event.sequence, sent.type, sent.subject, fields, entry_id
@@ -64,7 +62,7 @@ class Letters:
         log.error("event_dead_lettered", lane=self._lane, event_id=str(sent.id), type=sent.type, error=error)
 
     async def reject(self, arrivals: list[Arrival]) -> None:
-        """Sets entries with a fault aside, where a person finds them: once, whoever meets them first."""
+        """Store the entries that could not be decoded, so that an operator can inspect them."""
         for arrival in arrivals:
             if arrival.entry and arrival.fault:
                 entry_id, fields = arrival.entry.id, _legible(arrival.entry.fields)
@@ -73,7 +71,7 @@ class Letters:
                 )
                 notes = {"dlqerror": arrival.fault, "dlqtime": format_time(datetime.now(UTC))}
                 await self._copy(Letter(None, entry_id, fields, notes))
-                log.warning("entry_unroutable", lane=self._lane, entry_id=entry_id, fault=arrival.fault)
+                log.warning("entry_unroutable", lane=self._lane, entry_id=entry_id, error=arrival.fault)
 
     async def _copy(self, letter: Letter) -> None:
         if not await self._reader.dead_letter(letter):
@@ -81,17 +79,16 @@ class Letters:
 
 
 def key_of(lane: str, event_id: object) -> str:
-    """What names the letter of an event on its stream."""
     return f"{lane}/{event_id}"
 
 
 def describe(error: Exception) -> str:
-    """What is kept of an error: its kind and its text, without credentials, bounded."""
+    """Format an error's type and message for storage, redacted and truncated."""
     return clean_text(scrub_text(f"{type(error).__name__}: {error}"), MAX_CAUSE)
 
 
 def _legible(fields: Fields) -> dict[str, str]:
-    """Fields of an entry from anywhere, bounded and without what looks like a credential."""
+    """Decode, truncate and redact the fields of an untrusted entry."""
     texts = {
         clean_text(name.decode(errors="replace"), MAX_FIELD_BYTES): scrub_text(
             clean_text(value.decode(errors="replace"), MAX_FIELD_BYTES)

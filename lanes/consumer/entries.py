@@ -1,4 +1,4 @@
-"""Entries of the stream as a lane meets them: wanted, unwanted, or not readable at all."""
+"""Classification of stream entries as subscribed, skipped or undecodable."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,44 +10,43 @@ from runlane.events import BusEvent, find_leaf
 from runlane.events.wire import decode, sequence_of
 
 NOWHERE: Final = 0
-"""Sequence of an entry that has no place on the bus."""
+"""Placeholder for an entry without a valid sequence number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """An event on its way through a turn. `event` is None when the sink does not want it, or cannot read it:
-    then `fault` says why. `entry` is None when it was read from the outbox."""
+    """An event as a lane received it."""
 
     sequence: int
-    event: BusEvent | None = None
-    entry: Entry | None = None
-    fault: str | None = None
+    event: BusEvent | None = None  # None if the lane is not subscribed to it or cannot decode it.
+    entry: Entry | None = None  # None if it was read from the outbox.
+    fault: str | None = None  # The reason why it cannot be decoded.
 
     @property
     def outcome(self) -> str:
-        """What it counts as once the turn is over."""
+        """The counter to increment once the message is acknowledged."""
         if self.fault:
             return "unknown"
         return "acked" if self.event else "skipped"
 
     @property
     def is_ghost(self) -> bool:
-        """Whether the entry was trimmed while it was pending: nothing of it is left but its id."""
+        """Whether the entry was trimmed while it was pending, leaving only its id."""
         return self.entry is not None and not self.entry.fields
 
 
 def arrive(entry: Entry, wants: Callable[[str], bool]) -> Arrival:
-    """Looks at an entry; its data is read only if it is wanted. Never raises."""
+    """Classify an entry, decoding its data only if the lane accepts its type. Never raises."""
     if not entry.fields:
         return Arrival(NOWHERE, entry=entry)
     sequence = sequence_of(entry.fields)
     if sequence is None:
-        return Arrival(NOWHERE, entry=entry, fault="no sequence")
+        return Arrival(NOWHERE, entry=entry, fault="The entry has no valid sequence number.")
     name = entry.fields.get(b"type", b"").decode(errors="replace")
     if find_leaf(name) is None:
-        return Arrival(sequence, entry=entry, fault="not in the catalog")
+        return Arrival(sequence, entry=entry, fault="The event type is not in the catalog.")
     if b"workspaceid" not in entry.fields:
-        return Arrival(sequence, entry=entry, fault="no workspace")
+        return Arrival(sequence, entry=entry, fault="The entry has no workspace id.")
     if not wants(name):
         return Arrival(sequence, entry=entry)
     try:
@@ -57,13 +56,12 @@ def arrive(entry: Entry, wants: Callable[[str], bool]) -> Arrival:
 
 
 def without_place(arrival: Arrival) -> Arrival:
-    """The arrival of an entry whose number is not of the bus."""
-    return Arrival(NOWHERE, entry=arrival.entry, fault="the bus has given no such number")
+    return Arrival(NOWHERE, entry=arrival.entry, fault="The relay never assigned this sequence number.")
 
 
 def unbroken(arrivals: list[Arrival]) -> list[Arrival]:
-    """The longest start of `arrivals` that goes in steps of one."""
-    for at in range(1, len(arrivals)):
-        if arrivals[at].sequence != arrivals[at - 1].sequence + 1:
-            return arrivals[:at]
+    """Return the longest prefix whose sequence numbers are consecutive."""
+    for index in range(1, len(arrivals)):
+        if arrivals[index].sequence != arrivals[index - 1].sequence + 1:
+            return arrivals[:index]
     return arrivals

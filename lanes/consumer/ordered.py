@@ -1,8 +1,7 @@
-"""A lane in strict order: what is pending is read before what is new, and the first failure stops it.
+"""A strictly ordered consumer: a failing event blocks later ones until it succeeds or is dead-lettered.
 
-The checkpoint is the last event that was handled, so order holds until an event has failed five times and is
-dead-lettered. It says also what was handled: nothing at or before it is handled again, so there is no inbox.
-Source: Event bridge, Delivery guarantees, Ordering.
+Pending entries are read before new ones. Events up to the checkpoint are never handled again, so this
+consumer needs no inbox. Source: Event bridge, Delivery guarantees, Ordering.
 """
 
 from collections.abc import Sequence
@@ -16,17 +15,15 @@ from runlane.bus.stream import Entry
 from runlane.events import BusEvent
 
 BATCH: Final = 500
-"""Entries of one turn: its commit is what costs, and what fails is read again in small portions."""
+"""Entries per iteration. Batches are large because the commit dominates the cost."""
 
 CAREFUL_BATCH: Final = 20
-"""Entries that are read again while they go one by one."""
+"""Pending entries to read per iteration while events are retried one at a time."""
 
 
 class OrderedLoop(LaneLoop):
-    """One instance of an ordered lane."""
-
     async def _attend(self, at: Position) -> Done:
-        """Handles what follows the checkpoint without a gap."""
+        """Handle the events that directly follow the checkpoint."""
         entries, is_new = await self._next(at)
         arrivals = await self._arrive(entries)
         old = [arrival for arrival in arrivals if arrival.sequence <= at.last_seq]
@@ -35,7 +32,7 @@ class OrderedLoop(LaneLoop):
         if not fresh and old:
             done = Done()
         elif not fresh:
-            self._left_after = "0"  # once more now and then: another instance may have left something
+            self._left_after = "0"  # Another instance may have left entries pending.
             done = await self._idle(at)
         elif fresh[0].sequence > at.last_seq + 1:
             done = await self._fill(at, fresh[0].sequence - 1, is_new=is_new)
@@ -46,7 +43,7 @@ class OrderedLoop(LaneLoop):
         return Done(old + done.arrivals, done.attempted)
 
     async def _next(self, at: Position) -> tuple[list[Entry], bool]:
-        """What was left pending, as long as there is any; then what is new, and that this is it."""
+        """Read pending entries or, if there are none, new ones. The flag is True for new entries."""
         if self._left_after is not None:
             is_careful = at.last_seq < self._careful_until
             left = await self._reader.read_pending(CAREFUL_BATCH if is_careful else BATCH)
@@ -56,7 +53,7 @@ class OrderedLoop(LaneLoop):
         return await self._reader.read_new(BATCH), True
 
     async def _fill(self, at: Position, until: int, *, is_new: bool) -> Done:
-        """Closes a gap: what is missing may be pending; if it is not, it is in the outbox."""
+        """Look for missing events in the pending list first, and then in the outbox."""
         if is_new:
             self._left_after = "0"
             return Done()

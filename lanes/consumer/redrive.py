@@ -1,7 +1,7 @@
-"""Handles dead letters of one lane once more, when somebody has asked for it, and removes purged ones.
+"""Execution of the redrive and purge requests for one lane's dead letters.
 
-The event goes to the sink of that lane only, past its inbox: that it is handled twice is what was asked for.
-Each has a transaction of its own, in which what became of it is written on the letter and told by an event.
+A redriven event goes only to that lane's sink and deliberately bypasses the inbox. Each one has its own
+transaction, which also records the outcome.
 """
 
 import asyncio
@@ -23,20 +23,16 @@ from runlane.events.wire import BusEvent, decode
 log = structlog.get_logger(__name__)
 
 LOOK: Final = timedelta(seconds=1)
-"""How often a lane looks for letters that somebody has asked about."""
 
 PORTION: Final = 20
-"""Letters between two turns of the lane, so that what is new does not wait for what is old."""
+"""Redrives between two iterations of the lane, limited so that they do not delay new events."""
 
-PURGE_PORTION: Final = 500
 
 MAX_ATTEMPTS: Final = 5
-"""A letter whose handling ends the process so often is open again, with that said on it."""
+"""A dead letter is reopened after its redrive has crashed the process this many times."""
 
 
 class Redriver:
-    """The letters of one lane, on its connections."""
-
     def __init__(self, sink: Sink, conn: Connection, reader: LaneReader, attempts: Attempts) -> None:
         self._sink = sink
         self._conn = conn
@@ -46,10 +42,7 @@ class Redriver:
         self._look_at = 0.0
 
     async def look(self) -> None:
-        """Does what was asked, a portion at most. Raises the errors of servers; nothing is lost then.
-
-        A letter that fails is put off, with the reason on it; nothing about letters holds up the lane.
-        """
+        """Process one batch of requests. Only outages are raised, so a dead letter cannot block the lane."""
         now = asyncio.get_running_loop().time()
         if now < self._look_at:
             return
@@ -62,12 +55,15 @@ class Redriver:
         except Exception as error:
             if is_transient(error):
                 raise
-            log.exception("letters_failed", lane=self._lane)
+            log.exception("redrive_poll_failed", lane=self._lane)
         else:
             self._look_at = now
 
     async def _redrive_next(self) -> bool:
-        """Handles the oldest letter that is asked for; False: there is none, or it is not this one's turn."""
+        """Redrive the oldest requested dead letter.
+
+        Return False if there is none or the lane is unavailable.
+        """
         letter = None
         try:
             async with self._conn.transaction():
@@ -78,7 +74,7 @@ class Redriver:
                 if letter is None:
                     return False
                 error = await self._hand(letter)
-                await dead_letters.finish(self._conn, self._lane, letter, error)
+                await dead_letters.finish(self._conn, letter, error)
         except asyncio.CancelledError:
             await self._attempts.put_down()
             raise
@@ -88,26 +84,23 @@ class Redriver:
                 raise
             error = describe(failure)
             async with self._conn.transaction():
-                await dead_letters.finish(self._conn, self._lane, letter, error)
-        await self._attempts.forget([letter.sequence])
+                await dead_letters.finish(self._conn, letter, error)
+        await self._attempts.forget([letter.bus_seq])
         log.info("dead_letter_redriven", lane=self._lane, letter_id=str(letter.id), error=error)
         return True
 
-    async def _hand(self, letter: Asked) -> str | None:
-        """Hands the letter to the sink; answers why not, when that has ended the process too often."""
+    async def _hand(self, letter: dead_letters.DeadLetterRow) -> str | None:
+        """Pass the event to the sink, or return an error if it has crashed the process too often."""
         await self._attempts.blame_left()
-        if await self._attempts.take_in_hand(letter.sequence) >= MAX_ATTEMPTS:
+        if await self._attempts.take_in_hand(letter.bus_seq) >= MAX_ATTEMPTS:
             return CRASHED
-        await self._sink.handle(self._conn, [_event_of(letter)])
+        event = decode({name.encode(): text.encode() for name, text in letter.fields.items()})
+        await self._sink.handle(self._conn, [event])
         return None
 
     async def _purge(self) -> None:
         async with self._conn.transaction():
-            purged = await dead_letters.drop_purged(self._conn, self._lane, PURGE_PORTION)
+            purged = await dead_letters.drop_purged(self._conn, self._lane)
             for letter in purged:
                 key = letter.entry_id if letter.workspace_id is None else key_of(self._lane, letter.event_id)
                 await self._reader.take_back(letter.workspace_id, str(key))
-
-
-def _event_of(letter: Asked) -> BusEvent:
-    return decode({name.encode(): text.encode() for name, text in letter.fields.items()})

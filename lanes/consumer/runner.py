@@ -1,4 +1,4 @@
-"""Drives a lane: opens its connections, and turns in the way its sink wants."""
+"""The entry point of a lane, which opens its connections and runs its consumer."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from lanes.consumer import base
 from lanes.consumer.base import LaneLoop, open_bus
-from lanes.consumer.counters import Tallies
+from lanes.consumer.counters import Tallies, Tally
 from lanes.consumer.ordered import OrderedLoop
 from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedLoop
@@ -17,29 +17,20 @@ from runlane.db import connection
 
 @dataclass(frozen=True, slots=True)
 class LaneConfig:
-    """Where a lane reads and writes."""
-
     database_url: str
     redis_url: str
-    tallies: Tallies = field(default_factory=Tallies)
-    """Where it counts what it does."""
+    counters: dict[str, Tally] = field(default_factory=dict)
 
 
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
-    """Drives the lane until `stop`, or until a server goes away: then it raises and is to be run again."""
-    async with _open(sink, config) as loop:
-        await loop.run(stop)
-
-
-@asynccontextmanager
-async def _open(sink: Sink, config: LaneConfig) -> AsyncIterator[LaneLoop]:
+    """Run a lane until `stop` is set. An outage is raised, and the supervisor then restarts the lane."""
     redis = stream.connect(config.redis_url, block_s=base.BLOCK.total_seconds())
     try:
-        source = await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}")
-        async with source, source.acquire() as conn:
+        pool = await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}")
+        async with pool, pool.acquire() as conn:
             await checkpoints.bound_turns(conn, base.PAUSED)
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
-            kind = OrderedLoop if sink.is_ordered else UnorderedLoop
-            yield kind(sink, conn, open_bus(redis, sink.lane), config.tallies.of(sink.lane))
+            consumer = OrderedLoop if sink.is_ordered else UnorderedLoop
+            await consumer(sink, conn, redis, config.counters.setdefault(sink.lane, Tally())).run(stop)
     finally:
         await redis.aclose()

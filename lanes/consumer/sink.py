@@ -1,4 +1,4 @@
-"""What a lane does with events."""
+"""The interface between a lane's consumer and its event handler."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -8,37 +8,25 @@ from runlane.events import BusEvent, Lane
 
 
 class Sink(Protocol):
-    """What a lane does with events. `handle` runs inside the turn's transaction and never commits.
+    """The event handler of a lane. Source: Event bridge, Lanes.
 
-    What it does must live in that transaction, or be harmless to repeat: after a failure or a crash an event
-    comes again, and only what the lane keeps in the same transaction says what was done: an inbox, or in an
-    ordered lane the checkpoint.
+    Events are redelivered after a failure or crash, so side effects must be idempotent or part of the
+    consumer's transaction. A sink never commits.
     """
 
-    @property
-    def lane(self) -> Lane:
-        """The consumer group."""
-
-    @property
-    def is_ordered(self) -> bool:
-        """Whether an event that fails holds up those after it, until it goes through or is dead-lettered.
-
-        In other lanes it is set aside, and tried again when it has been idle for 30 seconds. An ordered lane
-        hands on each place of the bus once; that one event stands at two places, its sink's own key refuses.
-        """
-
-    @property
-    def from_oldest(self) -> bool:
-        """Whether a lane that is new in an old installation begins with the oldest event that is kept.
-
-        A lane that tells people or other systems begins with the next one.
-        """
+    lane: Lane
+    is_ordered: bool = False
+    """Whether a failing event blocks later ones. Otherwise it stays pending and is retried after 30 seconds.
+    An ordered lane deduplicates by sequence number only, so its sink must ignore repeated event ids."""
+    from_oldest: bool = False
+    """Whether a newly added lane starts at the oldest retained event instead of the next one."""
 
     def accepts(self, event_type: str) -> bool:
-        """Whether the sink wants events of this type; the others only move the checkpoint."""
+        """Return whether to handle this event type. Other events only advance the checkpoint."""
 
     async def fitting(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """How many of the first of these events one turn handles, at least one: its transaction ends soon."""
+        """Return how many of the leading events fit in one short transaction; at least one."""
+        return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Acts on events that the lane has not handled before, in the order of the bus."""
+        """Handle events that the lane has not handled before, given in sequence order."""

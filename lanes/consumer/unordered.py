@@ -1,9 +1,7 @@
-"""A lane whose events do not wait for each other: what fails is set aside and tried again when it was idle.
+"""An unordered consumer: a failing event stays pending for a later retry and does not block others.
 
-Stalled entries come before new ones, and never take more than half of a turn. The checkpoint is what comes
-before the oldest entry that is pending; how far the lane has *read* is kept apart, so that a gap is noticed.
-What was handled behind the checkpoint, the inbox says.
-Source: Event bridge, Delivery guarantees, Retry.
+The checkpoint stays just before the oldest pending entry, and the inbox records the events handled after it.
+A separate read position detects gaps. Source: Event bridge, Delivery guarantees, Retry.
 """
 
 import asyncio
@@ -26,24 +24,18 @@ from runlane.events import BusEvent
 log = structlog.get_logger(__name__)
 
 IDLE: Final = timedelta(seconds=30)
-"""How long a stalled entry rests until it is tried again. Source: Event bridge, Delivery guarantees."""
+"""How long a failed entry stays pending before a retry. Source: Event bridge, Delivery guarantees."""
 
 LOOK: Final = timedelta(seconds=5)
-"""How often stalled entries are looked for."""
-
-STALLED_SHARE: Final = 2
-"""At most one in so many entries of a turn is a stalled one: a failing set does not starve what is new."""
 
 
 class UnorderedLoop(LaneLoop):
-    """One instance of a lane that sets failures aside."""
-
     _look_at = 0.0
 
     async def _attend(self, at: Position) -> Done:
         at = await self._settled(at)
         stalled = await self._stalled()
-        # what was left comes first: more would only be left with it
+        # Finish the inherited entries first. New ones would only join them on the pending list.
         is_full = bool(stalled) and self._left_after is not None
         read = [] if is_full else await self._reader.read_new(base.BATCH - len(stalled))
         arrivals = stalled + await self._arrive(read)
@@ -51,14 +43,14 @@ class UnorderedLoop(LaneLoop):
         if not arrivals:
             return await self._idle(at)
         if any(arrival.is_ghost for arrival in arrivals):
-            # what was trimmed while it was pending is read from the outbox, from the checkpoint on
+            # Rewinding makes the lane backfill the trimmed entries from the outbox.
             await checkpoints.rewind(self._conn, self._lane)
             self._left_after = "0"
             return Done([arrival for arrival in arrivals if arrival.is_ghost])
         return await self._hand(at, arrivals, {arrival.sequence for arrival in stalled})
 
     async def _settled(self, at: Position) -> Position:
-        """With the checkpoint where nothing before is pending."""
+        """Return the position with the checkpoint advanced to just before the oldest pending entry."""
         oldest = await self._reader.oldest_pending()
         if oldest is None:
             return replace(at, last_seq=at.read_seq)
@@ -67,8 +59,10 @@ class UnorderedLoop(LaneLoop):
         return replace(at, last_seq=max(at.last_seq, min(at.read_seq, oldest.sequence - 1)))
 
     async def _stalled(self) -> list[Arrival]:
-        """What is pending and whose time has come: it never failed, as after a crash, or was idle."""
-        most = base.BATCH // STALLED_SHARE
+        """Read pending entries that are due: inherited ones that never failed, or those past the retry
+        delay.
+        """
+        most = base.BATCH // 2  # Retries fill at most half a batch, so they cannot starve new events.
         if self._left_after is not None:
             page = await self._reader.read_pending(most, after=self._left_after)
             self._left_after = page[-1].id if len(page) == most else None
@@ -84,10 +78,10 @@ class UnorderedLoop(LaneLoop):
         return await self._arrive(claimed)
 
     async def _hand(self, at: Position, arrivals: list[Arrival], stalled: Container[int]) -> Done:
-        """Hands on what follows what was read, without a gap, and what was read before.
+        """Handle redelivered events and the new events that directly follow the read position.
 
-        That an event is before the checkpoint does not say that it was handled: a server that lost its last
-        second has forgotten what was pending. The inbox says.
+        An event before the checkpoint may still be unhandled, because a Redis crash can lose pending entries.
+        The inbox decides.
         """
         await self._letters.reject([arrival for arrival in arrivals if arrival.sequence == NOWHERE])
         done = Done([arrival for arrival in arrivals if arrival.sequence <= at.old_seq])
@@ -106,7 +100,7 @@ class UnorderedLoop(LaneLoop):
         return done
 
     async def _hand_freely(self, done: Done, arrivals: list[Arrival], stalled: Container[int]) -> None:
-        """Hands what came for the first time to the sink at once; if that fails, and the rest, one by one."""
+        """Deliver new events as one batch. Deliver retries, and a batch that failed, one event at a time."""
         first = [a.event for a in arrivals if a.event and a.sequence not in stalled]
         is_done = await self._take_together(first)
         for arrival in arrivals:
@@ -129,7 +123,7 @@ class UnorderedLoop(LaneLoop):
         return True
 
     async def _take_alone(self, done: Done, arrival: Arrival) -> bool:
-        """Tries one event; False when it is to be tried again later."""
+        """Deliver or dead-letter one event. Return False if it must stay pending for a retry."""
         event, sequence = arrival.event, arrival.sequence
         failures = await self._attempts.take_in_hand(sequence)
         if event and failures < MAX_ATTEMPTS:
@@ -140,7 +134,10 @@ class UnorderedLoop(LaneLoop):
             except Exception as error:
                 if is_outage(error):
                     raise
-                failures = await self._note_failure(sequence, error)
+                log.exception("event_failed", lane=self._lane, sequence=sequence)
+                reason = describe(error)
+                self._tally.note_failure(reason)
+                failures = await self._attempts.fail(sequence, reason)
                 if failures < MAX_ATTEMPTS:
                     return False
             else:
@@ -150,19 +147,9 @@ class UnorderedLoop(LaneLoop):
         done.attempted.append(sequence)
         return True
 
-    async def _note_failure(self, sequence: int, error: Exception) -> int:
-        reason = describe(error)
-        log.exception("event_failed", lane=self._lane, sequence=sequence)
-        self._tally.note_failure(reason)
-        return await self._attempts.fail(sequence, reason)
-
     async def _move(self, at: Position, to: checkpoints.Advance) -> None:
-        await checkpoints.advance(
-            self._conn,
-            self._lane,
-            checkpoints.Advance(at.last_seq, to.entry_id, to.lost),
-            read_seq=to.last_seq,
-        )
+        checkpoint = replace(to, last_seq=at.last_seq)
+        await checkpoints.advance(self._conn, self._lane, checkpoint, read_seq=to.last_seq)
 
     async def _receive(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         by_id = {event.envelope.id: event for event in reversed(events)}

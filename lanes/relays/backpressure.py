@@ -1,8 +1,7 @@
-"""How many events may go on to the stream, or whether they wait in the outbox until lanes have come nearer.
+"""Backpressure that holds events in the outbox while lanes catch up.
 
-The stream is first come, first served, while workspaces take turns in the outbox: so it is kept short before
-lanes that work off what is on it. A lane that lags far behind is left to itself: a slow one holds up nobody
-for long, and one that was away, paused or is new reads from the outbox what has left the stream.
+The outbox serves workspaces round-robin, but the stream is first in, first out, so fairness requires a short
+stream backlog. Every wait is bounded. A lane that falls far behind reads trimmed events from the outbox.
 """
 
 from datetime import timedelta
@@ -17,28 +16,26 @@ from runlane.bus.outbox import Bus, Reach
 log = structlog.get_logger(__name__)
 
 READ_LIMIT: Final = 500
-"""Events of one turn of the relay."""
+"""Maximum number of events per relay iteration."""
 
 BRAKE: Final = 0.8
-"""Share of the cap that the stream may be ahead of the slowest live lane."""
+"""Fraction of the stream's maximum length by which it may lead the slowest live lane."""
 
 LONGEST_BRAKE: Final = timedelta(minutes=1)
-"""After so long that lane is left behind: it reads from the outbox what will have left the stream."""
+"""After braking for this long, the relay leaves the slowest lane behind."""
 
 AHEAD: Final = 2_000
-"""Events that the stream is ahead of the slowest lane at work."""
+"""Number of events by which the stream may lead the slowest active lane."""
 
 FAR: Final = 10_000
-"""A lane at work that is farther behind is not waited for: it is slower than what is let through anyhow."""
+"""The relay does not pace itself for a lane that lags by more events than this."""
 
 LONGEST_PACE: Final = timedelta(seconds=1)
-"""After so long a turn's events go on whatever the lanes at work do."""
+"""After pacing for this long, the relay publishes one batch regardless."""
 
 TELL_EVERY: Final = timedelta(minutes=1)
-"""How often the log says that events wait for lanes."""
-
 HELD_SHARE: Final = 0.5
-"""Part of that time from which on it is worth saying."""
+"""A warning is logged for each interval in which events were held for more than this fraction of the time."""
 
 HELD_SECONDS: Final = Counter(
     "bridge_relay_held_seconds_total", "Time that publishing was delayed for lagging lanes.", ["by"]
@@ -46,33 +43,30 @@ HELD_SECONDS: Final = Counter(
 
 
 class Hold(StrEnum):
-    """Why events wait in the outbox."""
-
     BRAKE = "brake"
-    """The slowest live lane has yet to read what the next ones would drop from the stream."""
+    """Publishing more would trim entries that the slowest live lane has not read."""
     PACE = "pace"
-    """Lanes at work are to come nearer first."""
+    """The stream is too far ahead of the active lanes."""
 
 
 class Pacer:
-    """Judges each turn of a relay. `reach`: which lanes its looks at the bus are to ask for."""
+    """The rate control of one relay."""
 
     def __init__(self, cap: int) -> None:
         self._behind = int(cap * BRAKE)
         self._ahead = min(AHEAD, self._behind)
         self.reach = Reach(live=self._behind, at_work=min(FAR, self._behind))
         self.hold: Hold | None = None
-        """Why events wait since the last turn."""
         self._held_seconds = {hold: HELD_SECONDS.labels(hold) for hold in Hold}
         self._looked_at = 0.0
         self._braked_since: float | None = None
         self._paced_since: float | None = None
         self._told_at: float | None = None
         self._held_s = 0.0
-        """Since it was told last."""
+        """Time held in the current log interval."""
 
     def limit(self, last: int, bus: Bus, now: float) -> int:
-        """How many events may follow the stream's newest, `last`, at this time."""
+        """Return how many events may be published now, given the stream's newest sequence number `last`."""
         self._count(now)
         room = self._room(last, bus, now)
         if room <= 0:
@@ -83,22 +77,25 @@ class Pacer:
         return 0 if self.hold else room
 
     def _room(self, last: int, bus: Bus, now: float) -> int:
-        """How many may go on before the slowest live lane, which is waited for at its speed, for a while."""
+        """Return how many events fit without overrunning the slowest live lane, until the brake times out."""
         room = READ_LIMIT if bus.slowest is None else min(READ_LIMIT, bus.slowest + self._behind - last)
         if room == READ_LIMIT or not (bus.has_more or bus.last_seq > last):
             self._braked_since = None
             return READ_LIMIT
         if self._braked_since is None:
             self._braked_since = now
-            log.warning("relay_brakes", last=last, slowest=bus.slowest)
+            log.warning("relay_braking", last=last, slowest=bus.slowest)
         if now - self._braked_since < LONGEST_BRAKE.total_seconds():
             return room
-        log.warning("relay_leaves_lane_behind", last=last, slowest=bus.slowest)
+        log.warning("relay_brake_timed_out", last=last, slowest=bus.slowest)
         self._braked_since = None
         return READ_LIMIT
 
     def _is_pacing(self, last: int, bus: Bus, now: float) -> bool:
-        """Whether lanes at work are waited for. What has its number takes no turn any more: it goes on."""
+        """Return whether to wait for active lanes.
+
+        Sequenced events never wait: their order is already fixed.
+        """
         is_near = bus.slowest_at_work is None or last < bus.slowest_at_work + self._ahead
         since = now if self._paced_since is None else self._paced_since
         is_over = now - since >= LONGEST_PACE.total_seconds()
@@ -115,7 +112,6 @@ class Pacer:
         self._looked_at = now
 
     def _tell(self, last: int, bus: Bus, now: float) -> None:
-        """Says once a minute that lanes hold the others up, as long as they do."""
         if self._told_at is None:
             self._told_at = now
         passed = now - self._told_at
@@ -125,9 +121,9 @@ class Pacer:
             log.warning(
                 "relay_held",
                 seconds=round(self._held_s),
-                of=round(passed),
+                interval_s=round(passed),
                 last=last,
                 slowest=bus.slowest,
-                slowest_at_work=bus.slowest_at_work,
+                slowest_active=bus.slowest_at_work,
             )
         self._told_at, self._held_s = now, 0.0

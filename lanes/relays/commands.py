@@ -1,9 +1,8 @@
-"""The command relay: tells Temporal what rows decided (starts, nudges, schedules), at full speed.
+"""The command relay, which sends committed commands (starts, nudges, schedule changes) to Temporal.
 
-Commands are taken `FOR UPDATE SKIP LOCKED`, so any number of relays share the work; a command is marked done
-in the transaction that holds it, so a relay that dies leaves it to the next. Telling Temporal twice is
-harmless: a start finds the running workflow, a nudge is only a reason to look, a schedule is told as it is.
-A command that fails in a way that nobody foresaw is put aside, and holds up no other.
+Relays share the work through `FOR UPDATE SKIP LOCKED`. A command is marked done in the transaction that locks
+it, so another relay repeats it after a crash; every Temporal call here is idempotent. A command that raises
+an unexpected error is parked so that it does not block others.
 """
 
 import asyncio
@@ -33,14 +32,8 @@ from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 log = structlog.get_logger(__name__)
 
 BATCH: Final = 100
-"""Commands of one transaction."""
-
 POLL: Final = timedelta(seconds=1)
-"""How often due commands are looked for when nobody calls."""
-
 MAX_BACKOFF_S: Final = 60.0
-"""Longest time until a command is told again."""
-
 CALL_TIMEOUT_S: Final = 10.0
 
 TOLD: Final = (
@@ -51,23 +44,15 @@ TOLD: Final = (
     CommandKind.DELIVER,
 )
 
-HELD: Final = "another relay tells of this schedule"
-
 
 @dataclass(frozen=True, slots=True)
 class Relayed:
-    """What one round did."""
-
     done: int
     failed: int
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
-    """Relays commands until `stop` is set; reconnects to both servers with the caller's supervision.
-
-    Raises:
-        OSError, asyncpg.PostgresError: a server is away; the supervisor starts it again.
-    """
+    """Relay commands until `stop` is set. An outage is raised, and the supervisor then restarts the relay."""
     client = await _connect(settings)
     pool = await open_pool(settings.database_system_url, size=3, name="runlane-commands")
     try:
@@ -79,8 +64,8 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
 async def _connect(settings: Settings) -> Client:
     try:
         return await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
-    except RuntimeError as error:  # all that the client says when no server answers
-        raise ConnectionError(f"Temporal does not answer: {str(error)[:200]}") from error
+    except RuntimeError as error:  # The client raises nothing more specific when it cannot connect.
+        raise ConnectionError(f"Cannot connect to Temporal: {str(error)[:200]}") from error
 
 
 async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: asyncio.Event) -> None:
@@ -91,7 +76,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 
 
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Relayed:
-    """Relays up to 100 due commands and marks each done or due again later."""
+    """Send one batch of due commands, and mark each as done, postponed or parked."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.take(conn, BATCH, TOLD)
         plans = await schedules.lock_desired_schedules(
@@ -110,8 +95,6 @@ async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Rela
 
 @dataclass(frozen=True, slots=True)
 class _Telling:
-    """What a round needs to tell Temporal."""
-
     client: Client
     limits: DispatchLimits
     plans: Mapping[UUID, schedules.DesiredSchedule]
@@ -119,21 +102,20 @@ class _Telling:
 
 @dataclass(frozen=True, slots=True)
 class _Fault:
-    """Why a command has to be told again. What was not foreseen is tried less and less often."""
+    """The reason why a command must be retried. An unexpected error parks the command."""
 
     text: str
     is_foreseen: bool = True
 
 
 async def _tell(telling: _Telling, command: Command) -> _Fault | None:
-    """Tells Temporal one command; answers the fault if it has to be told again."""
     if command.schedule_id is not None and command.schedule_id not in telling.plans:
-        return _Fault(HELD)
+        return _Fault("Another relay is updating this schedule.")
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
             await _call(telling, command)
     except TimeoutError:
-        return _Fault("Temporal did not answer in time")
+        return _Fault(f"Temporal did not respond within {CALL_TIMEOUT_S:g} seconds.")
     except RPCError as error:
         if command.kind is CommandKind.NUDGE and error.status is RPCStatusCode.NOT_FOUND:
             return None
@@ -142,7 +124,7 @@ async def _tell(telling: _Telling, command: Command) -> _Fault | None:
         )
         return _Fault(scrub_text(str(error))[:500])
     except Exception as error:
-        log.exception("command_put_aside", command=command.command_id, kind=command.kind)
+        log.exception("command_parked", command=command.command_id, kind=command.kind)
         return _Fault(describe(error), is_foreseen=False)
     return None
 
@@ -164,6 +146,6 @@ async def _call(telling: _Telling, command: Command) -> None:
         case CommandKind.DELIVER:
             await start_deliveries(client, command.workflow_id, str(command.workspace_id))
         case CommandKind.TRIGGER:
-            pass  # of a part of its own: `lanes.tasks.triggers`
+            pass  # Handled by `lanes.tasks.triggers`.
         case _:
             assert_never(command.kind)

@@ -1,9 +1,8 @@
-"""The outbox relay: carries events from the outbox to the stream, in steps of exactly one.
+"""The outbox relay, which publishes events to the Redis stream without gaps or duplicates.
 
-One relay leads, for as long as its database connection lives. Each of its moves (give numbers, publish,
-mark) may be repeated by a successor: the numbers are taken for good at commit, and the stream takes each
-number once and tells its newest. Comparing that with the next number is how a stream that lost its tail, or
-all of it, is noticed and filled again from the outbox.
+One relay leads for as long as its database connection lasts. A successor can safely repeat each step (assign
+sequence numbers, publish, mark as published), because numbers are final on commit and the stream accepts each
+only once. If the stream ends earlier than expected, the relay refills it from the outbox.
 """
 
 import asyncio
@@ -32,39 +31,30 @@ from runlane.events.wire import to_fields, validate
 log = structlog.get_logger(__name__)
 
 CALL_LIMIT: Final = 100
-"""Events of one call to the stream."""
-
 PACE: Final = timedelta(milliseconds=50)
-"""How often lanes are looked at that are waited for."""
-
 POLL: Final = timedelta(milliseconds=500)
-"""How often the outbox and the stream are looked at when nobody calls."""
 
 LINGER: Final = timedelta(milliseconds=15)
 MOST_LINGER: Final = timedelta(milliseconds=150)
-"""Pause after a small turn, for each of its events and at most: a turn costs every lane a transaction, so a
-busy system is served by few large ones, and a quiet one at once."""
+"""Delay after a small batch, per event and in total.
+
+Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
+one publishes immediately.
+"""
 
 HOUSEKEEPING: Final = timedelta(hours=1)
-"""How often partitions are made, and old inbox rows and dead letters dropped."""
-
 LOOK_BACK: Final = timedelta(minutes=1)
-"""How often all of the outbox is looked at, not only what is behind the bound."""
-
 PRUNE_TURNS: Final = 200
-"""Statements of one housekeeping."""
-
 PRUNE_LIMIT: Final = 5000
-"""Rows that one statement drops."""
 
-# Leadership must not outlive a host that vanished without a word.
+# Keepalives release the leader lock if this host disappears without closing its connection.
 _KEEPALIVE: Final = {
     "tcp_keepalives_idle": "30",
     "tcp_keepalives_interval": "10",
     "tcp_keepalives_count": "3",
 }
 
-# With fresh partitions the planner would sort the whole backlog each turn instead of reading its first rows.
+# On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
 PLANNER: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
 
 _PUBLISHED: Final = Counter("bridge_published_total", "Events published to the stream.")
@@ -73,18 +63,16 @@ _PUBLISH_SECONDS: Final = Histogram("bridge_publish_seconds", "Duration of write
 
 @dataclass(frozen=True, slots=True)
 class RelayConfig:
-    """Where the relay reads and writes. `cap`: entries that the stream keeps."""
-
     database_url: str
     redis_url: str
-    cap: int
+    cap: int  # Maximum length of the stream.
 
 
 async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
-    """Relays until `stop`, or until a server goes away: then it raises and is to be run again.
+    """Relay events until `stop` is set. An outage is raised, and the supervisor then restarts the relay.
 
     Raises:
-        Invalid: the bus cannot live on this Redis server.
+        Invalid: The Redis server is not supported.
     """
     redis = stream.connect(config.redis_url)
     try:
@@ -110,14 +98,14 @@ async def _connection(url: str) -> AsyncIterator[Connection]:
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """Where the stream ends. `base` is set while it is empty: the number to begin with."""
+    """The end of the stream. If the stream is empty, `base` is the sequence number to start it with."""
 
     last: int
     base: int | None = None
 
 
 class Relay:
-    """One relay on one database connection, which holds the leadership and hears the calls."""
+    """A relay on one database connection, which holds the leader lock and receives notifications."""
 
     def __init__(self, conn: Connection, publisher: stream.Publisher, *, cap: int) -> None:
         self._conn = conn
@@ -125,17 +113,16 @@ class Relay:
         self._pacer = Pacer(cap)
         self._wake = asyncio.Event()
         self._place: _Place | None = None
-        """None: unknown, look before the next publish."""
+        """None if the position must be read from Redis before the next publish."""
         self._bound = outbox.Bound()
         self._served_to = outbox.FIRST
-        """The workspace behind which the next turn begins."""
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Waits to lead, then relays until `stop` or until a server goes away."""
+        """Wait for the leader lock, then relay events until `stop` is set."""
         await self._conn.add_listener(names.OUTBOX_CHANNEL, lambda *_: self._wake.set())
         while not stop.is_set():
             if await try_hold(self._conn, RELAY_LEADER):
-                log.info("relay_leads")
+                log.info("relay_became_leader")
                 await self._lead(stop)
             else:
                 await pause(POLL, stop)
@@ -158,10 +145,10 @@ class Relay:
                 await self._rest(stop, self._linger(moved))
 
     async def turn(self) -> int:
-        """Carries up to `READ_LIMIT` events to the stream; returns how many."""
+        """Publish one batch and return its size."""
         self._wake.clear()
         place = self._place or await self._find_place()
-        # forgotten until the turn has gone well
+        # The position is unknown unless this iteration succeeds.
         self._place = None
         bus = await outbox.bus(self._conn, self._bound.last_id, self._pacer.reach)
         self._bound.note_look(bus)
@@ -173,7 +160,7 @@ class Relay:
         return self._place.last - place.last if self._place else 0
 
     async def _next_events(self, place: _Place, bus: outbox.Bus, limit: int) -> list[BusEvent] | None:
-        """What follows the stream's newest; numbers are given when none are waiting. None: look again."""
+        """Return the next events to publish, sequencing more if needed. None means the position is stale."""
         if bus.last_seq > place.last:
             return await outbox.read(self._conn, place.last + 1, bus.last_seq, limit)
         if not bus.has_more:
@@ -187,7 +174,7 @@ class Relay:
         return sequenced.events
 
     async def _publish(self, place: _Place, events: list[BusEvent]) -> _Place | None:
-        """Sends events in calls of `CALL_LIMIT`; returns the new place, None when the stream disagreed."""
+        """Publish events in chunks. Return the new position, or None if the stream rejected an event."""
         for at in range(0, len(events), CALL_LIMIT):
             chunk = events[at : at + CALL_LIMIT]
             entries = [(e.sequence, _fields(e)) for e in chunk]
@@ -195,8 +182,8 @@ class Relay:
             answer = await self._publisher.publish(entries, place.base)
             _PUBLISHED.inc(answer.accepted)
             _PUBLISH_SECONDS.observe(perf_counter() - began)
-            if answer.begun:
-                await self._note_epoch(chunk[0].sequence)
+            if answer.begun and (epoch := await outbox.begin_epoch(self._conn, chunk[0].sequence)) > 1:
+                log.warning("bus_epoch_changed", epoch=epoch, base=chunk[0].sequence)
             if answer.accepted < len(chunk):
                 log.warning("stream_out_of_step", expected=chunk[0].sequence, last=answer.last)
                 return None
@@ -206,9 +193,9 @@ class Relay:
         return place
 
     async def _find_place(self) -> _Place:
-        """Looks where the stream ends. One that the outbox cannot continue is removed, to be begun anew."""
+        """Find the end of the stream. Delete the stream if the outbox cannot continue it."""
         newest = await self._publisher.newest()
-        # read after the stream: numbers are committed before they are published
+        # Read this after the stream, because numbers are committed before they are published.
         bus = await outbox.bus(self._conn, reach=self._pacer.reach)
         if newest is not None:
             fault = await self._fault_of(newest, bus)
@@ -216,7 +203,7 @@ class Relay:
                 if bus.oldest_unpublished is not None and bus.oldest_unpublished <= newest.sequence:
                     await outbox.mark_published(self._conn, newest.sequence)
                 return _Place(newest.sequence)
-            log.error("stream_refused", fault=fault, newest=newest.sequence, last_seq=bus.last_seq)
+            log.error("stream_mismatch", reason=fault, newest=newest.sequence, last_seq=bus.last_seq)
             await self._publisher.remove(newest.sequence)
         floor = bus.slowest
         if floor is None:
@@ -226,46 +213,41 @@ class Relay:
         return _Place(base - 1, base)
 
     async def _fault_of(self, newest: stream.Newest, bus: outbox.Bus) -> str | None:
-        """Why the outbox cannot continue a stream that ends so; None: it can."""
+        """Return the reason why the outbox cannot continue this stream, or None if it can."""
         if newest.sequence > bus.last_seq:
-            return "ahead of the outbox: the database was restored"
+            return "The stream is ahead of the outbox. The database may have been restored."
         if newest.sequence < bus.last_seq:
             following = await outbox.read(self._conn, newest.sequence + 1, bus.last_seq, 1)
             if not following or following[0].sequence > newest.sequence + 1:
-                return "older than the outbox: the stream was restored"
+                return "The stream ends before the oldest event in the outbox. Redis may have been restored."
         expected = await outbox.event_id_at(self._conn, newest.sequence)
         if expected is not None and str(expected) != newest.event_id:
-            return "another history: both were restored, or a stranger has taken the place"
+            return "The newest entry does not match the outbox. A restore or an external writer changed it."
         return None
-
-    async def _note_epoch(self, base: int) -> None:
-        epoch = await outbox.begin_epoch(self._conn, base)
-        if epoch > 1:
-            log.warning("bus_epoch_changed", epoch=epoch, base=base)
 
     async def _keep_house(self) -> None:
         try:
             made = await outbox.ensure_partitions(self._conn)
         except asyncpg.PostgresError as error:
-            # not fatal: events go to the default partition
-            log.error("outbox_partitions_not_made", error=str(error))  # noqa: TRY400  # nothing to trace
+            # Not fatal: events go to the default partition.
+            log.error("outbox_partitioning_failed", error=str(error))  # noqa: TRY400
         else:
-            log.info("outbox_partitions_ensured", made=made)
+            log.info("outbox_partitions_ensured", created=made)
         for prune in (checkpoints.prune_inbox, dead_letters.prune):
-            # events wait meanwhile, so what is left is dropped an hour later
+            # Pruning delays publishing, so any remainder waits for the next housekeeping pass.
             for _ in range(PRUNE_TURNS):
                 if await prune(self._conn, PRUNE_LIMIT) < PRUNE_LIMIT:
                     break
 
     def _linger(self, moved: int) -> timedelta:
         if self._pacer.hold:
-            return PACE  # each event that is written calls, and none of them may go on
+            return PACE  # Avoid waking for every insert while events are being held.
         return min(moved * LINGER, MOST_LINGER)
 
     async def _rest(self, stop: asyncio.Event, linger: timedelta) -> None:
         await pause(linger, stop)
         if not await pause(POLL, self._wake, stop):
-            self._place = None  # nobody called: look whether the stream is still there
+            self._place = None  # Use the idle time to check that the stream still exists.
 
 
 def _fields(event: BusEvent) -> dict[str, str]:
@@ -273,6 +255,6 @@ def _fields(event: BusEvent) -> dict[str, str]:
     try:
         validate(event, fields)
     except Defect as error:
-        # its number is taken, so it must pass; the lanes dead-letter what they cannot read
-        log.error("event_not_valid", event_id=str(event.envelope.id), error=error.detail)  # noqa: TRY400
+        # Skipping the event would leave a gap. Lanes dead-letter entries that they cannot decode.
+        log.error("event_invalid", event_id=str(event.envelope.id), error=error.detail)  # noqa: TRY400
     return fields

@@ -1,8 +1,9 @@
-"""The integrations lane: writes down what is to be delivered to endpoints outside. It sends nothing."""
+"""The integrations lane, which queues one delivery per event and endpoint. A workflow sends them later."""
 
 from collections.abc import Mapping, Sequence
 from uuid import UUID
 
+from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
 from runlane.events.outbound import outbound_body
@@ -11,23 +12,13 @@ from runlane.integrations.deliveries import OutboundEvent
 from runlane.integrations.model import is_deliverable, severity_of
 
 
-class IntegrationsSink:
-    """Sink of the integrations lane. Source: Event bridge, Lanes."""
-
+class IntegrationsSink(Sink):
     lane = Lane.INTEGRATIONS
-    is_ordered = False
-    from_oldest = False
 
     def accepts(self, event_type: str) -> bool:
-        """Whether events of this type may leave the platform; what deliveries cause never does."""
         return is_deliverable(event_type)
 
-    async def fitting(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
-        """All: an event makes a few rows at most."""
-        return len(events)
-
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Writes the rows. Harmless to repeat: an endpoint has one row of an event."""
         await deliveries.enqueue_deliveries(conn, [_outgoing(event) for event in events])
 
 

@@ -1,10 +1,11 @@
-"""The projects lane: takes in what events are about, and has projects looked at again that others concern."""
+"""The projects lane, which keeps project membership current as assets and rules change."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
+from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Lane
 from runlane.projects import membership
@@ -27,7 +28,7 @@ _SINGLE: Final = frozenset(
         EVENT_CATALOG.vulnerability.status.updated.name,
     }
 )
-"""Events about one asset of which something is different now."""
+"""Events that change a single asset."""
 
 _WHOLE: Final[Mapping[str, tuple[RuleKind, ...]]] = {
     EVENT_CATALOG.project.created.name: (),
@@ -36,26 +37,17 @@ _WHOLE: Final[Mapping[str, tuple[RuleKind, ...]]] = {
     EVENT_CATALOG.asset_group.updated.name: (RuleKind.GROUP,),
     EVENT_CATALOG.vulnerability.bulk_updated.name: (RuleKind.SEVERITY,),
 }
-"""Events about any number of assets, with the rules that look at what is different; none: one project's."""
+"""Events that can affect many assets, with the rule kinds to reevaluate. Empty: only the event's project."""
 
 
-class ProjectsSink:
-    """Sink of the projects lane. Source: Event bridge, Lanes."""
-
+class ProjectsSink(Sink):
     lane = Lane.PROJECTS
-    is_ordered = False
-    from_oldest = False
 
     def accepts(self, event_type: str) -> bool:
-        """Whether events of this type may bring assets into a project, or out of one."""
         return event_type in _SINGLE or event_type in _WHOLE
 
-    async def fitting(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
-        """All: an event makes a few rows at most."""
-        return len(events)
-
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Decides about each asset anew: an event that comes again changes nothing."""
+        """Reevaluate the affected assets from their current state. Idempotent."""
         grouped: dict[UUID, list[Envelope]] = defaultdict(list)
         for event in events:
             grouped[event.envelope.workspace_id].append(event.envelope)
@@ -75,5 +67,5 @@ async def _handle(conn: Connection, workspace_id: UUID, sent: Sequence[Envelope]
 
 def _about(sent: Envelope) -> AssetChange:
     ids = (sent.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
-    asset_id, service_id, finding_id, run_id = (UUID(str(each)) if each else None for each in ids)
+    asset_id, service_id, finding_id, run_id = (UUID(str(value)) if value else None for value in ids)
     return AssetChange(asset_id, service_id, finding_id, run_id, is_new_finding=sent.type == _DETECTED)

@@ -1,10 +1,7 @@
-"""Looks for blackout windows that have opened and interrupt: what runs under one is given back.
+"""Background tasks that work through database backlogs, one short transaction per chunk.
 
-Carries on operations on many jobs, chunk by chunk, until none is left; woken by notice.
-
-Compares assets with projects whose rules have changed, portion by portion, and with all once an hour.
-
-Tells how the scans of targets ended once their runs are closed, portion by portion.
+They cover blackout interruptions, bulk operations, project membership and target scan events. Any number of
+processes can run them concurrently.
 """
 
 import asyncio
@@ -27,27 +24,19 @@ from runlane.settings import Settings
 log = structlog.get_logger(__name__)
 
 LOOK: Final = timedelta(seconds=2)
-"""How often. No job is looked at while no window is open, and then only what is in flight."""
+POLL: Final = timedelta(seconds=10)
+"""Polling picks up bulk operations that a crashed process left unfinished."""
 
 
-async def run_blackouts(settings: Settings, stop: asyncio.Event) -> None:
-    """Interrupts until `stop` is set. Several may do so: each job is given back once.
-
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away, or a deadlock; the supervisor starts it again.
-    """
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-blackouts")
-    try:
-        while not stop.is_set():
-            if jobs := await interrupt_all(pool):
-                log.info("jobs_interrupted", jobs=jobs)
-            await pause(LOOK, stop)
-    finally:
-        await pool.close()
+async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
+    while not stop.is_set():
+        if jobs := await interrupt_all(pool):
+            log.info("jobs_interrupted", jobs=jobs)
+        await pause(LOOK, stop)
 
 
 async def interrupt_all(pool: Pool) -> int:
-    """Gives back what runs under windows that are open and interrupt; answers how many jobs."""
+    """Release the running jobs that an open, interrupting blackout window covers. Return their number."""
     async with pool.acquire() as conn:
         workspaces = await preemption.find_workspaces(conn)
     given_back = 0
@@ -60,31 +49,17 @@ async def interrupt_all(pool: Pool) -> int:
     return given_back
 
 
-POLL: Final = timedelta(seconds=10)
-"""How often open operations are looked for when nobody calls: one whose carrier died is taken over."""
-
-
-async def run_operations(settings: Settings, stop: asyncio.Event) -> None:
-    """Carries operations on until `stop` is set.
-
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away, or a deadlock; the supervisor starts it again.
-    """
-    pool = await open_pool(settings.database_system_url, size=2, name="runlane-operations")
-
+async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
     async def step() -> bool:
         if chunks := await carry_on(pool, stop):
-            log.info("operations_carried_on", chunks=chunks)
+            log.info("bulk_operations_advanced", chunks=chunks)
         return False
 
-    try:
-        await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, POLL, stop)
-    finally:
-        await pool.close()
+    await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, POLL, stop)
 
 
 async def carry_on(pool: Pool, stop: asyncio.Event) -> int:
-    """Does chunks of open operations until none is left that nobody else holds; answers how many."""
+    """Process open bulk operations until none is available, and return the number of chunks."""
     chunks = 0
     while not stop.is_set():
         async with pool.acquire() as conn, conn.transaction():
@@ -94,31 +69,13 @@ async def carry_on(pool: Pool, stop: asyncio.Event) -> int:
     return chunks
 
 
-async def run_evaluations(settings: Settings, stop: asyncio.Event) -> None:
-    """Evaluates until `stop` is set. Several may do so: each has a project of its own.
-
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away; the supervisor starts it again.
-    """
-    await work_off(settings, "runlane-projects", evaluate, stop)
-
-
 async def evaluate(pool: Pool) -> bool:
-    """Compares one portion; False when no project is due."""
+    """Evaluate one chunk of assets against a project's rules. Return False if no project is due."""
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
 
 
-async def run_target_scans(settings: Settings, stop: asyncio.Event) -> None:
-    """Tells until `stop` is set. Several may do so: each has a run of its own.
-
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away; the supervisor starts it again.
-    """
-    await work_off(settings, "runlane-target-scans", tell, stop)
-
-
 async def tell(pool: Pool) -> bool:
-    """Tells of one portion; False when no run waits."""
+    """Emit one chunk of per-target events for a finished run. Return False if none is pending."""
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)

@@ -1,4 +1,4 @@
-"""The watch: notes when PostgreSQL or Temporal was away, so that what was lost then is blamed on no job."""
+"""A monitor that records PostgreSQL and Temporal outages, so that jobs are not charged for them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,10 +18,7 @@ from runlane.registry.fleet.presence import begin_outage, end_outages
 from runlane.settings import Settings
 
 LOOK: Final = timedelta(seconds=2)
-"""How often the servers are asked."""
-
 ANSWER_S: Final = 5.0
-"""A server that needs longer is away."""
 
 POSTGRESQL: Final = "postgresql"
 TEMPORAL: Final = "temporal"
@@ -31,22 +28,17 @@ Probe = Callable[[], Awaitable[object]]
 
 @dataclass(slots=True)
 class Sight:
-    """What one observer saw of a server. Times are of one clock."""
-
-    answered_at: float | None = None
-    has_failed: bool = False
-    """It did not answer since: that is to be written down."""
-    is_settled: bool = False
-    """The rows say that it answers. A watch that died may have left them saying otherwise."""
+    answered_at: float | None = None  # Event loop time.
+    has_failed: bool = False  # A probe has failed since the last success.
+    is_settled: bool = False  # No outage is open. A monitor that crashed may have left one.
 
 
 async def run_watch(settings: Settings, stop: asyncio.Event) -> None:
-    """Watches until `stop`.
+    """Probe the servers until `stop` is set.
 
-    Raises:
-        OSError, asyncpg.PostgresError: PostgreSQL is away at the start; the supervisor starts it again.
+    The pool is dedicated, since a wait would look like an outage.
     """
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-watch")
+    pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace, lazy=True)
     probes: Mapping[str, Probe] = {
         POSTGRESQL: lambda: pool.fetchval("SELECT 1", timeout=ANSWER_S),
@@ -65,7 +57,7 @@ async def run_watch(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _look(pool: Pool, server: str, probe: Probe, sight: Sight) -> None:
-    """Asks a server; what PostgreSQL cannot take now is written by a later look."""
+    """Probe a server and record any change. If PostgreSQL is down, a later check records it."""
     is_up = await _answers(probe)
     now = asyncio.get_running_loop().time()
     if sight.answered_at is None:

@@ -1,4 +1,4 @@
-"""Counts stale summaries of targets, and keeps a snapshot of each workspace a day."""
+"""The task that refreshes stale target summaries and takes a daily snapshot of each workspace."""
 
 import asyncio
 from datetime import timedelta
@@ -17,41 +17,34 @@ log = structlog.get_logger(__name__)
 EVERY: Final = timedelta(seconds=2)
 
 SHARE: Final = 4
-"""It rests so many times as long as it counted: a large target that changes all the time is no load."""
+"""Ratio of sleep time to work time, which bounds the load caused by a large, constantly changing target."""
 
 PAGE: Final = 50
 
 
-async def run_summaries(settings: Settings, stop: asyncio.Event) -> None:
-    """Counts until `stop` is set.
-
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away; the supervisor starts it again.
-    """
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-summaries")
+async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
     clock = asyncio.get_running_loop().time
-    try:
-        while not stop.is_set():
-            began = clock()
-            told = await tell_of_runs(pool)
-            counted = await turn(pool)
-            spent = timedelta(seconds=clock() - began)
-            is_done = counted < PAGE and not told
-            await pause(max(EVERY, SHARE * spent) if is_done else SHARE * spent, stop)
-    finally:
-        await pool.close()
+    while not stop.is_set():
+        started = clock()
+        updated = await tell_of_runs(pool)
+        refreshed = await turn(pool)
+        delay = SHARE * timedelta(seconds=clock() - started)
+        await pause(delay if updated or refreshed >= PAGE else max(EVERY, delay), stop)
 
 
 async def tell_of_runs(pool: Pool) -> int:
-    """Tells a portion of summaries of the runs on their targets; returns how many. One instance at a time."""
+    """Apply one chunk of run changes to target summaries.
+
+    Return its size, or 0 if another instance is busy.
+    """
     async with pool.acquire() as conn, conn.transaction():
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
 async def turn(pool: Pool) -> int:
-    """Counts a page of what is stale, and takes snapshots that are due; returns how many were counted.
+    """Refresh one page of stale summaries and take the snapshots that are due.
 
-    One instance at a time does it; the others count nothing. Repeated, it does what is left.
+    Returns the number of refreshed summaries, or 0 if another instance holds the lock.
     """
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):

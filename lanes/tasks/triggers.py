@@ -1,8 +1,7 @@
-"""Starts the runs that gathered events ask for: a part of its own, since each start is work for the database.
+"""The task that starts event-triggered runs. It is database-heavy, so it runs apart from the command relay.
 
-One command for each transaction. A run without room among the open runs of its workspace is tried again soon,
-one that can never be started is dropped with an event that says so; a command that fails in a way that nobody
-foresaw is put aside, and holds up no other.
+Each command has its own transaction. It is postponed if the workspace has too many open runs, dropped with an
+event if the run can never start, and parked after an unexpected error.
 """
 
 import asyncio
@@ -12,38 +11,28 @@ import structlog
 
 from lanes.consumer.dead_letters import describe
 from lanes.outages import is_outage
-from lanes.tasks.runner import work_off
 from runlane.core.errors import Conflict, Refused
+from runlane.core.tasks import poll
 from runlane.db import commands
 from runlane.db.commands import Command, CommandKind
 from runlane.db.connection import Connection, Pool
 from runlane.registry.automation import triggers
-from runlane.settings import Settings
 
 log = structlog.get_logger(__name__)
 
 PORTION: Final = 100
-"""Commands between two looks for what was gathered meanwhile."""
-
 MAX_BACKOFF_S: Final = 60.0
-"""Longest time until a run without room is tried again."""
 
 
-async def run_triggers(settings: Settings, stop: asyncio.Event) -> None:
-    """Starts runs until `stop` is set.
+async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
+    async def step() -> bool:
+        return await start_triggered(pool) == PORTION
 
-    Raises:
-        OSError, asyncpg.PostgresError: the database is away; the supervisor starts it again.
-    """
-    await work_off(settings, "runlane-triggers", _start_portion, stop)
-
-
-async def _start_portion(pool: Pool) -> bool:
-    return await start_triggered(pool) == PORTION
+    await poll(step, stop)
 
 
 async def start_triggered(pool: Pool) -> int:
-    """Takes up to a portion of due commands, one after the other; returns how many."""
+    """Queue commands for pending triggers, then process one batch of due commands and return its size."""
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
         for taken in range(PORTION):
@@ -61,7 +50,6 @@ async def _take_next(conn: Connection) -> bool:
 
 
 async def _start(conn: Connection, command: Command) -> None:
-    """Starts the run of a command, or says on the command why not."""
     number = command.command_id
     try:
         async with conn.transaction():
@@ -75,7 +63,7 @@ async def _start(conn: Connection, command: Command) -> None:
     except Exception as error:
         if is_outage(error):
             raise
-        log.exception("command_put_aside", command=number, kind=command.kind)
+        log.exception("command_parked", command=number, kind=command.kind)
         await commands.put_aside(conn, {number: describe(error)})
     else:
         await commands.mark_done(conn, [number])

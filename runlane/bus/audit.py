@@ -15,6 +15,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import workspaces
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope, scrub_text
+from runlane.events.sizes import fit
 
 
 class AuditAction(StrEnum):
@@ -151,7 +152,6 @@ class StepRef:
 
     @property
     def subject(self) -> str:
-        """CloudEvents subject of the step."""
         return names.step_subject(self.run_id, self.step_id)
 
 
@@ -174,41 +174,55 @@ class AuditEntry:
     jobs: int | None = None
 
 
-async def record_audit(conn: Connection, audit: AuditContext, *entries: AuditEntry) -> None:
+@dataclass(frozen=True, slots=True)
+class RequestAuditEntry:
+    """An audited API request that changed a resource. `ordinal` is the resource's new version."""
+
+    leaf: Leaf[Any]
+    workspace_id: UUID
+    subject: str
+    ordinal: str | None
+    changes: Mapping[str, object]
+    metadata: Mapping[str, object]
+
+
+async def record_audit(
+    conn: Connection, audit: AuditContext, *entries: AuditEntry | RequestAuditEntry
+) -> None:
     """Write audit events to the outbox. A platform-wide entry produces one event per workspace."""
-    events = []
+    scoped = []
     for entry in entries:
         for workspace_id in await list_affected_workspaces(conn, entry.workspace_id):
             ordinal = entry.ordinal
             if entry.workspace_id is None and ordinal is not None:
                 ordinal = f"{workspace_id}/{ordinal}"
-            events.append(
-                build_audit_event(audit, replace(entry, workspace_id=workspace_id, ordinal=ordinal))
-            )
-    await outbox.insert(conn, events)
+            scoped.append(replace(entry, workspace_id=workspace_id, ordinal=ordinal))
+    await outbox.insert(conn, [build_audit_event(audit, entry) for entry in scoped])
 
 
-def build_audit_event(audit: AuditContext, entry: AuditEntry) -> Envelope:
+def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry) -> Envelope:
     """Build the event for a workspace's entry, for callers that insert it together with other events.
 
     An entry with a `run_id` is always published as `operator.acted`.
     """
-    if entry.workspace_id is None:
-        raise Defect(f"Audit entry '{entry.action}' is platform-wide. Write it with record_audit().")
-    fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": audit.clean_reason}
-    leaf: Leaf[Any] | None = _LEAF_BY_ACTION.get(entry.action)
-    if leaf is None or entry.run_id:
-        leaf = EVENT_CATALOG.operator.acted
-        payload = leaf.payload(run_id=entry.run_id, step_id=entry.step_id, job_id=entry.job_id, **fields)
+    workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
+    if workspace_id is None:
+        raise Defect(f"The audit entry for '{subject}' is platform-wide. Write it with record_audit().")
+    ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
+    if isinstance(entry, RequestAuditEntry):
+        leaf, details = entry.leaf, {"changes": entry.changes, "metadata": entry.metadata}
+        payload = fit(leaf.payload(resource_id=names.parse_subject_id(subject), reason=reason, **details))
     else:
-        payload = leaf.payload(resource_id=names.parse_subject_id(entry.subject), **fields)
+        ordinal = f"{entry.action}/{ordinal}"
+        fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": reason}
+        if entry.run_id or entry.action not in _LEAF_BY_ACTION:
+            leaf = EVENT_CATALOG.operator.acted
+            payload = leaf.payload(run_id=entry.run_id, step_id=entry.step_id, job_id=entry.job_id, **fields)
+        else:
+            leaf = _LEAF_BY_ACTION[entry.action]
+            payload = leaf.payload(resource_id=names.parse_subject_id(subject), **fields)
     return envelope(
-        leaf,
-        payload,
-        workspace_id=entry.workspace_id,
-        subject=entry.subject,
-        ordinal=f"{entry.action}/{uuid4() if entry.ordinal is None else entry.ordinal}",
-        actor=audit.actor,
+        leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal, actor=audit.actor
     )
 
 

@@ -1,9 +1,4 @@
-"""The form of archived audit events: JSON Lines, gzip, with a manifest beside it. Pure.
-
-The same events give the same bytes, so an archive that is written again after a crash changes nothing.
-
-The audit trail: one row per persisted event, append-only, in the order of the bus.
-"""
+"""The append-only audit log, which has one row per persisted event, and its archive format."""
 
 import gzip
 import hashlib
@@ -20,7 +15,7 @@ from runlane.events import EVENT_POLICY, BusEvent, Severity, scrub_data
 from runlane.events.redaction.event_data import Door
 
 ARCHIVE_EVENTS: Final = 10_000
-"""Events of one object."""
+"""Maximum number of events in one archive."""
 
 FORMAT: Final = "runlane.audit/1"
 
@@ -32,7 +27,7 @@ _FIELDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """An object and its manifest. `sha256` is that of `body`."""
+    """A gzipped JSON Lines object (`body`), its SHA-256 digest and its manifest."""
 
     first_id: int
     last_id: int
@@ -44,17 +39,16 @@ class Archive:
 
 
 def archive_of(rows: Sequence[Mapping[str, object]]) -> Archive:
-    """Makes the archive of audit events, which are rows in the order of their ids.
+    """Build an archive from one or more `audit_events` rows, ordered by id.
 
-    Raises:
-        Defect: there are none.
+    The output is deterministic, so writing an archive again after a crash is harmless.
     """
     if not rows:
-        raise Defect("an archive has at least one event")
+        raise Defect("An audit archive needs at least one event.")
     first, last = rows[0], rows[-1]
     first_id, last_id, began = first["audit_id"], last["audit_id"], first["recorded_at"]
     if not (isinstance(first_id, int) and isinstance(last_id, int) and isinstance(began, datetime)):
-        raise Defect("not rows of audit_events")
+        raise Defect("An audit archive can only be built from audit_events rows.")
     lines = b"".join(orjson.dumps({n: row[n] for n in _FIELDS}, default=str) + b"\n" for row in rows)
     body = gzip.compress(lines, mtime=0)
     digest = hashlib.sha256(body).digest()
@@ -96,10 +90,9 @@ ON CONFLICT (event_id) DO NOTHING
 
 
 async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
-    """Writes the rows of these events, in one statement; an event that has its row keeps it.
+    """Append events to the audit log, ignoring those that are already in it.
 
-    Data is scrubbed once more, and says which fields it lost: an entry of the stream may come from something
-    else than our producers.
+    The data is redacted again, because another program may have written the stream entry.
     """
     sent = [event.envelope for event in events]
     await conn.execute(

@@ -1,13 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Pauses of a lane by the platform's operator: it handles nothing until somebody resumes it; others go on.
-
-The relay does not wait for a paused lane: what leaves the stream meanwhile, the lane reads from the outbox.
-Longer than the outbox keeps events it must not last.
-
-How the lanes fare: what each reports of itself, and how far it is behind the bus.
-
-What a lane keeps: checkpoint and sign of life (one row per lane), inbox (one row per received event).
-"""
+"""Lane state in PostgreSQL: pauses, health reports, checkpoints and the deduplication inbox."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,86 +7,65 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, list_affected_workspaces, record_audit
+from sqlalchemy import delete, select, tuple_, update
+
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bus.dead_letters import LetterStatus
 from runlane.core import names
-from runlane.core.errors import NotFound
+from runlane.db import query
 from runlane.db.connection import Connection, Pool
+from runlane.db.crud import not_found
 from runlane.db.locks import lane_turn, try_lock_sql
+from runlane.db.tables import bus_state, lane_checkpoints, lane_inbox
 
-_PAUSE: Final = """
-UPDATE lane_checkpoints SET paused_at = clock_timestamp(), paused_by = $2, pause_reason = $3
-WHERE lane = $1 AND paused_at IS NULL
-RETURNING clock_timestamp() AS at
-"""
+DOWN_AFTER_S: Final = 30
+"""Heartbeat age at which a lane is reported as down. An idle lane writes one every two seconds."""
 
-_RESUME: Final = """
-UPDATE lane_checkpoints SET paused_at = NULL, paused_by = NULL, pause_reason = NULL
-WHERE lane = $1 AND paused_at IS NOT NULL
-RETURNING clock_timestamp() AS at
-"""
+LAGGING_AFTER_S: Final = 60
+"""Age of the oldest unhandled event at which a lane is reported as lagging."""
 
-_ANY: Final = "SELECT EXISTS (SELECT FROM lane_checkpoints WHERE paused_at IS NOT NULL)"
+FAILING_FOR_S: Final = 60
+"""How long after an error a lane is reported as failing."""
 
+INBOX_RETENTION: Final = timedelta(days=8)
+"""One day longer than the outbox retention, after which an event can no longer be redelivered."""
 
-async def pause_lane(conn: Connection, lane: str, audit: AuditContext) -> bool:
-    """Stops a lane when its turn is over; False: it was paused before, and the reason stays.
-
-    Raises:
-        NotFound: `lane.not_found`.
-    """
-    return await _set(conn, lane, audit, AuditAction.LANE_PAUSE)
+COUNTED: Final = ("acked", "skipped", "failed", "dead", "unknown")
+_COUNTS: Final = (*COUNTED, "lock_conflicts", "locks_lost")
+_IS_PAUSED: Final = lane_checkpoints.c.paused_at.is_not(None)
+_LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 
 
-async def resume_lane(conn: Connection, lane: str, audit: AuditContext) -> bool:
-    """Lets a lane go on where it stopped; False: it was not paused.
+async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused: bool) -> bool:
+    """Pause a lane after its current batch, or resume it, and audit the change in every workspace.
+
+    The relay does not wait for a paused lane. On resuming, the lane reads trimmed entries from the outbox, so
+    a pause must not outlast the outbox retention. Returns False if the lane was already in that state.
 
     Raises:
         NotFound: `lane.not_found`.
     """
-    return await _set(conn, lane, audit, AuditAction.LANE_RESUME)
-
-
-async def any_lane_paused(pool: Pool) -> bool:
-    """Whether a lane is paused."""
-    return bool(await pool.fetchval(_ANY))
-
-
-async def _set(conn: Connection, lane: str, audit: AuditContext, action: AuditAction) -> bool:
-    """Writes it and, in every workspace, whose events wait or go on, who did it and why."""
-    if action is AuditAction.LANE_PAUSE:
-        at = await conn.fetchval(_PAUSE, lane, audit.name, audit.clean_reason)
-    else:
-        at = await conn.fetchval(_RESUME, lane)
-    if at is None:
-        if await conn.fetchval("SELECT 1 FROM lane_checkpoints WHERE lane = $1", lane) is None:
-            raise NotFound("no such lane", code="lane.not_found")
+    values = {
+        "paused_at": query.clock_timestamp(),
+        "paused_by": audit.name,
+        "pause_reason": audit.clean_reason,
+    }
+    statement = update(lane_checkpoints).values(values if paused else dict.fromkeys(values))
+    is_lane = lane_checkpoints.c.lane == lane
+    if not await query.execute(conn, statement.where(is_lane, ~_IS_PAUSED if paused else _IS_PAUSED)):
+        if not await query.exists(conn, lane_checkpoints, is_lane):
+            raise not_found("lane", lane, "List lanes with `runlane lane status`.")
         return False
-    subject, ordinal = names.lane_subject(lane), at.isoformat()
-    deeds = [
-        AuditEntry(action, each, subject, ordinal=f"{each}/{ordinal}", value=lane)
-        for each in await list_affected_workspaces(conn, None)
-    ]
-    await record_audit(conn, audit, *deeds)
+    action = AuditAction.LANE_PAUSE if paused else AuditAction.LANE_RESUME
+    entry = AuditEntry(action, None, names.lane_subject(lane), ordinal=None, value=lane)
+    await record_audit(conn, audit, entry)
     return True
 
 
-DOWN_AFTER_S: Final = 30
-"""A lane without a sign of life for so long is down: a turn takes two seconds when nothing comes."""
+async def any_lane_paused(pool: Pool) -> bool:
+    async with pool.acquire() as conn:
+        return await query.exists(conn, lane_checkpoints, _IS_PAUSED)
 
-LAGGING_AFTER_S: Final = 60
-"""A lane whose oldest unhandled event is older lags."""
-
-FAILING_FOR_S: Final = 60
-"""A lane whose last failure is younger is failing."""
-
-COUNTED: Final = ("acked", "skipped", "failed", "dead", "unknown")
-"""What a lane counts of the events that it meets, as columns of its report."""
-
-TURNS: Final = ("lock_conflicts", "locks_lost")
-"""Turns that an instance did not get, as another drove the lane, or that were taken away in the middle."""
-
-_COUNTS: Final = (*COUNTED, *TURNS)
 
 _REPORT: Final = f"""
 INSERT INTO lane_reports AS r
@@ -116,7 +87,7 @@ SELECT b.last_seq, b.published_seq, b.epoch,
     (SELECT created_at FROM outbox WHERE bus_seq > b.published_seq ORDER BY bus_seq LIMIT 1),
     (SELECT created_at FROM outbox WHERE bus_seq IS NULL ORDER BY id LIMIT 1))), 0)::float8
     AS oldest_unpublished_s,
-  (SELECT count(*) FROM commands WHERE done_at IS NULL AND parked_at IS NOT NULL) AS commands_aside
+  (SELECT count(*) FROM commands WHERE done_at IS NULL AND parked_at IS NOT NULL) AS commands_parked
 FROM bus_state b
 """
 
@@ -151,7 +122,7 @@ ORDER BY c.lane
 
 @dataclass(frozen=True, slots=True)
 class LaneReport:
-    """What a process says of a lane since its last report. None: the server of the stream did not say."""
+    """A lane's counts since its previous report. The pending fields are None if Redis did not supply them."""
 
     lane: str
     pending: int | None
@@ -162,8 +133,6 @@ class LaneReport:
 
 @dataclass(frozen=True, slots=True)
 class LaneStatus:
-    """How a lane is."""
-
     lane: str
     last_seq: int
     read_seq: int
@@ -191,31 +160,26 @@ class LaneStatus:
 
 @dataclass(frozen=True, slots=True)
 class BusStatus:
-    """How the bus is."""
-
     lanes: list[LaneStatus]
     last_seq: int
     published_seq: int
     epoch: int
     unpublished: int
     oldest_unpublished_s: float
-    commands_aside: int
+    commands_parked: int
 
 
 async def report(conn: Connection, said: LaneReport) -> None:
-    """Adds what a process has counted to the lane's report."""
+    """Add one process's counts to the lane's totals."""
     counts = (said.counts.get(name, 0) for name in _COUNTS)
     await conn.execute(_REPORT, said.lane, said.pending, said.oldest_pending_s, said.last_error, *counts)
 
 
 async def read_bus(conn: Connection) -> BusStatus:
-    """Reads how bus and lanes are. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_by_status."""
+    """Read bus and lane health. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_by_status."""
     (bus,) = await conn.fetch(_BUS)
-    return BusStatus([LaneStatus(*row.values()) for row in await conn.fetch(_LANES)], *bus.values())
+    return BusStatus(await query.fetch_all(conn, _LANES, LaneStatus), *bus.values())
 
-
-INBOX_RETENTION: Final = timedelta(days=8)
-"""A day more than the outbox is kept: what cannot be read again cannot come twice."""
 
 _ENSURE: Final = """
 INSERT INTO lane_checkpoints (lane, last_seq, read_seq, start_seq, heartbeat_at)
@@ -225,8 +189,8 @@ FROM (SELECT coalesce((SELECT min(bus_seq) - 1 FROM outbox WHERE bus_seq IS NOT 
 ON CONFLICT (lane) DO NOTHING
 """
 
-# What left the outbox is younger than what leaves the inbox, so the inbox is sure of what comes after it.
-# The lock of the row reads it as the holder before has left it, though the snapshot is older than the turn.
+# The inbox outlives the outbox, so it is complete after pruned_seq. FOR UPDATE returns the row as the
+# previous lock holder left it, even though this statement's snapshot predates the advisory lock.
 _TAKE_TURN: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
   bus.published_seq, lane.paused_at IS NOT NULL AS is_paused
@@ -249,17 +213,10 @@ ON CONFLICT DO NOTHING
 RETURNING event_id
 """
 
-_PRUNE: Final = """
-DELETE FROM lane_inbox WHERE (lane, event_id) IN (
-  SELECT lane, event_id FROM lane_inbox WHERE received_at < clock_timestamp() - $1::interval
-  ORDER BY received_at LIMIT $2
-)
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class Advance:
-    """How far a lane has handled. `lost`: events on the way that neither stream nor outbox has any more."""
+    """A checkpoint update. `lost` counts skipped events that are in neither the stream nor the outbox."""
 
     last_seq: int
     entry_id: str | None = None
@@ -268,62 +225,62 @@ class Advance:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far a lane came. Everything up to `last_seq` was handled, everything up to `read_seq` was read.
+    """A lane's progress: events are handled up to `last_seq` and read up to `read_seq`.
 
-    `old_seq`: what comes again from before is old, whatever the inbox says; behind it the inbox knows.
+    A redelivered event up to `old_seq` is always a duplicate. For later ones, the inbox decides.
     """
 
     last_seq: int
     read_seq: int
     old_seq: int = 0
     published_seq: int = 0
-    """The newest event that is on the stream, or was."""
+    """The newest event that has been published to the stream."""
     is_paused: bool = False
-    """Somebody has stopped the lane: it handles nothing, and gives no sign of life."""
+    """A paused lane handles no events and writes no heartbeat."""
 
 
 async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
-    """Makes the lane's row if it has none: it begins with the oldest event of the outbox, or the next."""
+    """Create the lane's checkpoint if it is missing, at the oldest event in the outbox or at the next one."""
     await conn.execute(_ENSURE, lane, from_oldest)
 
 
 async def bound_turns(conn: Connection, idle: timedelta) -> None:
-    """Has the server end a turn of this session that nobody continues, so that another instance can go on."""
-    await conn.execute(
-        "SELECT set_config('idle_in_transaction_session_timeout', $1, false)",
-        str(int(idle.total_seconds() * 1000)),
-    )
+    """Make PostgreSQL end this session if it stalls in a transaction, so another instance can take over."""
+    timeout_ms = str(int(idle.total_seconds() * 1000))
+    await conn.execute("SELECT set_config('idle_in_transaction_session_timeout', $1, false)", timeout_ms)
 
 
 async def take_turn(conn: Connection, lane: str) -> Position | None:
-    """How far the lane came, if this transaction alone drives it until it ends; None: another one does."""
+    """Lock the lane for this transaction and return its position, or None if another instance holds it."""
     rows = await conn.fetch(_TAKE_TURN, lane, lane_turn(lane))
     return Position(*rows[0].values()) if rows else None
 
 
 async def given(conn: Connection) -> int:
-    """The newest number that the bus has given to an event."""
-    number: int = await conn.fetchval("SELECT last_seq FROM bus_state")
-    return number
+    """Return the highest sequence number that the relay has assigned."""
+    return int(await query.fetch_value(conn, _LAST_SEQUENCE))
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Has the lane read again from its checkpoint on: the inbox knows what it has handled of it."""
-    await conn.execute("UPDATE lane_checkpoints SET read_seq = last_seq WHERE lane = $1", lane)
+    """Move the read position back to the checkpoint. The inbox filters out the resulting duplicates."""
+    statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
+    await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 
 
 async def receive(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
-    """Puts events into the lane's inbox; returns those that were new; the others were handled before."""
-    rows = await conn.fetch(_RECEIVE, lane, event_ids)
-    return {row["event_id"] for row in rows}
+    """Add event ids to the lane's inbox and return those that were not in it yet."""
+    return set(await query.fetch_values(conn, _RECEIVE, lane, event_ids))
 
 
 async def advance(conn: Connection, lane: str, to: Advance, *, read_seq: int) -> None:
-    """Moves the checkpoint forward, never back, counts what was lost on the way, and says that it lives."""
+    """Move the checkpoint forward (never back), count lost events and write the heartbeat."""
     await conn.execute(_ADVANCE, lane, to.last_seq, to.entry_id, to.lost, read_seq)
 
 
 async def prune_inbox(conn: Connection, limit: int) -> int:
-    """Drops up to `limit` inbox rows that are past their retention; returns how many."""
-    status = await conn.execute(_PRUNE, INBOX_RETENTION, limit)
-    return int(status.rpartition(" ")[2])
+    """Delete up to `limit` expired inbox rows and return their number."""
+    key, received_at = (lane_inbox.c.lane, lane_inbox.c.event_id), lane_inbox.c.received_at
+    expired = (
+        select(*key).where(received_at < query.clock_timestamp() - INBOX_RETENTION).order_by(received_at)
+    )
+    return await query.execute(conn, delete(lane_inbox).where(tuple_(*key).in_(expired.limit(limit))))

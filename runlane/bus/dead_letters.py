@@ -1,20 +1,20 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Dead letters as people see them: lists, one letter, redrive and purge. A lane does what was asked.
+"""Dead letters: events that a lane could not handle.
 
-Dead letters as lanes write them: what was given up, what is to be handled once more, what goes.
-
-The row is the truth, written in the transaction in which the lane goes on; the dead-letter stream has a copy.
+A lane writes the row in the transaction that moves it past the event. The row is authoritative; Redis holds
+a copy. A redrive or purge request only sets the status, and the lane then carries it out. Stream entries
+without a workspace or a known event type are called unroutable and belong to the platform.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
 import structlog
-from sqlalchemy import select
+from sqlalchemy import Update, bindparam, delete, select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -22,35 +22,33 @@ from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.status_guards import status_in
 from runlane.db.tables import dead_letters
 from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads.delivery import DeadLetterCreated, DeadLetterRedriven
 
+log = structlog.get_logger(__name__)
+
 RETENTION: Final = timedelta(days=30)
-"""How long a letter is kept after it was given up, or redriven."""
+"""How long a dead letter is kept after it was created or redriven."""
 
 CAP: Final = 10_000
-"""Letters of one workspace that are kept; the oldest go first."""
-
-OWN_DOMAIN: Final = "dead_letter."
-"""Events about dead letters: that one of them was given up is no event itself, or it would never end."""
+CHUNK: Final = 500
 
 
 class LetterStatus(StrEnum):
-    """What is to become of a letter."""
-
     OPEN = "open"
     ASKED = "asked"
-    """Somebody has asked that its lane handles it once more."""
     REDRIVEN = "redriven"
     PURGING = "purging"
-    """It is no letter any more: the lane removes it, and its copy on the stream."""
+    """Hidden from the API and waiting for its lane to delete the row and the Redis copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """How the attempts at an event ended. `error` is scrubbed and bounded; `first_at` None: now."""
+    """The failed attempts to handle an event. `error` is already redacted; `first_at` defaults to now."""
 
     attempts: int
     error: str
@@ -59,75 +57,88 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class GivenUp:
-    """An event that its lane gives up. `entry_id` None: it was read from the outbox."""
+    """An event to dead-letter. `entry_id` is None if the lane read it from the outbox."""
 
     lane: str
     workspace_id: UUID
     event_id: UUID
-    sequence: int
+    bus_seq: int
     type: str
     subject: str
-    fields: Mapping[str, str]
+    fields: dict[str, str]
     entry_id: str | None
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """A letter that its lane is to handle once more."""
-
+class DeadLetterRow(GivenUp):
     id: UUID
-    workspace_id: UUID
-    event_id: UUID
-    sequence: int
-    type: str
-    fields: dict[str, str]
+    attempts: int
+    error: str
+    status: LetterStatus
+    first_failed_at: datetime
+    created_at: datetime
+    requested_at: datetime | None
     requested_by: str | None
+    redrives: int
+    redriven_at: datetime | None
+    redrive_error: str | None
 
 
 @dataclass(frozen=True, slots=True)
-class Purged:
-    """A letter that is gone. Without a workspace it is that of an entry."""
+class UnroutableRow:
+    id: UUID
+    lane: str
+    entry_id: str
+    type: str | None
+    fields: dict[str, str]
+    error: str
+    created_at: datetime
 
+
+@dataclass(frozen=True, slots=True)
+class PurgedDeadLetter:
     workspace_id: UUID | None
     event_id: UUID | None
     entry_id: str | None
 
 
-# A workspace that is gone takes no letter: there is nobody who could read it.
-_WRITE: Final = """
+@dataclass(frozen=True, slots=True)
+class Letters:
+    """Conditions that select dead letters. None matches any value."""
+
+    ids: list[UUID] | None = None
+    lane: str | None = None
+    type: str | None = None
+    status: LetterStatus | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+
+
+_ORDERS: Final[Orders] = {"created_at": (dead_letters.c.created_at, dead_letters.c.id)}
+_IN_LANE: Final = dead_letters.c.lane == bindparam("lane")
+_IS_REQUESTED: Final = status_in(dead_letters, LetterStatus.ASKED)
+_IS_PURGING: Final = status_in(dead_letters, LetterStatus.PURGING)
+_NEXT_REDRIVE: Final = (
+    select(dead_letters)
+    .where(_IN_LANE, _IS_REQUESTED)
+    .order_by(dead_letters.c.bus_seq)
+    .limit(1)
+    .with_for_update(skip_locked=True)
+)
+_PURGED_IDS: Final = select(dead_letters.c.id).where(_IN_LANE, _IS_PURGING).limit(CHUNK)
+_DELETE_PURGED: Final = (
+    delete(dead_letters)
+    .where(dead_letters.c.id.in_(_PURGED_IDS.with_for_update(skip_locked=True)))
+    .returning(*query.columns(dead_letters, PurgedDeadLetter))
+)
+
+_INSERT: Final = """
 INSERT INTO dead_letters
   (workspace_id, lane, event_id, bus_seq, type, subject, entry_id, fields, attempts, error, first_failed_at)
 SELECT w.id, $2, $3, $4, $5, $6, $7, $8, $9, $10, coalesce($11, clock_timestamp())
 FROM workspaces w WHERE w.id = $1
 ON CONFLICT (lane, event_id) WHERE workspace_id IS NOT NULL DO NOTHING
 RETURNING id
-"""
-
-_WRITE_ENTRY: Final = """
-INSERT INTO dead_letters (lane, type, entry_id, fields, attempts, error, first_failed_at)
-VALUES ($1, $2, $3, $4, 0, $5, clock_timestamp())
-ON CONFLICT (entry_id) WHERE workspace_id IS NULL DO NOTHING
-"""
-
-_NEXT_ASKED: Final = f"""
-SELECT id, workspace_id, event_id, bus_seq, type, fields, requested_by FROM dead_letters
-WHERE lane = $1 AND status = '{LetterStatus.ASKED}'
-ORDER BY bus_seq LIMIT 1 FOR UPDATE SKIP LOCKED
-"""
-
-_FINISH: Final = f"""
-UPDATE dead_letters SET redrives = redrives + 1, redrive_error = $3,
-  redriven_at = CASE WHEN $3::text IS NULL THEN clock_timestamp() END,
-  status = CASE WHEN $3::text IS NULL THEN '{LetterStatus.REDRIVEN}' ELSE '{LetterStatus.OPEN}' END
-WHERE id = $1 AND workspace_id = $2 AND status = '{LetterStatus.ASKED}'
-RETURNING redrives
-"""
-
-_DROP_PURGED: Final = f"""
-DELETE FROM dead_letters WHERE id IN (
-  SELECT id FROM dead_letters WHERE lane = $1 AND status = '{LetterStatus.PURGING}'
-  LIMIT $2 FOR UPDATE SKIP LOCKED
-) RETURNING workspace_id, event_id, entry_id
 """
 
 _PRUNE: Final = """
@@ -143,259 +154,164 @@ DELETE FROM dead_letters WHERE id IN (
 """
 
 
-async def write(conn: Connection, letter: GivenUp, failure: Failure) -> bool:
-    """Keeps an event that its lane gives up, and says so by an event. A second call makes no second letter.
-
-    False: its workspace is gone, or the letter is there.
-    """
-    letter_id: UUID | None = await conn.fetchval(
-        _WRITE,
-        letter.workspace_id,
-        letter.lane,
-        letter.event_id,
-        letter.sequence,
-        letter.type,
-        letter.subject,
-        letter.entry_id,
-        dict(letter.fields),
-        failure.attempts,
-        failure.error,
-        failure.first_at,
-    )
+async def write(conn: Connection, event: GivenUp, failure: Failure) -> bool:
+    """Store a dead letter and emit its event. Return False if it exists or its workspace was deleted."""
+    identity = (event.workspace_id, event.lane, event.event_id, event.bus_seq, event.type, event.subject)
+    letter_id = await conn.fetchval(_INSERT, *identity, event.entry_id, event.fields, *astuple(failure))
     if letter_id is None:
         return False
-    if not letter.type.startswith(OWN_DOMAIN):
+    if not event.type.startswith("dead_letter."):  # Otherwise a failing lane would emit events forever.
         payload = DeadLetterCreated(
             letter_id=letter_id,
-            lane=letter.lane,
-            event_id=letter.event_id,
-            event_type=letter.type,
-            sequence=letter.sequence,
+            lane=event.lane,
+            event_id=event.event_id,
+            event_type=event.type,
+            sequence=event.bus_seq,
             attempts=failure.attempts,
             error=failure.error,
         )
-        made = envelope(
-            EVENT_CATALOG.dead_letter.created,
-            payload,
-            workspace_id=letter.workspace_id,
-            subject=names.dead_letter_subject(letter_id),
-        )
-        await outbox.insert(conn, [made])
+        leaf, subject = EVENT_CATALOG.dead_letter.created, names.dead_letter_subject(letter_id)
+        await outbox.insert(conn, [envelope(leaf, payload, workspace_id=event.workspace_id, subject=subject)])
     return True
 
 
-async def write_entry(
-    conn: Connection, lane: str, entry_id: str, fields: Mapping[str, str], fault: str
-) -> None:
-    """Keeps an entry that belongs to no workspace or no known event: once, whichever lane met it first."""
-    await conn.execute(_WRITE_ENTRY, lane, fields.get("type"), entry_id, dict(fields), fault)
+async def write_entry(conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str) -> None:
+    """Store an unroutable entry once, under the first lane that reads it."""
+    statement = (
+        insert(dead_letters)
+        .values(lane=lane, type=fields.get("type"), entry_id=entry_id, fields=fields)
+        .values(attempts=0, error=error, first_failed_at=query.clock_timestamp())
+        .on_conflict_do_nothing(
+            index_elements=["entry_id"], index_where=dead_letters.c.workspace_id.is_(None)
+        )
+    )
+    await query.execute(conn, statement)
 
 
-async def next_asked(conn: Connection, lane: str) -> Asked | None:
-    """Locks the oldest letter of a lane that is to be handled once more. Index: dead_letters_by_status."""
-    row = await conn.fetchrow(_NEXT_ASKED, lane)
-    return None if row is None else Asked(*row.values())
+async def next_asked(conn: Connection, lane: str) -> DeadLetterRow | None:
+    """Lock the lane's oldest dead letter that awaits a redrive. Index: dead_letters_by_status."""
+    return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
 
-async def finish(conn: Connection, lane: str, letter: Asked, error: str | None) -> None:
-    """Notes what became of a letter that was handled once more, and says so by an audited event."""
-    redrives = await conn.fetchval(_FINISH, letter.id, letter.workspace_id, error)
+async def finish(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
+    """Record the outcome of a redrive and emit an audited event. An error reopens the dead letter."""
+    statement = (
+        update(dead_letters)
+        .where(dead_letters.c.id == row.id, dead_letters.c.workspace_id == row.workspace_id, _IS_REQUESTED)
+        .values(
+            redrives=dead_letters.c.redrives + 1,
+            redrive_error=error,
+            redriven_at=query.clock_timestamp() if error is None else None,
+            status=LetterStatus.REDRIVEN if error is None else LetterStatus.OPEN,
+        )
+    )
+    redrives = await query.fetch_value(conn, statement.returning(dead_letters.c.redrives))
     if redrives is None:
         return
     payload = DeadLetterRedriven(
-        letter_id=letter.id,
-        lane=lane,
-        event_id=letter.event_id,
-        event_type=letter.type,
-        sequence=letter.sequence,
+        letter_id=row.id,
+        lane=row.lane,
+        event_id=row.event_id,
+        event_type=row.type,
+        sequence=row.bus_seq,
         has_succeeded=error is None,
         error=error,
     )
-    made = envelope(
+    event = envelope(
         EVENT_CATALOG.dead_letter.redriven,
         payload,
-        workspace_id=letter.workspace_id,
-        subject=names.dead_letter_subject(letter.id),
+        workspace_id=row.workspace_id,
+        subject=names.dead_letter_subject(row.id),
         ordinal=redrives,
-        actor=Actor(letter.requested_by, "api_key") if letter.requested_by else None,
+        actor=Actor(row.requested_by, "api_key") if row.requested_by else None,
     )
-    await outbox.insert(conn, [made])
+    await outbox.insert(conn, [event])
 
 
-async def drop_purged(conn: Connection, lane: str, limit: int) -> Sequence[Purged]:
-    """Deletes letters of a lane that somebody has purged; answers which, for the stream to follow."""
-    return [Purged(*row.values()) for row in await conn.fetch(_DROP_PURGED, lane, limit)]
+async def drop_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
+    """Delete one batch of the lane's purged dead letters. The caller deletes their Redis copies."""
+    return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
 
 async def prune(conn: Connection, limit: int) -> int:
-    """Deletes up to `limit` letters that are past their retention or beyond the cap; returns how many."""
-    status = await conn.execute(_PRUNE, RETENTION, CAP, limit)
-    return int(status.rpartition(" ")[2])
-
-
-log = structlog.get_logger(__name__)
-
-CHUNK: Final = 500
-"""Letters of one redrive or purge at most."""
-
-_ORDERS: Final[Orders] = {"created_at": (dead_letters.c.created_at, dead_letters.c.id)}
-
-_CHOOSE: Final = """
-WITH chosen AS (
-  SELECT id FROM dead_letters
-  WHERE workspace_id = $1 AND status = ANY($2::text[])
-    AND ($3::uuid[] IS NULL OR id = ANY($3)) AND ($4::text IS NULL OR lane = $4)
-    AND ($5::text IS NULL OR type = $5)
-  ORDER BY created_at, id LIMIT $6 FOR UPDATE
-)
-"""
-
-_ASK: Final = f"""
-{_CHOOSE}
-UPDATE dead_letters d SET status = '{LetterStatus.ASKED}', requested_at = clock_timestamp(), requested_by = $7
-FROM chosen WHERE d.id = chosen.id
-RETURNING d.id
-"""
-
-_PURGE: Final = f"""
-{_CHOOSE}
-UPDATE dead_letters d SET status = '{LetterStatus.PURGING}' FROM chosen WHERE d.id = chosen.id
-RETURNING d.id
-"""
-
-
-_ENTRIES: Final = f"""
-SELECT id, lane, entry_id, type, fields, error, created_at FROM dead_letters
-WHERE workspace_id IS NULL AND status <> '{LetterStatus.PURGING}' ORDER BY created_at DESC, id DESC LIMIT $1
-"""
-
-_PURGE_ENTRIES: Final = f"""
-UPDATE dead_letters SET status = '{LetterStatus.PURGING}' WHERE id IN (
-  SELECT id FROM dead_letters
-  WHERE workspace_id IS NULL AND status <> '{LetterStatus.PURGING}'
-    AND ($1::uuid[] IS NULL OR id = ANY($1)) AND ($2::text IS NULL OR lane = $2)
-    AND ($3::text IS NULL OR type = $3)
-  ORDER BY created_at, id LIMIT $4 FOR UPDATE
-)
-RETURNING id
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class Letters:
-    """Which letters. None: whatever it is."""
-
-    ids: list[UUID] | None = None
-    lane: str | None = None
-    type: str | None = None
-    status: LetterStatus | None = None
-    since: datetime | None = None
-    until: datetime | None = None
+    """Delete up to `limit` dead letters that have expired or are the oldest beyond their workspace's cap."""
+    return await query.execute(conn, _PRUNE, RETENTION, CAP, limit)
 
 
 async def list_letters(
-    conn: Connection, workspace_id: UUID, which: Letters, request: PageRequest
-) -> Page[dict[str, object]]:
-    """Lists the letters of a workspace. Index: dead_letters_list.
+    conn: Connection, workspace_id: UUID, filters: Letters, page: PageRequest
+) -> Page[DeadLetterRow]:
+    """List a workspace's dead letters. Index: dead_letters_list."""
+    return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
+
+
+async def get_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
+    """Return one dead letter, or raise `dead_letter.not_found`."""
+    row = await query.fetch_optional(conn, _select(workspace_id, Letters([letter_id])), DeadLetterRow)
+    return require_found(row, "dead_letter", letter_id, "List dead letters with `runlane dlq list`.")
+
+
+async def list_entries(conn: Connection, limit: int) -> list[UnroutableRow]:
+    """List the newest unroutable entries."""
+    newest = _select(None, Letters()).order_by(dead_letters.c.created_at.desc(), dead_letters.c.id.desc())
+    return await query.fetch_all(conn, newest.limit(limit), UnroutableRow)
+
+
+async def redrive(conn: Connection, workspace_id: UUID, filters: Letters, audit: AuditContext) -> int:
+    """Request a redrive of one batch of open dead letters and return their number.
 
     Raises:
-        Invalid: `sort.unknown`, `cursor.invalid`.
+        Invalid: `filter.empty`.
     """
-    return await fetch_page(conn, _fitting(workspace_id, which), _ORDERS, request)
-
-
-def _fitting(workspace_id: UUID, which: Letters) -> Statement:
-    table = dead_letters.c
-    statement = select(dead_letters).where(
-        table.workspace_id == workspace_id, table.status != LetterStatus.PURGING
+    statement = _update_oldest(workspace_id, replace(filters, status=LetterStatus.OPEN)).values(
+        status=LetterStatus.ASKED,
+        requested_at=query.clock_timestamp(),
+        requested_by=audit.actor.id if audit.actor else None,
     )
-    for column, value in ((table.lane, which.lane), (table.type, which.type), (table.status, which.status)):
-        if value is not None:
-            statement = statement.where(column == value)
-    if which.since is not None:
-        statement = statement.where(table.created_at >= which.since)
-    if which.until is not None:
-        statement = statement.where(table.created_at < which.until)
-    return statement
+    if count := await query.execute(conn, statement):
+        await record_audit(conn, audit, _audit_entry(AuditAction.DEAD_LETTERS_REDRIVE, workspace_id, count))
+    return count
 
 
-async def get_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> dict[str, object]:
-    """Reads one letter with its envelope.
+async def purge(conn: Connection, workspace_id: UUID | None, filters: Letters, audit: AuditContext) -> int:
+    """Mark one batch of dead letters for deletion and return their number.
 
-    Raises:
-        NotFound: `dead_letter.not_found`.
-    """
-    statement = _fitting(workspace_id, Letters()).where(dead_letters.c.id == letter_id)
-    row = await conn.fetchrow(*query.to_sql(statement))
-    if row is None:
-        raise NotFound("no such dead letter", code="dead_letter.not_found")
-    return dict(row)
-
-
-async def redrive(conn: Connection, workspace_id: UUID, which: Letters, audit: AuditContext) -> int:
-    """Asks the lanes of letters to handle them once more, up to `CHUNK` of them; answers how many.
-
-    Letters that were redriven, or are to be, are left as they are, so a second call changes nothing.
+    A `workspace_id` of None selects unroutable entries. No audit log covers those, so the purge is logged.
 
     Raises:
         Invalid: `filter.empty`.
     """
-    _require_choice(which)
-    actor = audit.actor.id if audit.actor else None
-    found = await conn.fetch(_ASK, *_choice(workspace_id, [LetterStatus.OPEN], which), actor)
-    await _tell(conn, workspace_id, AuditAction.DEAD_LETTERS_REDRIVE, len(found), audit)
-    return len(found)
+    statement = _update_oldest(workspace_id, filters).values(status=LetterStatus.PURGING)
+    count = await query.execute(conn, statement)
+    if count and workspace_id:
+        await record_audit(conn, audit, _audit_entry(AuditAction.DEAD_LETTERS_PURGE, workspace_id, count))
+    elif count:
+        log.info("unroutable_entries_purged", entries=count, by=audit.name, reason=audit.clean_reason)
+    return count
 
 
-async def purge(conn: Connection, workspace_id: UUID, which: Letters, audit: AuditContext) -> int:
-    """Has letters removed, and their copies on the stream, up to `CHUNK` of them; answers how many.
-
-    Raises:
-        Invalid: `filter.empty`.
-    """
-    _require_choice(which)
-    status = [LetterStatus.OPEN, LetterStatus.ASKED, LetterStatus.REDRIVEN]
-    found = await conn.fetch(_PURGE, *_choice(workspace_id, status, which))
-    await _tell(conn, workspace_id, AuditAction.DEAD_LETTERS_PURGE, len(found), audit)
-    return len(found)
-
-
-async def list_entries(conn: Connection, limit: int) -> list[dict[str, object]]:
-    """The newest entries of the stream that belong to no workspace or no known event; for the platform."""
-    return [dict(row) for row in await conn.fetch(_ENTRIES, limit)]
+def _select(workspace_id: UUID | None, filters: Letters) -> Statement:
+    conditions = [dead_letters.c.workspace_id == workspace_id, ~_IS_PURGING]
+    equal = {"lane": filters.lane, "type": filters.type, "status": filters.status}
+    conditions += [dead_letters.c[name] == value for name, value in equal.items() if value is not None]
+    if filters.ids is not None:
+        conditions.append(query.any_of(dead_letters.c.id, filters.ids))
+    if filters.since is not None:
+        conditions.append(dead_letters.c.created_at >= filters.since)
+    if filters.until is not None:
+        conditions.append(dead_letters.c.created_at < filters.until)
+    return select(dead_letters).where(*conditions)
 
 
-async def purge_entries(conn: Connection, which: Letters, audit: AuditContext) -> int:
-    """Has entries of no workspace removed, and their copies, up to `CHUNK` of them; answers how many.
-
-    They are on nobody's trail, so the log says who did it.
-
-    Raises:
-        Invalid: `filter.empty`.
-    """
-    _require_choice(which)
-    found = await conn.fetch(_PURGE_ENTRIES, which.ids, which.lane, which.type, CHUNK)
-    if found:
-        log.info("entries_purged", entries=len(found), by=audit.name, reason=audit.clean_reason)
-    return len(found)
+def _update_oldest(workspace_id: UUID | None, filters: Letters) -> Update:
+    if filters.ids is None and filters.lane is None and filters.type is None:
+        detail = "The filter is empty. Select dead letters by `ids`, `lane` or `type`."
+        raise Invalid(detail, code="filter.empty", fields={"filter": detail})
+    ids = _select(workspace_id, filters).with_only_columns(dead_letters.c.id)
+    oldest = ids.order_by(*_ORDERS["created_at"]).limit(CHUNK).with_for_update().cte("oldest")
+    return update(dead_letters).where(dead_letters.c.id == oldest.c.id)
 
 
-def _require_choice(which: Letters) -> None:
-    if which.ids is None and which.lane is None and which.type is None:
-        raise Invalid("say which letters", code="filter.empty", fields={"filter": "empty"})
-
-
-def _choice(workspace_id: UUID, status: list[LetterStatus], which: Letters) -> tuple[object, ...]:
-    return workspace_id, status, which.ids, which.lane, which.type, CHUNK
-
-
-async def _tell(
-    conn: Connection, workspace_id: UUID, action: AuditAction, letters: int, audit: AuditContext
-) -> None:
-    if not letters:
-        return
-    moment = await conn.fetchval("SELECT uuidv7()")
-    deed = AuditEntry(
-        action, workspace_id, names.workspace_subject(workspace_id), ordinal=str(moment), value=str(letters)
-    )
-    await record_audit(conn, audit, deed)
+def _audit_entry(action: AuditAction, workspace_id: UUID, count: int) -> AuditEntry:
+    subject = names.workspace_subject(workspace_id)
+    return AuditEntry(action, workspace_id, subject, ordinal=None, value=str(count))

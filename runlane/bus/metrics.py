@@ -41,7 +41,7 @@ def bus_metrics(bus: BusStatus) -> Iterator[Metric]:
     )
     yield GaugeMetricFamily("bridge_epoch", "Stream generation; rises when it is recreated.", bus.epoch)
     yield GaugeMetricFamily(
-        "runlane_commands_aside", "Commands awaiting a retry after an unexpected error.", bus.commands_aside
+        "runlane_commands_parked", "Commands awaiting a retry after an unexpected error.", bus.commands_parked
     )
     for name, (description, read) in _LANE_GAUGES.items():
         gauge = GaugeMetricFamily(name, description, labels=["lane"])

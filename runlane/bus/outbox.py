@@ -1,50 +1,44 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The outbox: the log of all events, of which the stream is a window.
+"""The transactional outbox: the complete event log, of which the Redis stream holds the newest part.
 
-One row per event, written in the transaction of its cause, scrubbed. `bus_seq` is its place on the bus, given
-later by the one leading relay. Functions never commit; the caller's transaction decides.
-
-The two postures of publishing.
-
-`outbox.insert` in the transaction of the cause is the throwing one: the event belongs to the operation, and
-without it the operation does not happen. Here is the other: the operation goes on without its event.
-Source: Event bridge, Publishing.
+Producers insert events in the transaction that causes them, so both commit or neither does. The leading
+relay later gives each event a gapless sequence number (`bus_seq`). Source: Event bridge, Publishing.
 """
 
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
+
+from sqlalchemy import select, update
 
 from runlane.bus.counters import OVERSIZED_EVENTS, SWALLOWED_EVENTS, UNKNOWN_EVENTS
 from runlane.core import names
 from runlane.core.errors import TooLarge, UnknownEvent
+from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.locks import RELAY_TURN, try_lock
+from runlane.db.tables import bus_state, outbox
 from runlane.events import BusEvent, Envelope, require_publishable
 from runlane.events.sizes import MAX_DATA, is_too_large
 
 PARTITION_DAYS_AHEAD: Final = 7
-"""Daily partitions that exist in advance."""
-
 INSERT_CHUNK: Final = 1_000
-"""Events of one insert."""
+QUIET_S: Final = 2.0
 
 LANE_DEAD_AFTER: Final = timedelta(minutes=10)
-"""A lane without a sign of life for this long is not waited for; it heals from the outbox later."""
+"""Heartbeat age at which the relay stops waiting for a lane. The lane later catches up from the outbox."""
 
 MOVES_WITHIN: Final = timedelta(seconds=5)
-"""A lane whose checkpoint was written within this time is at work; any other is idle, or held up."""
+"""A lane counts as active if it wrote its checkpoint within this time."""
 
 WORKSPACES: Final = 500
-"""Workspaces that one turn of the relay looks at, beside those of the oldest events; the next turn goes on
-behind them."""
+"""Workspaces that the relay checks per iteration, in addition to those that own the oldest events."""
 
 FIRST: Final = UUID(int=0)
-"""Before every workspace."""
 
 _INSERT: Final = """
 WITH written AS (
@@ -59,15 +53,14 @@ SELECT pg_notify($7, '')
 
 
 async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
-    """Writes events, in this order, and wakes the relay at commit. Call it after the row locks of the cause.
+    """Insert events in order and wake the relay on commit. Call this after taking the operation's row locks.
 
-    A statement for each chunk: a merge of many records or the cancel of a large run neither holds up its
-    process nor meets the limit of a statement's time. A repeated transaction writes the same event ids again;
-    what keeps events single is the conditional update of their cause in the same transaction.
+    Large batches are split to avoid blocking the event loop or hitting the statement timeout. The outbox does
+    not deduplicate event ids: guard the insert with a conditional update in the same transaction.
 
     Raises:
-        UnknownEvent: a type is not in the catalog, or reserved; it is counted and logged as a producer's bug.
-        TooLarge: `event.too_large`, of the data of one of them; none is written.
+        UnknownEvent: An event type is reserved or not in the catalog.
+        TooLarge: `event.too_large`. None of the events is written.
     """
     for name in {e.type for e in envelopes}:
         _require_publishable(name)
@@ -77,11 +70,26 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
         await _insert(conn, envelopes[chunk], texts[chunk])
 
 
+async def publish_quietly(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
+    """Insert events in their own short transaction. On failure, log the error and return False.
+
+    Call this outside a transaction, because an outer rollback would discard the events.
+    """
+    try:
+        async with asyncio.timeout(QUIET_S), conn.transaction():
+            await insert(conn, envelopes)
+    except (*DRIVER_ERRORS, UnknownEvent, TooLarge) as error:
+        for event in envelopes:
+            SWALLOWED_EVENTS.record(event.type, error=str(error), error_type=type(error).__name__)
+        return False
+    return True
+
+
 def _require_publishable(name: str) -> None:
     try:
         require_publishable(name)
     except UnknownEvent as error:
-        UNKNOWN_EVENTS.record(name, why=error.detail)
+        UNKNOWN_EVENTS.record(name, reason=error.detail)
         raise
 
 
@@ -89,7 +97,8 @@ def _encode(sent: Envelope) -> str:
     text = encode_json(sent.data)
     if is_too_large(text):
         OVERSIZED_EVENTS.record(sent.type)
-        raise TooLarge(f"the data of {sent.type} has more than {MAX_DATA} bytes", code="event.too_large")
+        detail = f"The data of event '{sent.type}' exceeds {MAX_DATA} bytes. Use a smaller payload."
+        raise TooLarge(detail, code="event.too_large")
     return text
 
 
@@ -108,29 +117,20 @@ async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequen
 
 @dataclass(frozen=True, slots=True)
 class Bus:
-    """The bus as the database knows it.
+    """The database state from which the relay plans an iteration."""
 
-    `last_seq`: newest number given out. `slowest`: checkpoint of the slowest lane that is waited for at all,
-    None without one. `slowest_at_work`: how far the slowest of those has read that move and are near.
-    `oldest_unpublished`: lowest number not yet marked as published. `has_more`: events wait for a number.
-    `oldest_running`: lowest id of a transaction that may still write; `next_transaction`: of none so far.
-    """
-
-    last_seq: int
-    slowest: int | None
-    slowest_at_work: int | None
-    oldest_unpublished: int | None
-    has_more: bool
-    oldest_running: int
-    next_transaction: int
+    last_seq: int  # Highest sequence number assigned.
+    slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
+    slowest_at_work: int | None  # Lowest read position of the active lanes within the lag limit.
+    oldest_unpublished: int | None  # Lowest sequence number not marked as published.
+    has_more: bool  # Whether events are waiting for a sequence number.
+    oldest_running: int  # Transaction id: the snapshot's xmin.
+    next_transaction: int  # Transaction id: the snapshot's xmax.
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How many events a lane may be behind to be waited for, as it `live`s or is `at_work`.
-
-    One that is farther behind reads from the outbox, or works off what is its own: to wait would not help it.
-    """
+    """The largest lag, in events, at which the relay still waits for a live or an active lane."""
 
     live: int
     at_work: int
@@ -141,27 +141,23 @@ EVERY_LANE: Final = Reach(2**62, 2**62)
 
 @dataclass(frozen=True, slots=True)
 class Sequenced:
-    """Events that were just given the numbers after `before`, in order.
-
-    `none_left_to`: id of the row up to which every event that was to be seen has its number now.
-    `served_to`: the workspace behind which the next turn begins.
-    """
+    """Events that were just assigned the sequence numbers following `before`."""
 
     before: int
     events: list[BusEvent]
-    none_left_to: int
-    served_to: UUID = FIRST
+    none_left_to: int  # Every visible row up to this id now has a sequence number.
+    served_to: UUID = FIRST  # The next iteration starts after this workspace.
 
 
 @dataclass(slots=True)
 class Bound:
-    """Up to which id every event has its number, so that no look for more begins before it.
+    """The outbox id up to which all events are sequenced, so that the relay's scans can start after it.
 
-    Rows that had no number when some open transaction began to read are kept for it, and each look from the
-    beginning would pass all of them. The bound rises to an id that was numbered once whoever may still commit
-    a lower one has ended, and a look that began after that has left none. An id is drawn by a transaction
-    that is known to run, since it has locked or written the cause; an event without a cause may be drawn an
-    instant before, which is why all is forgotten from time to time.
+    A long transaction keeps old row versions alive, and a scan from the start would have to skip them all.
+    The watermark rises to a sequenced id once every transaction that could commit a lower id has ended and a
+    later scan has left no such row. This assumes that a producer has a transaction id before it draws an
+    outbox id, which holds if it has locked or written a row. Otherwise there is a brief race, so the relay
+    resets the watermark periodically.
     """
 
     last_id: int = 0
@@ -171,7 +167,7 @@ class Bound:
     _is_over: bool = False
 
     def note_look(self, bus: Bus) -> None:
-        """Compares who ran when ids were seen with who runs now."""
+        """Check whether the transactions that could commit an id below the candidate have ended."""
         if self._ended_from is None and self._seen > self.last_id:
             self._next, self._ended_from = self._seen, bus.next_transaction
         self._is_over = self._ended_from is not None and bus.oldest_running >= self._ended_from
@@ -179,13 +175,12 @@ class Bound:
             self._rise()
 
     def note_numbers(self, sequenced: Sequenced, limit: int) -> None:
-        """Follows the numbers that were given after that look."""
+        """Account for a batch that was sequenced after the latest snapshot."""
         self._seen = max(self._seen, sequenced.none_left_to)
         if len(sequenced.events) < limit or sequenced.none_left_to > self._next:
             self._rise()
 
     def forget(self) -> None:
-        """Makes the next looks begin at the beginning."""
         self.last_id, self._ended_from, self._is_over = 0, None, False
 
     def _rise(self) -> None:
@@ -210,17 +205,17 @@ SELECT b.last_seq,
 FROM bus_state b
 """
 
-# As a row, so that only the index of workspaces serves, whatever statistics say: in that of ids, each look
-# for one that has few events would pass the whole backlog.
+# The row comparison forces the workspace index regardless of statistics. With the id index, each lookup for a
+# workspace with few events would scan the whole backlog.
 _BEHIND: Final = """
 SELECT created_at, id, workspace_id FROM outbox
 WHERE (workspace_id, id) > (w.id, (SELECT id FROM window_end)) AND workspace_id <= w.id AND bus_seq IS NULL
 ORDER BY workspace_id, id
 """
 
-# The oldest events, and when there are more than that, the first of each workspace behind them: nobody waits
-# for the backlog of another. Within a workspace the order is that of the ids. Workspaces go in a ring, which
-# goes on where the last turn has ended: else those with the oldest events would be the first each time.
+# Selects the oldest events and, if they fill the batch, also the first events of other workspaces, so that no
+# workspace waits for another's backlog. The round-robin order continues from the previous iteration;
+# otherwise the workspaces with the oldest events would always come first.
 _SEQUENCE: Final = f"""
 WITH oldest AS MATERIALIZED (
   SELECT created_at, id, workspace_id FROM outbox WHERE bus_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
@@ -265,7 +260,7 @@ SELECT {_COLUMNS} FROM outbox WHERE bus_seq BETWEEN $1 AND $2 ORDER BY bus_seq L
 
 
 async def bus(conn: Connection, after_id: int = 0, reach: Reach = EVERY_LANE) -> Bus:
-    """Reads the counter, the slowest lanes within reach and what is left to publish, behind an id."""
+    """Read the relay's view of the bus. Only rows after `after_id` count as waiting."""
     (row,) = await conn.fetch(_BUS, after_id, LANE_DEAD_AFTER, reach.live, MOVES_WITHIN, reach.at_work)
     return Bus(*row.values())
 
@@ -273,17 +268,15 @@ async def bus(conn: Connection, after_id: int = 0, reach: Reach = EVERY_LANE) ->
 async def sequence(
     conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = FIRST
 ) -> Sequenced | None:
-    """Gives the next places on the bus to up to `limit` events behind an id.
+    """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
 
-    Workspaces take turns, each in the order of its ids, beginning behind the one that was served last.
-
-    Needs a transaction of its own: places are taken for good at commit, and a rollback leaves no hole.
-    None: another relay is doing just that.
+    Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
+    None if another relay holds the lock.
     """
     if not await try_lock(conn, RELAY_TURN):
         return None
     before: int = await conn.fetchval("SELECT last_seq FROM bus_state FOR UPDATE")
-    # a statement of its own: its snapshot must be younger than the lock
+    # This must be a separate statement so that its snapshot is taken after the lock.
     rows = await conn.fetch(_SEQUENCE, limit, before, after_id, after_workspace, WORKSPACES)
     if not rows:
         return Sequenced(before, [], 0)
@@ -295,18 +288,18 @@ async def sequence(
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:
-    """Up to `limit` events from `first` to `last` (both included) in order. Index: outbox_bus_seq."""
+    """Read up to `limit` events from sequence `first` to `last` inclusive. Index: outbox_bus_seq."""
     return [_event(row) for row in await conn.fetch(_BETWEEN, first, last, limit)]
 
 
 async def event_id_at(conn: Connection, number: int) -> UUID | None:
-    """Id of the event at a place on the bus, None when its row is gone."""
-    found: UUID | None = await conn.fetchval("SELECT event_id FROM outbox WHERE bus_seq = $1", number)
-    return found
+    """Return the id of the event with this sequence number, or None if it has been pruned."""
+    statement = select(outbox.c.event_id).where(outbox.c.bus_seq == number)
+    return cast("UUID | None", await query.fetch_value(conn, statement))
 
 
 async def mark_published(conn: Connection, last: int) -> None:
-    """Notes that every event up to `last` is on the stream: one number, no row is touched. Repeatable."""
+    """Record that every event up to `last` is on the stream, without updating any outbox row. Idempotent."""
     await conn.execute(
         "UPDATE bus_state SET published_seq = $1, updated_at = clock_timestamp() WHERE published_seq < $1",
         last,
@@ -314,19 +307,14 @@ async def mark_published(conn: Connection, last: int) -> None:
 
 
 async def begin_epoch(conn: Connection, base: int) -> int:
-    """Notes that the stream was begun anew with number `base`; returns the epoch, 1 for the very first."""
-    epoch: int = await conn.fetchval(
-        "UPDATE bus_state SET epoch = epoch + 1, base_seq = $1, updated_at = clock_timestamp()"
-        " RETURNING epoch",
-        base,
-    )
-    return epoch
+    """Record that the stream was recreated at sequence `base`. Return the new epoch, starting from 1."""
+    values = {"epoch": bus_state.c.epoch + 1, "base_seq": base, "updated_at": query.clock_timestamp()}
+    return int(await query.fetch_value(conn, update(bus_state).values(values).returning(bus_state.c.epoch)))
 
 
 async def ensure_partitions(conn: Connection) -> int:
-    """Makes the daily partitions that are missing from today on; returns how many it made."""
-    made: int = await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD)
-    return made
+    """Create the missing daily partitions from today onward and return their number."""
+    return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
 
 
 def _event(row: Record) -> BusEvent:
@@ -339,23 +327,3 @@ def _event(row: Record) -> BusEvent:
         attributes=row["attributes"],
     )
     return BusEvent(sent, row["bus_seq"], row["occurred_at"])
-
-
-QUIET_S: Final = 2.0
-"""How long a caller is held up at most by an event that it does not wait for."""
-
-
-async def publish_quietly(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
-    """Writes events in a short transaction of their own; what goes wrong is counted, logged and not raised.
-
-    Call it outside of a transaction: inside of one, whatever rolls that back takes the events along. False:
-    they are lost. The stream has no part in it: while that is away, events wait in the outbox.
-    """
-    try:
-        async with asyncio.timeout(QUIET_S), conn.transaction():
-            await insert(conn, envelopes)
-    except (*DRIVER_ERRORS, UnknownEvent, TooLarge) as error:
-        for each in envelopes:
-            SWALLOWED_EVENTS.record(each.type, error=str(error), error_type=type(error).__name__)
-        return False
-    return True

@@ -1,39 +1,19 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""How many events of each type a workspace has had, and how many still wait for the bus.
+"""Event listings and counts. The outbox holds all events for 7 days; older ones come from the audit log."""
 
-Events as people see them: what is on the bus, from the outbox, and what was audited before that.
-
-The outbox keeps every event for 7 days; whatever may have left it is looked for in the audit trail.
-"""
-
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import Invalid, NotFound
+from sqlalchemy import func, select
+
+from runlane.core.errors import Invalid
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import not_found
 from runlane.db.pagination import PageRequest
-
-
-async def count_events(conn: Connection, workspace_id: UUID) -> dict[str, int]:
-    """Events of a workspace that are still in the outbox (7 days), by type."""
-    rows = await conn.fetch(
-        "SELECT type, count(*) AS number FROM outbox WHERE workspace_id = $1 GROUP BY type ORDER BY type",
-        workspace_id,
-    )
-    return {row["type"]: row["number"] for row in rows}
-
-
-async def count_unpublished(conn: Connection) -> int:
-    """Events of all workspaces that are not on the bus yet: without a number, or behind the last mark."""
-    number: int = await conn.fetchval(
-        """
-        SELECT (SELECT count(*) FROM outbox WHERE bus_seq IS NULL) + last_seq - published_seq FROM bus_state
-        """
-    )
-    return number
-
+from runlane.db.tables import bus_state, outbox
 
 _NO_CURSOR: Final = 2**63 - 1
 
@@ -42,11 +22,14 @@ _ABOUT: Final = "($2::text IS NULL OR type = $2) AND ($3::text IS NULL OR subjec
 
 
 def _list(workspace: str) -> str:
-    """Each half reads its own index backwards from the cursor, and no more than a page of it."""
+    """Build the listing query.
+
+    Each half reads at most one page, backward from the cursor on its own index.
+    """
     return f"""
 SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
-     'outbox' AS kept_in
+     'outbox' AS stored_in
    FROM outbox
    WHERE {workspace} AND bus_seq < $6 AND bus_seq > (SELECT pruned_seq FROM bus_state) AND {_ABOUT}
      AND {_SINCE.format(column="created_at")}
@@ -68,12 +51,12 @@ LIST: Final = _list("workspace_id = $1")
 """Indexes: outbox_by_workspace, audit_events_bus."""
 
 LIST_ALL: Final = _list("$1::uuid IS NULL")
-"""Of all workspaces. Indexes: outbox_bus_seq, audit_events_all."""
+"""The listing across all workspaces. Indexes: outbox_bus_seq, audit_events_all."""
 
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """Which events. None: whatever it is."""
+    """Conditions that select events. None matches any value."""
 
     type: str | None = None
     subject: str | None = None
@@ -82,52 +65,72 @@ class Events:
 
 
 @dataclass(frozen=True, slots=True)
-class EventsFound:
-    """A page of events, the newest first. `whole_after`: every event behind this place is in the outbox."""
+class EventRow:
+    sequence: int
+    event_id: UUID
+    workspace_id: UUID
+    type: str
+    subject: str
+    occurred_at: datetime
+    attributes: dict[str, object]
+    data: dict[str, object]
+    stored_in: str
 
-    items: list[dict[str, object]]
+
+@dataclass(frozen=True, slots=True)
+class EventsFound:
+    """A page of events. The outbox still has every event after sequence `complete_after`."""
+
+    items: list[EventRow]
     next: str | None
-    whole_after: int
+    complete_after: int
 
 
 async def list_events(
-    conn: Connection, workspace_id: UUID | None, which: Events, request: PageRequest
+    conn: Connection, workspace_id: UUID | None, filters: Events, page: PageRequest
 ) -> EventsFound:
-    """Lists events of a workspace, or (None, for the platform) of all.
+    """List the events of one workspace, or of all workspaces (None), newest first.
 
     Raises:
-        Invalid: `sort.unknown`, there is one order only; `cursor.invalid`.
+        Invalid: `sort.unknown` or `cursor.invalid`.
     """
-    if request.sort is not None:
-        detail = "events have one order, the newest first"
+    if page.sort is not None:
+        detail = "Events are always listed newest first. Remove the `sort` parameter."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
-    statement = LIST_ALL if workspace_id is None else LIST
-    rows = await conn.fetch(
-        statement, workspace_id, which.type, which.subject, which.since, which.until,
-        _read_cursor(request.after), request.limit + 1,
-    )  # fmt: skip
-    kept = [dict(row) for row in rows[: request.limit]]
-    cursor = str(kept[-1]["sequence"]) if len(rows) > request.limit else None
-    whole_after: int = await conn.fetchval("SELECT pruned_seq FROM bus_state")
-    return EventsFound(kept, cursor, whole_after)
+    arguments = (workspace_id, *astuple(filters), _parse_cursor(page.after), page.limit + 1)
+    rows = await query.fetch_all(conn, LIST_ALL if workspace_id is None else LIST, EventRow, *arguments)
+    items = rows[: page.limit]
+    cursor = str(items[-1].sequence) if len(rows) > page.limit else None
+    return EventsFound(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
 
 
-async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> dict[str, object]:
-    """Reads the event at a place on the bus.
-
-    Raises:
-        NotFound: `event.not_found`: there is none, it is another workspace's, or it is not kept any more.
-    """
-    rows = await conn.fetch(LIST, workspace_id, None, None, None, None, sequence + 1, 1)
-    if not rows or rows[0]["sequence"] != sequence:
-        raise NotFound("no such event", code="event.not_found")
-    return dict(rows[0])
+async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> EventRow:
+    """Return the workspace's event with this sequence number, or raise `event.not_found`."""
+    arguments = (workspace_id, *astuple(Events()), sequence + 1, 1)
+    row = await query.fetch_optional(conn, LIST, EventRow, *arguments)
+    if row is None or row.sequence != sequence:
+        raise not_found("event", sequence, "Events that are not audited expire after 7 days.")
+    return row
 
 
-def _read_cursor(after: str | None) -> int:
+async def count_events(conn: Connection, workspace_id: UUID) -> dict[str, int]:
+    """Count a workspace's events in the outbox by type."""
+    statement = select(outbox.c.type, func.count()).where(outbox.c.workspace_id == workspace_id)
+    rows = await query.fetch_records(conn, statement.group_by(outbox.c.type).order_by(outbox.c.type))
+    return {row[0]: row[1] for row in rows}
+
+
+async def count_unpublished(conn: Connection) -> int:
+    """Count the events of all workspaces that are not on the stream yet."""
+    unsequenced = select(func.count()).where(outbox.c.bus_seq.is_(None)).scalar_subquery()
+    total = unsequenced + bus_state.c.last_seq - bus_state.c.published_seq
+    return int(await query.fetch_value(conn, select(total)))
+
+
+def _parse_cursor(after: str | None) -> int:
     if after is None:
         return _NO_CURSOR
     if not (after.isascii() and after.isdigit() and int(after) <= _NO_CURSOR):
-        detail = "after must be the cursor that the page before gave"
+        detail = f"Invalid cursor {after[:40]!r}. Pass the `next` value of the previous page as `after`."
         raise Invalid(detail, code="cursor.invalid", fields={"after": detail})
     return int(after)

@@ -1,11 +1,7 @@
-"""The event stream seen from outside: what is pending, how far it reaches back, what server it lives on.
+"""The event stream in Redis: gapless publishing, consumer groups, dead-letter copies and inspection.
 
-Refusals of the Redis server that no waiting mends: what is there is not what the bus put there. Pure.
-
-The event stream in Redis or Valkey: publish in steps of exactly one, read by group, dead-letter.
-
-All commands of the bus are here, for servers from Redis 7.0 and Valkey 8 on, one primary. Replies are those
-of protocol 2. A publish is never repeated by the client library: the relay decides what to send again.
+Requires a single primary running Redis 7.0+ or Valkey 8+, and uses RESP2 replies. The client never retries a
+command; the relay decides which events to send again.
 """
 
 import re
@@ -28,108 +24,23 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.events.wire import sequence_of
 
-_DROP_IDLE: Final = """
-local groups = redis.pcall('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])
-if groups.err then return 0 end
-local dropped = 0
-for _, consumer in ipairs(groups) do
-  local name, pending, idle = consumer[2], consumer[4], consumer[6]
-  if name ~= ARGV[3] and pending == 0 and idle >= tonumber(ARGV[2]) then
-    redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], name)
-    dropped = dropped + 1
-  end
-end
-return dropped
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """What is pending in a group: how many entries, and how long the oldest has been on the stream."""
-
-    entries: int
-    oldest_s: float | None
-
-
-class Overlook:
-    """Looks at the bus from outside; changes nothing that is in use."""
-
-    def __init__(self, redis: Redis) -> None:
-        self._redis = redis
-        self._drop_idle = redis.register_script(_DROP_IDLE)
-
-    async def waiting(self, lane: str) -> Waiting | None:
-        """What is pending in the group of a lane, None while it has no group."""
-        try:
-            found = await self._redis.xpending(names.EVENT_STREAM, lane)
-        except ResponseError as error:
-            if not str(error).startswith("NOGROUP"):
-                raise
-            return None
-        oldest = cast("bytes | None", found["min"])
-        return Waiting(int(cast("int", found["pending"])), _age_s(oldest) if oldest else None)
-
-    async def reach_s(self) -> float | None:
-        """How far the stream reaches back, None when it is empty."""
-        page = cast("list[tuple[bytes, object]]", await self._redis.xrange(names.EVENT_STREAM, count=1))
-        return _age_s(page[0][0]) if page else None
-
-    async def drop_idle_consumers(self, lane: str, idle: timedelta) -> int:
-        """Deletes consumers of a group that hold nothing and were idle for so long; returns how many.
-
-        Looked at and deleted in one step: what a consumer has pending would be gone with it.
-        """
-        idle_ms = int(idle.total_seconds() * 1000)
-        return int(await self._drop_idle(keys=[names.EVENT_STREAM], args=[lane, idle_ms, lane]))
-
-
-def _age_s(entry_id: bytes) -> float:
-    return max(datetime.now(UTC).timestamp() - int(entry_id.partition(b"-")[0]) / 1000, 0.0)
-
-
-_PLAIN: Final = "ResponseError"
-"""Name of the client library's error that says nothing of the server: states of it have their own classes."""
-
-_PASSING: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
-"""States of a server that the client library has no class of its own for."""
-
-_RUINED: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
-
-
-def is_for_good(error: Exception) -> bool:
-    """Whether the same call would be refused each time: a key of another type, a number that is none, more
-    fields than a script can hand on."""
-    return type(error).__name__ == _PLAIN and not _PASSING.search(str(error))
-
-
-def is_ruined(error: Exception) -> bool:
-    """Whether a stream takes no entry any more: its key is none, or somebody has used its last id."""
-    return is_for_good(error) and _RUINED.search(str(error)) is not None
-
-
 log = structlog.get_logger(__name__)
 
 RETENTION: Final = timedelta(days=7)
-"""A stream that nobody writes to expires after this. Source: Event bridge, Delivery guarantees."""
+"""Lifetime of the stream after its last write. Source: Event bridge, Delivery guarantees."""
 
 DLQ_CAP: Final = 10_000
-"""Entries kept on one dead-letter stream."""
-
 DLQ_RETENTION: Final = timedelta(days=30)
-"""A dead-letter stream that nobody writes to expires after this."""
-
 UNROUTABLE_CAP: Final = 1_000
-"""Entries kept on the stream of those that belong to no workspace."""
-
 UNROUTABLE: Final = "_unroutable"
-"""Dead-letter stream of entries that belong to no workspace or to no known event."""
+"""Key suffix of the dead-letter stream for entries without a workspace or a known event type."""
 
 COMMAND_TIMEOUT_S: Final = 5.0
-"""How long a command may take, beyond what it blocks by itself."""
+"""Time allowed for a command, in addition to the time it is meant to block."""
 
 OLDEST_SERVER: Final = (7, 0)
-"""Version of the protocol's server whose commands are used."""
-
+_TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
+_CORRUPT_STREAM_ERROR: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
 Fields: TypeAlias = Mapping[bytes, bytes]
 
 _PUBLISH: Final = """
@@ -193,30 +104,37 @@ end
 return 0
 """
 
+_DELETE_IDLE_CONSUMERS: Final = """
+local groups = redis.pcall('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])
+if groups.err then return 0 end
+local dropped = 0
+for _, consumer in ipairs(groups) do
+  local name, pending, idle = consumer[2], consumer[4], consumer[6]
+  if name ~= ARGV[3] and pending == 0 and idle >= tonumber(ARGV[2]) then
+    redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], name)
+    dropped = dropped + 1
+  end
+end
+return dropped
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """The newest entry of the bus."""
-
     sequence: int
     event_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Answer to a publish: how many were taken, and the newest sequence now (None: the stream is empty).
-
-    `begun`: the stream was empty and started anew with this publish.
-    """
-
     accepted: int
-    last: int | None
-    begun: bool
+    last: int | None  # The stream's newest sequence number, or None if it is empty.
+    begun: bool  # Whether this call wrote the stream's first entry.
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An entry as read; without fields when it was trimmed while it was pending."""
+    """A stream entry. `fields` is empty if the entry was trimmed while it was pending."""
 
     id: str
     fields: Fields
@@ -224,7 +142,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """An entry that was delivered and not acknowledged; without sequence when it was trimmed."""
+    """A delivered but unacknowledged entry. `sequence` is None if it was trimmed."""
 
     id: str
     sequence: int | None
@@ -232,7 +150,7 @@ class Pending:
 
 @dataclass(frozen=True, slots=True)
 class Letter:
-    """An event that a lane gives up. `key` names it, `notes` say why; without owner it is unroutable."""
+    """The Redis copy of a dead letter. `key` deduplicates it. An unroutable entry has no workspace."""
 
     owner: UUID | None
     key: str
@@ -241,11 +159,11 @@ class Letter:
 
 
 class GroupLost(Exception):
-    """The consumer group is gone, and with it what was pending."""
+    """The consumer group no longer exists, and neither does its pending list."""
 
 
 def connect(url: str, *, block_s: float = 0.0) -> Redis:
-    """A client of one connection whose reads may block for `block_s`. It repeats nothing by itself."""
+    """Create a single-connection client without retries, whose reads may block for `block_s` seconds."""
     return Redis.from_url(
         url,
         protocol=2,
@@ -256,27 +174,33 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
     )
 
 
-async def examine_server(redis: Redis) -> None:
-    """Checks that the bus can live on this server, and says in the log what it is.
+def is_for_good(error: Exception) -> bool:
+    """Return whether retrying a Redis command is pointless, for example because a key has the wrong type.
 
-    Raises:
-        Invalid: it is a cluster, whose keys share no slot; it is too old; replies are parsed in Python.
+    redis-py raises subclasses of `ResponseError` for most transient states. The pattern covers the rest.
     """
+    return type(error) is ResponseError and not _TRANSIENT_ERROR.search(str(error))
+
+
+async def examine_server(redis: Redis) -> None:
+    """Raise `Invalid` if the server is a cluster or too old, or if hiredis is missing."""
     if not HIREDIS_AVAILABLE:
-        raise Invalid("hiredis is not installed: replies would take five times as long", code="redis.hiredis")
+        raise Invalid(
+            "Install hiredis. Parsing replies is five times slower without it.", code="redis.hiredis"
+        )
     info: Mapping[str, object] = await redis.info()
     if int(str(info.get("cluster_enabled", 0))):
-        raise Invalid("the event bus needs one Redis primary, not a cluster", code="redis.cluster")
+        raise Invalid("The event bus requires a single Redis primary, not a cluster.", code="redis.cluster")
     version = str(info.get("redis_version", "0.0"))
     if tuple(int(part) for part in version.split(".")[:2]) < OLDEST_SERVER:
-        raise Invalid(f"the event bus needs Redis 7.0 or Valkey 8, not {version}", code="redis.version")
-    log.info("redis_found", version=version, valkey=info.get("valkey_version"))
+        raise Invalid(f"Redis {version} is too old. Use Redis 7.0+ or Valkey 8+.", code="redis.version")
+    log.info("redis_connected", version=version, valkey=info.get("valkey_version"))
     if info.get("maxmemory_policy") != "noeviction":
         log.warning("redis_may_evict", policy=info.get("maxmemory_policy"))
 
 
 class Publisher:
-    """Writes the bus. Two of them may live at once: the script takes each sequence number once."""
+    """The stream's writer. Concurrent publishers are safe: the script accepts each sequence number once."""
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
         self._redis = redis
@@ -286,10 +210,10 @@ class Publisher:
     async def publish(
         self, events: Sequence[tuple[int, Mapping[str, str]]], base: int | None = None
     ) -> Published:
-        """Appends (sequence, fields) in order, as far as each is the newest plus one.
+        """Append `(sequence, fields)` pairs, stopping at the first that does not directly follow the stream.
 
-        `base` is the number that an empty stream may begin with; None: an empty stream takes nothing.
-        Repeating it after a lost reply is harmless: nothing is taken, `last` says where the stream is.
+        An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
+        reply is safe: nothing is appended, and the result reports where the stream ends.
         """
         batch = [
             [str(sequence), *(text for field in fields.items() for text in field)]
@@ -306,58 +230,51 @@ class Publisher:
         return Published(accepted, None if last < 0 else last, bool(begun and accepted))
 
     async def remove(self, last: int) -> None:
-        """Deletes the stream if its newest sequence is still `last`. Its groups make themselves anew."""
+        """Delete the stream if its newest sequence number is still `last`. Lanes recreate their groups."""
         newest = await self.newest()
         if newest is not None and newest.sequence == last:
             await self._redis.delete(names.EVENT_STREAM)
 
     async def _remove_ruin(self, error: ResponseError) -> None:
-        """Deletes what takes no entry any more: the outbox has all of it. Raises any other error again."""
-        if not is_ruined(error):
+        """Delete a stream that can no longer accept entries, to be refilled from the outbox, or re-raise."""
+        if not (is_for_good(error) and _CORRUPT_STREAM_ERROR.search(str(error))):
             raise error
-        log.error("stream_ruined", error=str(error))
+        log.error("stream_corrupt", error=str(error))
         await self._redis.delete(names.EVENT_STREAM)
 
     async def newest(self) -> Newest | None:
-        """The newest entry that has a sequence, None when there is none."""
+        """Return the newest entry that has a sequence number, if any."""
+        upper = "+"
         try:
-            return await self._newest()
+            while page := _entries(await self._redis.xrevrange(names.EVENT_STREAM, upper, "-", count=10)):
+                for entry in page:
+                    if (sequence := sequence_of(entry.fields)) is not None:
+                        return Newest(sequence, entry.fields.get(b"id", b"").decode(errors="replace"))
+                upper = f"({page[-1].id}"
         except ResponseError as error:
             await self._remove_ruin(error)
-            return None
-
-    async def _newest(self) -> Newest | None:
-        upper = "+"
-        while page := _entries(await self._redis.xrevrange(names.EVENT_STREAM, upper, "-", count=10)):
-            for entry in page:
-                sequence = sequence_of(entry.fields)
-                if sequence is not None:
-                    return Newest(sequence, entry.fields.get(b"id", b"").decode(errors="replace"))
-            upper = f"({page[-1].id}"
         return None
 
 
 class LaneReader:
-    """Reads the bus as one consumer group. The consumer's name is fixed, so a successor inherits what is
-    pending at once."""
+    """A lane's consumer group. The consumer name is fixed, so a new instance inherits pending entries."""
 
     def __init__(self, redis: Redis, lane: str) -> None:
         self._redis = redis
         self._lane = lane
         self._claim_from: Any = "0-0"
         self._seen = "0-0"
-        """Id of the last entry that was on the stream when a wait for more ended."""
         self._dead_letter = redis.register_script(_DEAD_LETTER)
         self._take_back = redis.register_script(_TAKE_BACK)
 
     async def read_pending(self, count: int, after: str = "0") -> list[Entry]:
-        """The oldest entries behind `after` that were delivered and not acknowledged."""
+        """Read the oldest delivered but unacknowledged entries after the id `after`."""
         return await self._read(after, count)
 
     async def wait(self, most: timedelta) -> None:
-        """Returns when more is on the stream than at the end of the last call, or after `most`.
+        """Block until the stream has grown since the previous call, or until the timeout.
 
-        It asks the stream and not the group, so nothing is delivered: whoever waits need not hold the turn.
+        This reads outside the group and delivers nothing, so the caller does not need the lane's lock.
         """
         block_ms = int(most.total_seconds() * 1000)
         await self._redis.xread({names.EVENT_STREAM: self._seen}, count=1, block=block_ms)
@@ -365,7 +282,7 @@ class LaneReader:
         self._seen = last[0].id if last else "0-0"
 
     async def read_new(self, count: int) -> list[Entry]:
-        """Entries never delivered before, as many as are there."""
+        """Read entries that have never been delivered to the group, without blocking."""
         return await self._read(">", count)
 
     async def _read(self, after: str, count: int) -> list[Entry]:
@@ -373,13 +290,13 @@ class LaneReader:
             reply = await self._redis.xreadgroup(
                 self._lane, self._lane, {names.EVENT_STREAM: after}, count=count
             )
-        streams = cast("list[tuple[bytes, object]]", reply)  # one stream was asked for; protocol 2: a list
+        streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
         return _entries(streams[0][1]) if streams else []
 
     async def claim_idle(self, count: int, idle: timedelta) -> list[Entry]:
-        """Pending entries that nobody touched for `idle`; the next call goes on behind them.
+        """Claim entries that have been pending for `idle`, continuing from the previous call.
 
-        Those that were trimmed meanwhile are off the pending list, and come as entries without fields.
+        Trimmed entries are removed from the pending list and returned without fields.
         """
         with _group_at(self._lane):
             cursor, claimed, trimmed = await self._redis.xautoclaim(
@@ -394,7 +311,6 @@ class LaneReader:
         return [*(Entry(entry_id.decode(), {}) for entry_id in trimmed), *_entries(claimed)]
 
     async def oldest_pending(self) -> Pending | None:
-        """The oldest entry that was delivered and not acknowledged, None when there is none."""
         with _group_at(self._lane):
             found = await self._redis.xpending_range(names.EVENT_STREAM, self._lane, "-", "+", 1)
         if not found:
@@ -404,10 +320,7 @@ class LaneReader:
         return Pending(entry_id.decode(), sequence_of(page[0].fields) if page else None)
 
     async def ensure_group(self) -> None:
-        """Makes the group, reading from the start of the stream.
-
-        Source: Event bridge, Delivery guarantees.
-        """
+        """Create the group at the start of the stream. Source: Event bridge, Delivery guarantees."""
         try:
             await self._redis.xgroup_create(names.EVENT_STREAM, self._lane, id="0", mkstream=True)
         except ResponseError as error:
@@ -417,15 +330,13 @@ class LaneReader:
             log.info("group_created", lane=self._lane)
 
     async def acknowledge(self, entry_ids: Sequence[str]) -> None:
-        """Takes entries off the pending list."""
         if entry_ids:
             await self._redis.xack(names.EVENT_STREAM, self._lane, *entry_ids)
 
     async def dead_letter(self, letter: Letter) -> bool:
-        """Copies an event to the dead-letter stream of its workspace, or to that of the unroutable.
+        """Copy a dead letter to its Redis stream. Return False if Redis rejects the copy permanently.
 
-        A second call for the same letter writes nothing: the turn that gives an event up may be repeated.
-        False: the server would refuse it each time. The copy is given up, its row is the truth.
+        Idempotent, because the transaction that dead-letters an event may be retried.
         """
         cap = DLQ_CAP if letter.owner else UNROUTABLE_CAP
         record = {**letter.fields, **letter.notes, "dlqlane": self._lane, "dlqkey": letter.key}
@@ -435,19 +346,49 @@ class LaneReader:
         return await self._is_taken(letter.key, call)
 
     async def take_back(self, owner: UUID | None, key: str) -> None:
-        """Removes the copy of a letter from its dead-letter stream, if it is still there. Repeatable."""
+        """Delete the Redis copy of a dead letter, if it exists."""
         await self._is_taken(key, self._take_back(keys=_letter_keys(owner), args=[key]))
 
     async def _is_taken(self, key: str, call: Awaitable[object]) -> bool:
-        """Whether the server takes a call about a copy; what it refuses for good must hold up no lane."""
+        """Await a command on a copy. A permanent error returns False, so that it cannot block the lane."""
         try:
             await call
         except ResponseError as error:
             if not is_for_good(error):
                 raise
-            log.error("letter_copy_refused", lane=self._lane, key=key, error=str(error))  # noqa: TRY400  # no bug
+            log.error("dlq_copy_rejected", lane=self._lane, key=key, error=str(error))  # noqa: TRY400
             return False
         return True
+
+
+async def get_pending_summary(redis: Redis, lane: str) -> tuple[int | None, float | None]:
+    """Return the number of pending entries (None without a group) and the age of the oldest in seconds."""
+    try:
+        summary = await redis.xpending(names.EVENT_STREAM, lane)
+    except ResponseError as error:
+        if not str(error).startswith("NOGROUP"):
+            raise
+        return None, None
+    oldest = cast("bytes | None", summary["min"])
+    return cast("int", summary["pending"]), _age_s(oldest.decode()) if oldest else None
+
+
+async def get_oldest_entry_age_s(redis: Redis) -> float | None:
+    page = _entries(await redis.xrange(names.EVENT_STREAM, count=1))
+    return _age_s(page[0].id) if page else None
+
+
+async def delete_idle_consumers(redis: Redis, lane: str, idle: timedelta) -> int:
+    """Delete the group's other consumers that are idle and have no pending entries. Return their number.
+
+    The check and the deletion are atomic, because deleting a consumer discards its pending entries.
+    """
+    script = redis.register_script(_DELETE_IDLE_CONSUMERS)
+    return int(await script(keys=[names.EVENT_STREAM], args=[lane, int(idle.total_seconds() * 1000), lane]))
+
+
+def _age_s(entry_id: str) -> float:
+    return max(datetime.now(UTC).timestamp() - int(entry_id.partition("-")[0]) / 1000, 0.0)
 
 
 def _letter_keys(owner: UUID | None) -> list[str]:
@@ -457,7 +398,7 @@ def _letter_keys(owner: UUID | None) -> list[str]:
 
 @contextmanager
 def _group_at(lane: str) -> Iterator[None]:
-    """Says in one way that the group, or the whole stream, is not there."""
+    """Translate the errors for a missing group or stream into `GroupLost`."""
     try:
         yield
     except ResponseError as error:
@@ -468,6 +409,5 @@ def _group_at(lane: str) -> Iterator[None]:
 
 
 def _entries(reply: object) -> list[Entry]:
-    """The one place that knows the shape of entries in a reply of protocol 2."""
-    pairs = cast("list[tuple[bytes, Fields | None]]", reply)  # the client's types cover all protocols at once
+    pairs = cast("list[tuple[bytes, Fields | None]]", reply)  # The shape of entries in a RESP2 reply.
     return [Entry(entry_id.decode(), fields or {}) for entry_id, fields in pairs]

@@ -1,4 +1,4 @@
-"""Loops that are never to end: one that fails is begun again, and takes nothing else with it."""
+"""Supervision and polling for long-running background tasks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -7,25 +7,55 @@ from typing import Final
 
 import structlog
 
-from runlane.core.backoff import Backoff
+from runlane.core.backoff import Backoff, pause
 
 log = structlog.get_logger(__name__)
 
 FIRST_PAUSE: Final = timedelta(milliseconds=100)
 MOST_PAUSE: Final = timedelta(seconds=10)
+STABLE_AFTER_S: Final = 30.0
+"""A task that ran for this long before it failed restarts with the initial delay."""
 
 
 def new_backoff() -> Backoff:
-    """Pauses of whatever failed: a tenth of a second, doubled each time up to ten."""
     return Backoff(FIRST_PAUSE, MOST_PAUSE)
 
 
-async def keep_going(name: str, part: Callable[[], Awaitable[None]]) -> None:
-    """Runs a loop until it is cancelled, again and again, with growing pauses."""
-    backoff = new_backoff()
-    while True:
+async def keep_going(
+    name: str,
+    run: Callable[[], Awaitable[None]],
+    stop: asyncio.Event | None = None,
+    *,
+    backoff: Backoff | None = None,
+    is_transient: Callable[[Exception], bool] = lambda _: False,
+    fatal: tuple[type[Exception], ...] = (),
+) -> None:
+    """Restart `run` with backoff whenever it ends, until `stop` is set or the caller is cancelled.
+
+    Transient errors are logged without a traceback. Errors of the `fatal` types are raised.
+    """
+    stop, backoff = stop or asyncio.Event(), backoff or new_backoff()
+    clock = asyncio.get_running_loop().time
+    while not stop.is_set():
+        started = clock()
         try:
-            await part()
-        except Exception:
-            log.exception("work_part_failed", part=name)
-        await asyncio.sleep(backoff.next().total_seconds())
+            await run()
+        except fatal:
+            raise
+        except Exception as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise asyncio.CancelledError from error  # A failed cleanup replaced the cancellation.
+            if is_transient(error):
+                log.warning("task_interrupted", task=name, error=str(error), error_type=type(error).__name__)
+            else:
+                log.exception("task_failed", task=name)
+        if clock() - started > STABLE_AFTER_S:
+            backoff.reset()
+        await pause(backoff.next(), stop)
+
+
+async def poll(step: Callable[[], Awaitable[bool]], stop: asyncio.Event) -> None:
+    """Call `step` until `stop` is set. After a step that returns False (no more work), wait one second."""
+    while not stop.is_set():
+        if not await step():
+            await pause(timedelta(seconds=1), stop)

@@ -1,7 +1,8 @@
-"""The contract of the event bus: catalog, payloads, policy, envelope and redaction. Pure."""
+"""The event contract: catalog, payloads, policies, envelopes and redaction. This package does no I/O."""
 
-from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, Leaf, find_leaf, require_publishable
+from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, find_leaf, require_publishable
 from runlane.events.envelope import Actor, Envelope, envelope
+from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, Lane, Policy, Severity, is_subscribed
 from runlane.events.redaction.argv import scrub_argv

@@ -1,8 +1,7 @@
-"""Every event that there is: a closed tree whose path is the name, `EVENT_CATALOG.job.created`.
+"""The catalog of all event types: a tree in which a leaf's path is its name (`EVENT_CATALOG.job.created`).
 
-Names are `<domain>.<action>` or `<domain>.<part>.<action>`, lower case, past tense. A misspelt leaf is a type
-error; a leaf cannot be declared without payload and policy. A leaf whose producer is `RESERVED` has its
-name and shape settled, but nothing may publish it yet. The branches are in `runlane.events.leaves`.
+Names are `<domain>.<action>` or `<domain>.<part>.<action>`, in lowercase and past tense. A reserved leaf has
+a name and a payload but cannot be published yet. The branches are defined in `runlane.events.leaves`.
 Source: Event bridge, The contract.
 """
 
@@ -11,26 +10,13 @@ from types import MappingProxyType
 from typing import Final
 
 from runlane.core.errors import UnknownEvent
-from runlane.events.leaf import NAME, RESERVED, Leaf, PayloadT
+from runlane.events.leaf import NAME, Branch, Leaf
 from runlane.events.leaves import administration, automation, delivery, inventory, scanning, work
-from runlane.events.payloads import base
+from runlane.events.payloads.base import Payload
 from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS, Policy
 
-__all__ = [
-    "EVENT_CATALOG",
-    "EVENT_POLICY",
-    "LEAVES",
-    "NAME",
-    "RESERVED",
-    "Leaf",
-    "PayloadT",
-    "find_leaf",
-    "require_publishable",
-]
 
-
-class _Catalog:
-    __slots__ = ()
+class _Catalog(Branch):
     workspace: Final = administration.Workspace()
     member: Final = administration.Member()
     permission_group: Final = administration.PermissionGroup()
@@ -58,10 +44,10 @@ class _Catalog:
 
 
 EVENT_CATALOG: Final = _Catalog()
-"""The tree. Producers name its leaves, never strings."""
+"""Producers refer to leaves instead of strings, which makes a misspelled event type a type error."""
 
 
-def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[base.Payload]]]:
+def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[Payload]]]:
     for word, child in vars(type(node)).items():
         if isinstance(child, Leaf):
             yield ".".join((*path, word)), child
@@ -69,48 +55,39 @@ def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[base.
             yield from _walk(child, (*path, word))
 
 
-def leaves_of(root: object) -> Mapping[str, Leaf[base.Payload]]:
-    """All leaves of a tree by name.
+def leaves_of(root: object) -> Mapping[str, Leaf[Payload]]:
+    """Validate a catalog tree and return its leaves by name.
 
     Raises:
-        UnknownEvent: a leaf's name is not its path, it has no producer without a reason, or the trail would
-            keep another list.
+        UnknownEvent: A leaf is inconsistent, or the persisted events differ from the audit actions.
     """
-    found: dict[str, Leaf[base.Payload]] = {}
+    found: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):
         if leaf.name != path or not NAME.fullmatch(path):
-            raise UnknownEvent(f"the leaf at {path} calls itself {leaf.name}")
+            raise UnknownEvent(f"The leaf at '{path}' is named '{leaf.name}'. Use its path as a valid name.")
         if leaf.is_reserved != bool(leaf.why_reserved):
-            raise UnknownEvent(f"{path} has neither a producer nor a reason to have none, or both")
+            raise UnknownEvent(f"Leaf '{path}' needs either a producer or a reason for being reserved.")
         found[path] = leaf
     persisted = {name for name, leaf in found.items() if leaf.policy.persist}
     if other := persisted ^ (AUDIT_ACTIONS | OWN_AUDIT_ACTIONS):
-        raise UnknownEvent(f"audited here and not there: {', '.join(sorted(other))}")
+        raise UnknownEvent(f"Persisted events and audit actions differ: {', '.join(sorted(other))}.")
     return MappingProxyType(found)
 
 
 LEAVES: Final = leaves_of(EVENT_CATALOG)
-"""All leaves by name; the import fails where `leaves_of` does."""
-
 EVENT_POLICY: Final[Mapping[str, Policy]] = MappingProxyType(
     {name: leaf.policy for name, leaf in LEAVES.items()}
 )
-"""Policy by name, complete by construction."""
 
 
-def find_leaf(name: str) -> Leaf[base.Payload] | None:
-    """The leaf of that name, None if the catalog has none (any more)."""
+def find_leaf(name: str) -> Leaf[Payload] | None:
     return LEAVES.get(name)
 
 
 def require_publishable(name: str) -> None:
-    """Checks that a producer may publish this event.
-
-    Raises:
-        UnknownEvent: the catalog does not declare it, or it is reserved.
-    """
+    """Raise `UnknownEvent` if the event type is reserved or not in the catalog."""
     leaf = LEAVES.get(name)
     if leaf is None:
-        raise UnknownEvent(f"no event {name!r} in the catalog")
+        raise UnknownEvent(f"Event type {name!r} is not in the catalog.")
     if leaf.is_reserved:
-        raise UnknownEvent(f"event {name!r} is reserved: nothing may publish it yet")
+        raise UnknownEvent(f"Event type {name!r} is reserved. Declare its producer before publishing it.")

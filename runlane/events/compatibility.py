@@ -1,7 +1,7 @@
-"""Which changes of payloads break a consumer. Pure.
+"""Detection of payload changes that would break consumers.
 
-Breaking: an event, or a field of one, is gone; a field has another type; a field is required that was not
-there or not required. A new event and a new optional field are not. Source: Event bridge, The contract.
+Removing an event or field, changing a field's type and making a field required are breaking changes. Adding
+an event or an optional field is not. Source: Event bridge, The contract.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,25 +15,25 @@ from runlane.events.payloads.base import Payload
 from runlane.events.schemas import payload_schema
 
 Field: TypeAlias = Mapping[str, JsonValue]
-"""`schema` without what no consumer parses by, and whether it is `required`."""
+"""A field's `schema`, without annotations, and its `required` flag."""
 
 Shapes: TypeAlias = Mapping[str, Mapping[str, Field]]
-"""Fields by event and name."""
+"""Field shapes by event type and field name."""
 
 _WORDS = ("title", "description", "default")
 
 
 def shapes_of(leaves: Iterable[Leaf[Payload]]) -> Shapes:
-    """Shapes of what is published. A reserved event has no consumer that could break."""
+    """Return the payload shapes of published events. Reserved events have no consumers and are omitted."""
     return {leaf.name: _fields(leaf.payload) for leaf in leaves if not leaf.is_reserved}
 
 
 def breaking_changes(before: Shapes, after: Shapes) -> list[str]:
-    """What a consumer of `before` would stumble over, in words; none: it goes on parsing."""
+    """Describe each change that would break a consumer of `before`."""
     found: list[str] = []
     for name, fields in before.items():
         if name not in after:
-            found.append(f"{name} is gone")
+            found.append(f"{name} was removed")
         else:
             found += (f"{name}: {change}" for change in _changes(fields, after[name]))
     return found
@@ -42,11 +42,11 @@ def breaking_changes(before: Shapes, after: Shapes) -> list[str]:
 def _changes(before: Mapping[str, Field], after: Mapping[str, Field]) -> Iterator[str]:
     for name, field in before.items():
         if name not in after:
-            yield f"{name} is gone"
+            yield f"{name} was removed"
         elif after[name]["schema"] != field["schema"]:
-            yield f"{name} has another type"
+            yield f"{name} changed type"
         elif after[name]["required"] and not field["required"]:
-            yield f"{name} is required now"
+            yield f"{name} became required"
     for name in after.keys() - before.keys():
         if after[name]["required"]:
             yield f"{name} is new and required"
@@ -56,7 +56,7 @@ def _fields(payload: type[Payload]) -> dict[str, Field]:
     schema = payload_schema(payload)
     required, fields = schema.get("required"), schema["properties"]
     if not isinstance(fields, dict):
-        raise Defect(f"no fields in the schema of {payload.__name__}")
+        raise Defect(f"The schema of {payload.__name__} has no properties.")
     names = required if isinstance(required, list) else []
     return {name: {"schema": _bare(each), "required": name in names} for name, each in fields.items()}
 

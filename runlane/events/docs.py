@@ -1,4 +1,4 @@
-"""The page `docs/generated/events.md`: each event with its policy, lanes and payload, from the catalog."""
+"""The generator of `docs/generated/events.md`."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -6,7 +6,8 @@ from typing import Final
 from pydantic import JsonValue
 
 from runlane.core.errors import Defect
-from runlane.events.catalog import LEAVES, Leaf
+from runlane.events.catalog import LEAVES
+from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, Severity, is_subscribed
 
@@ -15,13 +16,13 @@ _HEAD: Final = """# Events
 Generated from `runlane/events/catalog.py` by `runlane docs`; edit there.
 
 Every event is a CloudEvents 1.0 entry of the stream `oasm:events`, with source `oasm://core-api` and schema
-version {version}. Severity `none` never notifies. What is not outbound never leaves the platform. A reserved
-event has its name and shape settled, and no producer; it says why.
+version {version}. Events with severity `none` never create notifications. Only outbound events are delivered
+to integrations. A reserved event has a name and a payload but is not published; the table gives the reason.
 """
 
 
 def render_events() -> str:
-    """The page's text: one table of all events, one list of fields per payload."""
+    """Render a table of all event types, followed by the fields of each payload."""
     lines = [
         _HEAD.format(version=EVENT_SCHEMA_VERSION),
         "| event | persist | severity | outbound | lanes | payload | producer |",
@@ -47,7 +48,7 @@ def _row(leaf: Leaf[Payload]) -> str:
 
 
 def _may_take(lane: Lane, leaf: Leaf[Payload]) -> bool:
-    """Whether the sink takes any event of that leaf: the domain alone is not all."""
+    """Return whether the lane's sink accepts this event type, assuming that it subscribes to the domain."""
     if lane is Lane.AUDIT:
         return leaf.policy.persist
     if lane is Lane.NOTIFICATIONS:
@@ -74,4 +75,4 @@ def _type_of(schema: Mapping[str, JsonValue]) -> str:
         case {"type": kind}:
             return str(kind)
         case _:
-            raise Defect(f"no words for the schema {schema}")
+            raise Defect(f"Cannot describe the schema {schema}. Add a case for it.")

@@ -1,4 +1,4 @@
-"""The envelope of an event before it is on the bus: what an outbox row holds."""
+"""The event envelope, as producers write it to the outbox."""
 
 import re
 from dataclasses import dataclass, field
@@ -7,8 +7,8 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.core.errors import Defect
-from runlane.events.catalog import Leaf, PayloadT, require_publishable
-from runlane.events.payloads.base import Payload
+from runlane.events.catalog import require_publishable
+from runlane.events.leaf import Leaf, PayloadT
 from runlane.events.redaction.event_data import Door, scrub_data
 from runlane.events.redaction.scrub import scrub_text
 
@@ -20,7 +20,7 @@ _SUBJECT: Final = re.compile(r"[\x21-\x7e]{1,256}")
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """One event: `data` is already scrubbed, `attributes` are CloudEvents extensions (all text)."""
+    """An event with redacted `data`. `attributes` holds its CloudEvents extension attributes."""
 
     id: UUID
     type: str
@@ -32,10 +32,7 @@ class Envelope:
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """Who caused an event, for the audit trail. `type`: api_key, worker, system …
-
-    `traceparent`: the W3C trace context of the request by which it was caused.
-    """
+    """The originator of an event, with a `type` such as `api_key` and the request's W3C trace context."""
 
     id: str
     type: str
@@ -53,21 +50,22 @@ def envelope(
     hops: int = 0,
     actor: Actor | None = None,
 ) -> Envelope:
-    """Makes the envelope of one event; its id is the same each time it is made for the same occurrence.
+    """Build a redacted envelope. Its id is derived from the event type, `subject` and `ordinal`.
 
-    `ordinal` tells occurrences on one subject apart (the attempt of a job). `cause` names what one person's
-    act set off in many places (`run`), so that sinks do not notify one by one. `hops` counts the runs that
-    started each other by events up to this one; of a run that nobody's event started there are none.
+    Args:
+        ordinal: Distinguishes repeated events on one subject, such as the attempts of a job.
+        cause: The bulk action behind this event, such as `run`, so that sinks do not notify individually.
+        hops: The length of the chain of event-triggered runs that led to this event.
 
     Raises:
-        UnknownEvent: the leaf is reserved, or its twin is not in the catalog.
-        Defect: the payload is not of this leaf, or the subject is no plain ASCII text without blanks.
+        UnknownEvent: The leaf is reserved or not in the catalog.
+        Defect: The payload has the wrong type, or the subject is invalid.
     """
     require_publishable(leaf.name)
     if type(payload) is not leaf.payload:
-        raise Defect(f"{leaf.name} carries {leaf.payload.__name__}, not {type(payload).__name__}")
+        raise Defect(f"Event '{leaf.name}' takes {leaf.payload.__name__}, not {type(payload).__name__}.")
     if not _SUBJECT.fullmatch(subject):
-        raise Defect(f"{leaf.name}: bad subject {subject!r}")
+        raise Defect(f"Invalid subject {subject!r} for '{leaf.name}'. Use 1 to 256 visible ASCII characters.")
     attributes: dict[str, str] = {}
     if cause is not None:
         attributes["cause"] = cause
@@ -82,10 +80,6 @@ def envelope(
         type=leaf.name,
         workspace_id=workspace_id,
         subject=subject,
-        data=_data(payload),
+        data=dict(scrub_data(payload.model_dump(mode="json"), Door.EVENT)),
         attributes=attributes,
     )
-
-
-def _data(payload: Payload) -> dict[str, object]:
-    return dict(scrub_data(payload.model_dump(mode="json"), Door.EVENT))

@@ -1,8 +1,8 @@
-"""A leaf of the catalog: one kind of event with its payload, policy and producer."""
+"""The building blocks of the event catalog."""
 
 import re
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from runlane.events.payloads.base import Payload
 from runlane.events.policy import Policy, Severity
@@ -10,60 +10,55 @@ from runlane.events.policy import Policy, Severity
 PayloadT = TypeVar("PayloadT", bound=Payload)
 
 RESERVED: Final = ""
-"""Producer of a leaf that nothing publishes yet."""
+"""The `producer` of a leaf that is not published yet."""
 
 NAME: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 """Grammar of event names (full match)."""
 
 
+class Branch:
+    """A read-only group of leaves and other branches, which are declared as class attributes."""
+
+    if not TYPE_CHECKING:  # Type checkers would otherwise allow assignment to any attribute.
+
+        def __setattr__(self, name: str, _value: object) -> None:
+            raise AttributeError(f"Cannot set '{name}': the event catalog is read-only.")
+
+
 @dataclass(frozen=True, slots=True)
 class Leaf(Generic[PayloadT]):
-    """One kind of event. `producer` is the module that publishes it; of what is reserved, `why_reserved` says
-    why nothing does.
-
-    `is_outbound`: integrations may deliver it to systems outside. `is_batchable`: it comes in large numbers
-    for one cause, so that sinks tell of many in one.
-    """
+    """One event type."""
 
     name: str
     payload: type[PayloadT]
     policy: Policy
-    producer: str
-    is_outbound: bool = False
-    is_batchable: bool = False
+    producer: str  # The module that publishes the event.
+    is_outbound: bool = False  # Integrations may deliver it to external systems.
+    is_batchable: bool = False  # It occurs in bulk, so sinks may combine occurrences into a digest.
     why_reserved: str = ""
 
     @property
     def is_reserved(self) -> bool:
-        """Whether publishing it is refused for now."""
         return self.producer == RESERVED
 
 
-def audited(
-    name: str,
-    payload: type[PayloadT],
-    severity: Severity,
-    producer: str = RESERVED,
-    *,
-    is_outbound: bool = False,
-    is_batchable: bool = False,
-    why_reserved: str = "",
-) -> Leaf[PayloadT]:
-    """A leaf that the audit trail keeps."""
-    policy = Policy(persist=True, severity=severity)
-    return Leaf(name, payload, policy, producer, is_outbound, is_batchable, why_reserved)
+@dataclass(frozen=True, slots=True)
+class _LeafFactory:
+    persist: bool
+
+    def __call__(
+        self,
+        name: str,
+        payload: type[PayloadT],
+        severity: Severity,
+        producer: str = RESERVED,
+        *,
+        outbound: bool = False,
+        batchable: bool = False,
+        reserved: str = "",
+    ) -> Leaf[PayloadT]:
+        return Leaf(name, payload, Policy(self.persist, severity), producer, outbound, batchable, reserved)
 
 
-def transient(
-    name: str,
-    payload: type[PayloadT],
-    severity: Severity,
-    producer: str = RESERVED,
-    *,
-    is_outbound: bool = False,
-    is_batchable: bool = False,
-    why_reserved: str = "",
-) -> Leaf[PayloadT]:
-    """A leaf that the audit trail does not keep."""
-    policy = Policy(persist=False, severity=severity)
-    return Leaf(name, payload, policy, producer, is_outbound, is_batchable, why_reserved)
+audited: Final = _LeafFactory(persist=True)
+transient: Final = _LeafFactory(persist=False)

@@ -1,6 +1,6 @@
-"""What leaves the platform about an event: ten fields, each built by name from what the event says.
+"""The body that integrations receive for an event.
 
-Nothing of the envelope is passed on whole, so an attribute that is added to it does not leak.
+Each field is built explicitly, so a new envelope attribute cannot leak to external systems.
 Source: Event bridge, What leaves the platform.
 """
 
@@ -13,19 +13,22 @@ from runlane.events.redaction.scrub import Scrubbed, scrub
 from runlane.events.wire import BusEvent, format_time
 
 MAX_OUTBOUND_BYTES: Final = 64 * 1024
-"""Bytes of a body as JSON; the largest fields of a larger one are left out, and named in its metadata."""
+"""Maximum size of the JSON body.
+
+Above it, the largest fields are omitted and listed in `metadata.leftOut`.
+"""
 
 _FIXED_BYTES: Final = 8 * 1024
-"""What the other fields and the names of what is left out may take of it."""
+"""Space reserved for the fixed fields and the list of omitted fields."""
 
 _MAX_NAMED: Final = 20
 _MAX_NAME: Final = 100
 _FAILURES: Final = ("failed", "timed_out", "rejected")
-"""Last words of types that tell of a failure, where the event itself does not say."""
+"""Event type suffixes that imply a failure if the event has no `outcome` attribute."""
 
 
 def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
-    """The body that every integration gets of an event, scrubbed once more. Pure: the same each time."""
+    """Build the outbound body of an event, redacting its data again. The result is deterministic."""
     sent = event.envelope
     data = scrub(sent.data)
     kind, _, resource_id = sent.subject.partition("/")
@@ -49,7 +52,7 @@ def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
 
 
 def _taken(data: dict[str, Scrubbed], name: str) -> dict[str, Scrubbed]:
-    """Moves an object out of the data; a list of names becomes one without values."""
+    """Remove and return a nested object. A list of names becomes an object with null values."""
     value = data.pop(name, None)
     if isinstance(value, dict):
         return value
@@ -57,10 +60,7 @@ def _taken(data: dict[str, Scrubbed], name: str) -> dict[str, Scrubbed]:
 
 
 def _outcome(sent: Envelope) -> str:
-    said = sent.attributes.get("outcome")
-    if said is not None:
-        return said
-    return "failure" if sent.type.endswith(_FAILURES) else "success"
+    return sent.attributes.get("outcome", "failure" if sent.type.endswith(_FAILURES) else "success")
 
 
 def _actor(sent: Envelope) -> Scrubbed:
@@ -71,7 +71,7 @@ def _actor(sent: Envelope) -> Scrubbed:
 
 
 def _cut(places: dict[str, dict[str, Scrubbed]]) -> list[str]:
-    """Removes the largest fields until the rest fits; returns their paths, as many as may be named."""
+    """Delete the largest fields until the rest fits, and return a bounded list of their paths."""
     sizes = sorted(
         (len(orjson.dumps({name: value})), place, name)
         for place, fields in places.items()

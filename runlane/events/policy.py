@@ -1,7 +1,4 @@
-"""What the bus does with an event, and which lanes read it. Routing only, no business logic.
-
-What is audited: exactly the events that the policy persists, which the import of the catalog checks.
-"""
+"""Event routing: severities, lane subscriptions and the list of audited event types."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,7 +7,7 @@ from typing import Final
 
 
 class Severity(StrEnum):
-    """How loudly an event may notify. `NONE` never notifies and never leaves the platform."""
+    """The notification severity of an event. `NONE` is never notified or sent to integrations."""
 
     NONE = "none"
     INFO = "info"
@@ -22,14 +19,14 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Per event: whether the audit trail keeps it, and how loudly it may notify."""
+    """Whether an event type is stored in the audit log, and its notification severity."""
 
     persist: bool
     severity: Severity
 
 
 class Lane(StrEnum):
-    """Consumer groups of the stream; a lane is declared only when something can serve it."""
+    """A consumer group of the event stream. Every lane must have a sink."""
 
     AUDIT = "audit"
     PROJECTION = "projection"
@@ -51,11 +48,12 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     ),
     Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
 }
-"""Domains (first word of the type) that each lane reads; None: all. Source: Event bridge, Lanes."""
+"""The event domains (first segment of the type) that each lane reads, or None for all of them.
+Source: Event bridge, Lanes.
+"""
 
 
 def is_subscribed(lane: Lane, event_type: str) -> bool:
-    """Whether the lane reads events of this type at all."""
     domains = SUBSCRIPTIONS[lane]
     return domains is None or event_type.partition(".")[0] in domains
 
@@ -109,7 +107,7 @@ AUDIT_ACTIONS: Final = frozenset(
         "workspace.updated",
     )
 )
-"""The 45 audit actions of the document. Source: Event bridge, Domains in the catalog."""
+"""The 45 specified audit actions. Source: Event bridge, Domains in the catalog."""
 
 OWN_AUDIT_ACTIONS: Final = frozenset(
     (
@@ -119,4 +117,4 @@ OWN_AUDIT_ACTIONS: Final = frozenset(
         "worker.credential_rotated",
     )
 )
-"""Audit actions that the document does not count: see ADR 0017."""
+"""Audit actions added by Runlane (ADR 0017). Importing the catalog checks its policies against both sets."""

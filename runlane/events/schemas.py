@@ -1,7 +1,6 @@
-"""What is said of events to programs: JSON Schemas and an AsyncAPI document, both from the catalog.
+"""The JSON Schema and AsyncAPI documents generated from the event catalog.
 
-The schemas leave room: the same `schemaversion` may get further fields. A consumer that checks events against
-them goes on working.
+The schemas allow additional properties, so adding an optional field does not break a validating consumer.
 """
 
 import json
@@ -10,7 +9,8 @@ from typing import Final, TypeAlias
 from pydantic import JsonValue
 
 from runlane.core import names
-from runlane.events.catalog import LEAVES, Leaf
+from runlane.events.catalog import LEAVES
+from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION, Payload
 from runlane.events.policy import Lane, is_subscribed
 
@@ -33,20 +33,19 @@ ATTRIBUTES: Final[dict[str, Document]] = {
     "sequence": {"type": "string", "pattern": "^[0-9]{20}$"},
     "schemaversion": {"const": str(EVENT_SCHEMA_VERSION)},
     "datacontenttype": {"const": "application/json"},
-    "cause": {**_TEXT, "description": "what one act set off in many places, as `run`"},
-    "hops": {**_TEXT, "description": "how many events and runs in a row brought this about"},
+    "cause": {**_TEXT, "description": "The bulk action that caused this event, such as `run`."},
+    "hops": {**_TEXT, "description": "Length of the chain of triggered runs that led to this event."},
     "actorid": _TEXT,
     "actortype": _TEXT,
-    "traceparent": {**_TEXT, "description": "W3C trace context of the request that caused it"},
+    "traceparent": {**_TEXT, "description": "W3C trace context of the originating request."},
 }
-"""Context attributes of an event: each is a field of its stream entry, and all are text there."""
+"""The CloudEvents context attributes. Each is stored as a text field of the stream entry."""
 
 OPTIONAL: Final = frozenset(("cause", "hops", "actorid", "actortype", "traceparent"))
-"""Attributes that not every event has."""
 
 
 def event_schemas() -> str:
-    """One JSON Schema for all events in CloudEvents' JSON format: which `data` goes with which `type`."""
+    """Render one JSON Schema for all events in the CloudEvents JSON format, pairing `type` with `data`."""
     cases: list[JsonValue] = [
         {"properties": {"type": {"const": leaf.name}, "data": _ref("$defs", leaf.payload.__name__)}}
         for leaf in LEAVES.values()
@@ -54,7 +53,7 @@ def event_schemas() -> str:
     document: Document = {
         "$schema": DIALECT,
         "$comment": _COMMENT,
-        "title": "Events of Runlane",
+        "title": "Runlane events",
         "type": "object",
         "properties": {**ATTRIBUTES, "data": {"type": "object"}},
         "required": [*_required(), "data"],
@@ -65,7 +64,7 @@ def event_schemas() -> str:
 
 
 def asyncapi_document() -> str:
-    """The bus as AsyncAPI 3 describes it: the stream, its messages, and what each lane receives."""
+    """Render an AsyncAPI 3 description of the stream, its messages and each lane's subscriptions."""
     operations: Document = {"publish": _operation("send", list(LEAVES))}
     for lane in Lane:
         subscribed = [name for name in LEAVES if is_subscribed(lane, name)]
@@ -73,7 +72,7 @@ def asyncapi_document() -> str:
     document: Document = {
         "asyncapi": "3.0.0",
         "info": {
-            "title": "Events of Runlane",
+            "title": "Runlane events",
             "version": str(EVENT_SCHEMA_VERSION),
             "description": f"Generated {_COMMENT}. One Redis stream; each attribute is a field of an entry.",
         },
@@ -89,7 +88,7 @@ def asyncapi_document() -> str:
 
 
 def payload_schema(payload: type[Payload]) -> Document:
-    """The schema of one payload, open for further fields; what has a default need not be there."""
+    """Return a payload's self-contained schema, with additional properties allowed."""
     schema: Document = payload.model_json_schema(mode="validation")
     schema.pop("additionalProperties", None)
     parts = schema.pop("$defs", {})
@@ -97,7 +96,7 @@ def payload_schema(payload: type[Payload]) -> Document:
 
 
 def _inlined(node: JsonValue, parts: JsonValue) -> JsonValue:
-    """With the parts of a schema in their places: it stands inside of other documents."""
+    """Replace each `$ref` by its definition, so that the schema can be embedded in another document."""
     if isinstance(node, dict):
         reference = node.get("$ref")
         if isinstance(reference, str) and isinstance(parts, dict):
@@ -131,7 +130,7 @@ def _dead_letters() -> Document:
     return {
         "address": f"{names.DLQ_PREFIX}{{workspaceId}}",
         "description": "Copies of events that a lane could not handle.",
-        "parameters": {"workspaceId": {"description": "id of the workspace"}},
+        "parameters": {"workspaceId": {"description": "The workspace ID."}},
         "messages": {name: _ref("components", "messages", name) for name in LEAVES},
     }
 

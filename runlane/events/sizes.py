@@ -1,4 +1,4 @@
-"""How large the data of an event may be, and what becomes of a request that says more. Pure."""
+"""The size limit of event data, and truncation of request payloads that exceed it."""
 
 from collections.abc import Mapping
 from typing import Final, TypeVar, cast
@@ -10,25 +10,24 @@ from runlane.events.payloads.administration import RequestPayload
 from runlane.events.redaction.event_data import METADATA, REDACTED_FIELDS, scrub_data
 
 MAX_DATA: Final = 262_144
-"""Bytes of the JSON text of an event's data, after redaction: 100,000 of them must fit into a Redis."""
+"""Maximum size of an event's redacted JSON data. Redis must be able to hold 100,000 events."""
 
 _NOTES: Final = 16_384
-"""Bytes that are left for what redaction notes."""
+"""Space reserved for the list of redacted fields."""
 
 RequestT = TypeVar("RequestT", bound=RequestPayload)
 
 
 def is_too_large(text: str) -> bool:
-    """Whether the JSON text of an event's data is more than the bus takes."""
-    # a character has four bytes at most: most texts need not be encoded to know
+    # A character takes at most four bytes, so most texts need not be encoded.
     return len(text) > MAX_DATA or (4 * len(text) > MAX_DATA and len(text.encode()) > MAX_DATA)
 
 
 def fit(payload: RequestT) -> RequestT:
-    """The payload as it is; when it is too large, with its largest values replaced by their sizes.
+    """Shrink an oversized payload by replacing its largest values with their sizes.
 
-    The same request is shortened to the same payload: the larger value goes first, of two alike the one whose
-    name comes first. What remains too large even so says how many entries it had, and nothing of them.
+    Ties are broken by name, so the result is deterministic. If it is still too large, only the number of
+    fields is kept.
     """
     data = scrub_data(payload.model_dump(mode="json"))
     excess = _size(data) + _NOTES - MAX_DATA

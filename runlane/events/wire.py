@@ -1,7 +1,7 @@
-"""An event on the stream: CloudEvents 1.0, each attribute a field, `data` a field of compact JSON.
+"""The stream encoding of events: one field per CloudEvents 1.0 attribute, plus `data` as compact JSON.
 
-Built and validated by the CloudEvents SDK when it is published; read by a decoder of our own, which costs a
-tenth. A property test holds the two together. Source: Event bridge, The contract.
+The CloudEvents SDK validates events on publishing. Decoding is hand-written because that is ten times faster;
+a property test checks that the two agree. Source: Event bridge, The contract.
 """
 
 import re
@@ -24,7 +24,7 @@ from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 CONTENT_TYPE: Final = "application/json"
 SPEC_VERSION: Final = "1.0"
 SEQUENCE_DIGITS: Final = 20
-"""The sequence is padded so that the order of the text is the order of the numbers."""
+"""Sequence numbers are zero-padded so that they sort correctly as text."""
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _OWN: Final = frozenset(
@@ -35,7 +35,7 @@ _OWN: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class BusEvent:
-    """An event with its place on the bus: steps of exactly one, from 1. `time`: when its cause happened."""
+    """An event with its gapless sequence number, which starts at 1, and the time when it occurred."""
 
     envelope: Envelope
     sequence: int
@@ -43,7 +43,7 @@ class BusEvent:
 
 
 def to_fields(event: BusEvent) -> dict[str, str]:
-    """The fields of a stream entry, context attributes and data, all text. Not validated: see `validate`."""
+    """Encode an event as the fields of a stream entry, without validating it."""
     sent = event.envelope
     return {
         **sent.attributes,
@@ -62,40 +62,36 @@ def to_fields(event: BusEvent) -> dict[str, str]:
 
 
 def validate(event: BusEvent, fields: Mapping[str, str]) -> None:
-    """Builds the CloudEvent of an event's fields by the SDK and checks what the SDK lets pass.
-
-    Raises:
-        Defect: it is no CloudEvent of this bus.
-    """
+    """Raise `Defect` unless the fields pass the CloudEvents SDK's validation and some stricter checks."""
     attributes: dict[str, object] = {**fields, "time": event.time}
     del attributes["data"]
     try:
         CloudEvent(attributes, event.envelope.data)
     except CloudEventValidationError as error:
-        raise Defect(f"{event.envelope.type}: {', '.join(sorted(error.errors))} not valid") from error
+        raise Defect(f"Event '{fields['type']}' has invalid attributes {sorted(error.errors)}.") from error
     for name, value in event.envelope.attributes.items():
-        # the SDK's pattern ends in `$`, which lets a line end pass
+        # The SDK's pattern ends in `$`, which accepts a trailing newline.
         if not ATTRIBUTE_NAME.fullmatch(name) or name.encode() in _OWN or _CONTROL.search(value):
-            raise Defect(f"{event.envelope.type}: attribute {name!r} not valid")
+            raise Defect(f"Event '{event.envelope.type}' has an invalid attribute {name!r}.")
     if _CONTROL.search(event.envelope.subject):
-        raise Defect(f"{event.envelope.type}: control character in the subject")
+        raise Defect(f"The subject of event '{event.envelope.type}' contains a control character.")
 
 
 def sequence_of(fields: Mapping[bytes, bytes]) -> int | None:
-    """Place on the bus of a stream entry, None if it has none: then it is not from our relay."""
+    """Return an entry's sequence number, or None if it is missing or malformed."""
     digits = fields.get(b"sequence", b"")
     return int(digits) if digits.isdigit() and len(digits) <= SEQUENCE_DIGITS else None
 
 
 def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
-    """The event of a stream entry, whoever wrote it.
+    """Decode an untrusted stream entry.
 
     Raises:
-        Invalid: an attribute is missing or malformed, or the data is no JSON object.
+        Invalid: An attribute is missing or malformed, or the data is not a JSON object.
     """
     sequence = sequence_of(fields)
     if sequence is None:
-        raise Invalid("no sequence", code="event.malformed")
+        raise Invalid("The entry has no valid sequence number.", code="event.malformed")
     try:
         data = orjson.loads(fields[b"data"])
         sent = Envelope(
@@ -108,13 +104,15 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
         )
         event = BusEvent(sent, sequence, _moment(fields[b"time"]))
     except KeyError as error:
-        raise Invalid(f"no {error.args[0].decode()}", code="event.malformed") from error
-    except (ValueError, OverflowError) as error:  # of UUID, JSON, time and UTF-8 alike
-        raise Invalid(f"malformed: {type(error).__name__}", code="event.malformed") from error
+        raise Invalid(
+            f"The entry has no '{error.args[0].decode()}' field.", code="event.malformed"
+        ) from error
+    except (ValueError, OverflowError) as error:  # An invalid UUID, JSON text, timestamp or UTF-8 sequence.
+        raise Invalid(f"The entry is malformed ({type(error).__name__}).", code="event.malformed") from error
     if not isinstance(data, dict) or event.time.tzinfo is None or fields.get(b"specversion") != b"1.0":
-        raise Invalid("not a CloudEvent of this bus", code="event.malformed")
-    if any(b"\0" in text for text in fields.values()):  # no text of the database may have one
-        raise Invalid("malformed: NUL", code="event.malformed")
+        raise Invalid("The entry is not a supported CloudEvent.", code="event.malformed")
+    if any(b"\0" in text for text in fields.values()):  # PostgreSQL cannot store NUL in text.
+        raise Invalid("The entry contains a NUL character.", code="event.malformed")
     return event
 
 
@@ -125,10 +123,10 @@ def _moment(text: bytes) -> datetime:
 
 @lru_cache(maxsize=1_000)
 def _workspace_id(text: bytes) -> UUID:
-    """Kept, since what is read together is of a few workspaces."""
+    """Parse a workspace id. The result is cached because a batch usually covers few workspaces."""
     return UUID(text.decode())
 
 
 def format_time(moment: datetime) -> str:
-    """RFC 3339 in UTC with microseconds and `Z`."""
+    """Format a time as RFC 3339 in UTC, with microseconds and a `Z` suffix."""
     return moment.astimezone(UTC).isoformat(timespec="microseconds").removesuffix("+00:00") + "Z"

@@ -1,6 +1,6 @@
-"""Records the shapes of published events for the test of breaking changes: `./dev record-events`.
+"""The recorder of the payload baseline for the compatibility test. Run it with `./dev record-events`.
 
-It adds what is new. What would break a consumer is refused: that needs another `EVENT_SCHEMA_VERSION` first.
+It refuses to record a breaking change unless `EVENT_SCHEMA_VERSION` has been increased.
 """
 
 import json
@@ -15,17 +15,17 @@ BASELINE = Path(__file__).parent / f"events-v{EVENT_SCHEMA_VERSION}.json"
 
 
 def recorded() -> Shapes:
-    """Shapes as they were published, of the version that is in force."""
     shapes: Shapes = json.loads(BASELINE.read_text())
     return shapes
 
 
 def main() -> int:
-    """Writes the baseline, or says why not."""
     shapes = shapes_of(LEAVES.values())
     broken = breaking_changes(recorded(), shapes) if BASELINE.exists() else []
     if broken:
-        sys.stderr.write("\n".join(("breaking, needs another EVENT_SCHEMA_VERSION:", *broken, "")))
+        sys.stderr.write(
+            "\n".join(("Increase EVENT_SCHEMA_VERSION for these breaking changes:", *broken, ""))
+        )
         return 1
     BASELINE.write_text(json.dumps(shapes, indent=1, sort_keys=True) + "\n")
     return 0

@@ -17,7 +17,7 @@ app = typer.Typer(no_args_is_help=True, help="List and follow published events."
 PATH: Final = "/v1/events"
 COLUMNS = (
     Column("SEQUENCE", "sequence"), Column("TIME", "occurred_at"), Column("TYPE", "type"),
-    Column("SUBJECT", "subject"), Column("STORAGE", "kept_in"),
+    Column("SUBJECT", "subject"), Column("STORAGE", "stored_in"),
 )  # fmt: skip
 Types = Annotated[
     list[str] | None, typer.Option("--type", help="Filter by event type or prefix. Repeatable.")

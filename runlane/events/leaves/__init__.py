@@ -1,1 +1,1 @@
-"""Branches of the catalog, by the domains of the document. Source: Event bridge, Domains in the catalog."""
+"""The branches of the event catalog, grouped by domain. Source: Event bridge, Domains in the catalog."""

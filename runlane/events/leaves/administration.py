@@ -1,181 +1,111 @@
-"""Branches of what people do to their workspace, and of what the platform does for the trail itself."""
+"""Event types for workspace administration and the audit log."""
 
 from typing import Final
 
-from runlane.events.leaf import audited
-from runlane.events.payloads import administration
+from runlane.events.leaf import Branch, audited
+from runlane.events.payloads import administration as admin
 from runlane.events.policy import Severity
 
-_ACTS: Final = "runlane.bus.audit"
-_NO_PEOPLE: Final = (
-    "who may do something is an API key with scopes: there are no members and groups of rights"
-)
-_NO_REPORTS: Final = "nothing makes reports"
+_AUDIT: Final = "runlane.bus.audit"
+_NO_MEMBERS: Final = "access is granted by scoped API keys; there are no members or permission groups"
+_NO_REPORTS: Final = "reports are not implemented"
 _GROUPS: Final = "api.targets.routes"
 
 
-class _WorkspaceConfig:
-    __slots__ = ()
-    updated: Final = audited("workspace.config.updated", administration.ConfigUpdated, Severity.NONE, _ACTS)
+class _WorkspaceConfig(Branch):
+    updated: Final = audited("workspace.config.updated", admin.ConfigUpdated, Severity.NONE, _AUDIT)
 
 
-class _WorkspaceApiKey:
-    __slots__ = ()
+class _WorkspaceApiKey(Branch):
     rotated: Final = audited(
-        "workspace.api_key.rotated",
-        administration.ApiKeyRotated,
-        Severity.MEDIUM,
-        "runlane.workspaces.api_keys",
+        "workspace.api_key.rotated", admin.ApiKeyRotated, Severity.MEDIUM, "runlane.workspaces.api_keys"
     )
 
 
-class Workspace:
-    """Tenants."""
-
-    __slots__ = ()
+class Workspace(Branch):
     created: Final = audited(
-        "workspace.created", administration.WorkspaceCreated, Severity.NONE, "runlane.workspaces.service"
+        "workspace.created", admin.WorkspaceCreated, Severity.NONE, "runlane.workspaces.service"
     )
     updated: Final = audited(
-        "workspace.updated", administration.WorkspaceUpdated, Severity.NONE, "runlane.workspaces.service"
+        "workspace.updated", admin.WorkspaceUpdated, Severity.NONE, "runlane.workspaces.service"
     )
     deleted: Final = audited(
-        "workspace.deleted",
-        administration.WorkspaceDeleted,
-        Severity.HIGH,
-        why_reserved="nothing deletes a workspace",
+        "workspace.deleted", admin.WorkspaceDeleted, Severity.HIGH, reserved="workspaces cannot be deleted"
     )
     config: Final = _WorkspaceConfig()
     api_key: Final = _WorkspaceApiKey()
 
 
-class _MemberInvitation:
-    __slots__ = ()
+class _MemberInvitation(Branch):
     cancelled: Final = audited(
-        "member.invitation.cancelled",
-        administration.InvitationPayload,
-        Severity.NONE,
-        why_reserved=_NO_PEOPLE,
+        "member.invitation.cancelled", admin.InvitationPayload, Severity.NONE, reserved=_NO_MEMBERS
     )
     accepted: Final = audited(
-        "member.invitation.accepted", administration.InvitationPayload, Severity.INFO, why_reserved=_NO_PEOPLE
+        "member.invitation.accepted", admin.InvitationPayload, Severity.INFO, reserved=_NO_MEMBERS
     )
 
 
-class _MemberPermissions:
-    __slots__ = ()
+class _MemberPermissions(Branch):
     updated: Final = audited(
-        "member.permissions.updated",
-        administration.MemberPermissionsUpdated,
-        Severity.MEDIUM,
-        why_reserved=_NO_PEOPLE,
+        "member.permissions.updated", admin.MemberPermissionsUpdated, Severity.MEDIUM, reserved=_NO_MEMBERS
     )
 
 
-class Member:
-    """People of a workspace."""
-
-    __slots__ = ()
-    invited: Final = audited(
-        "member.invited", administration.InvitationPayload, Severity.INFO, why_reserved=_NO_PEOPLE
-    )
-    removed: Final = audited(
-        "member.removed", administration.MemberRemoved, Severity.LOW, why_reserved=_NO_PEOPLE
-    )
+class Member(Branch):
+    invited: Final = audited("member.invited", admin.InvitationPayload, Severity.INFO, reserved=_NO_MEMBERS)
+    removed: Final = audited("member.removed", admin.MemberRemoved, Severity.LOW, reserved=_NO_MEMBERS)
     invitation: Final = _MemberInvitation()
     permissions: Final = _MemberPermissions()
 
 
-class PermissionGroup:
-    """Named sets of permissions."""
-
-    __slots__ = ()
+class PermissionGroup(Branch):
     created: Final = audited(
-        "permission_group.created",
-        administration.PermissionGroupPayload,
-        Severity.NONE,
-        why_reserved=_NO_PEOPLE,
+        "permission_group.created", admin.PermissionGroupPayload, Severity.NONE, reserved=_NO_MEMBERS
     )
     updated: Final = audited(
-        "permission_group.updated",
-        administration.PermissionGroupPayload,
-        Severity.LOW,
-        why_reserved=_NO_PEOPLE,
+        "permission_group.updated", admin.PermissionGroupPayload, Severity.LOW, reserved=_NO_MEMBERS
     )
     deleted: Final = audited(
-        "permission_group.deleted",
-        administration.PermissionGroupPayload,
-        Severity.MEDIUM,
-        why_reserved=_NO_PEOPLE,
+        "permission_group.deleted", admin.PermissionGroupPayload, Severity.MEDIUM, reserved=_NO_MEMBERS
     )
 
 
-class ApiKey:
-    """Keys of programs."""
-
-    __slots__ = ()
+class ApiKey(Branch):
     created: Final = audited(
-        "api_key.created", administration.ApiKeyCreated, Severity.LOW, "runlane.workspaces.api_keys"
+        "api_key.created", admin.ApiKeyCreated, Severity.LOW, "runlane.workspaces.api_keys"
     )
     revoked: Final = audited(
-        "api_key.revoked", administration.ApiKeyRevoked, Severity.LOW, "runlane.workspaces.api_keys"
+        "api_key.revoked", admin.ApiKeyRevoked, Severity.LOW, "runlane.workspaces.api_keys"
     )
 
 
-class Network:
-    """Internal networks."""
-
-    __slots__ = ()
-    created: Final = audited("network.created", administration.NetworkPayload, Severity.NONE, _ACTS)
-    deleted: Final = audited("network.deleted", administration.NetworkPayload, Severity.LOW, _ACTS)
+class Network(Branch):
+    created: Final = audited("network.created", admin.NetworkPayload, Severity.NONE, _AUDIT)
+    deleted: Final = audited("network.deleted", admin.NetworkPayload, Severity.LOW, _AUDIT)
 
 
-class AssetGroup:
-    """Groups of targets."""
-
-    __slots__ = ()
-    created: Final = audited("asset_group.created", administration.AssetGroupPayload, Severity.NONE, _GROUPS)
-    updated: Final = audited("asset_group.updated", administration.AssetGroupPayload, Severity.NONE, _GROUPS)
-    deleted: Final = audited("asset_group.deleted", administration.AssetGroupPayload, Severity.NONE, _GROUPS)
+class AssetGroup(Branch):
+    created: Final = audited("asset_group.created", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
+    updated: Final = audited("asset_group.updated", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
+    deleted: Final = audited("asset_group.deleted", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
 
 
-class Tool:
-    """Tools that a workspace brings itself."""
-
-    __slots__ = ()
-    installed: Final = audited("tool.installed", administration.ToolPayload, Severity.NONE, _ACTS)
-    uninstalled: Final = audited("tool.uninstalled", administration.ToolPayload, Severity.NONE, _ACTS)
+class Tool(Branch):
+    installed: Final = audited("tool.installed", admin.ToolPayload, Severity.NONE, _AUDIT)
+    uninstalled: Final = audited("tool.uninstalled", admin.ToolPayload, Severity.NONE, _AUDIT)
 
 
-class Operator:
-    """What people do to runs, steps and jobs."""
-
-    __slots__ = ()
-    acted: Final = audited("operator.acted", administration.OperatorActed, Severity.INFO, _ACTS)
+class Operator(Branch):
+    acted: Final = audited("operator.acted", admin.OperatorActed, Severity.INFO, _AUDIT)
 
 
-class Report:
-    """Reports."""
+class Report(Branch):
+    generated: Final = audited("report.generated", admin.ReportPayload, Severity.INFO, reserved=_NO_REPORTS)
+    exported: Final = audited("report.exported", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
+    deleted: Final = audited("report.deleted", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
 
-    __slots__ = ()
-    generated: Final = audited(
-        "report.generated", administration.ReportPayload, Severity.INFO, why_reserved=_NO_REPORTS
-    )
+
+class Audit(Branch):
     exported: Final = audited(
-        "report.exported", administration.ReportPayload, Severity.NONE, why_reserved=_NO_REPORTS
-    )
-    deleted: Final = audited(
-        "report.deleted", administration.ReportPayload, Severity.NONE, why_reserved=_NO_REPORTS
-    )
-
-
-class Audit:
-    """The audit trail."""
-
-    __slots__ = ()
-    exported: Final = audited(
-        "audit.exported",
-        administration.AuditExported,
-        Severity.LOW,
-        why_reserved="nothing takes a part of the trail out: what leaves the table is archived as a whole",
+        "audit.exported", admin.AuditExported, Severity.LOW, reserved="the audit log is only archived"
     )

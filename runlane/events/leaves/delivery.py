@@ -1,100 +1,91 @@
-"""Branches of notifications, integrations, dead letters. What tells of a failed delivery stays inside."""
+"""Event types for notifications, integrations and dead letters.
+
+Delivery failures are never outbound, which prevents feedback loops.
+"""
 
 from typing import Final
 
-from runlane.events.leaf import audited, transient
+from runlane.events.leaf import Branch, audited, transient
 from runlane.events.payloads import delivery
 from runlane.events.policy import Severity
 
-_LETTERS: Final = "runlane.bus.dead_letters"
-_NO_SENDING: Final = "a notification is a row for the console; what is sent outside is a delivery"
-_TICKETS_FOLLOW: Final = "a ticket follows its finding, whose events say the same"
-_NO_SYNC: Final = "nothing is read back from the systems outside"
+_DLQ: Final = "runlane.bus.dead_letters"
+_NO_SENDING: Final = "notifications are shown in the console; external messages are deliveries"
+_TICKETS_FOLLOW: Final = "tickets mirror their findings, which have their own events"
+_NO_SYNC: Final = "integrations do not read data from external systems"
 
 _INTEGRATIONS: Final = "runlane.integrations.service"
-_PUMPING: Final = "runlane.integrations.sender"
+_SENDER: Final = "runlane.integrations.sender"
 
 
-class Notification:
-    """What people are told in the console."""
-
-    __slots__ = ()
+class Notification(Branch):
     created: Final = transient(
         "notification.created", delivery.NotificationPayload, Severity.NONE, "runlane.notifications.service"
     )
     sent: Final = transient(
-        "notification.sent", delivery.NotificationPayload, Severity.NONE, why_reserved=_NO_SENDING
+        "notification.sent", delivery.NotificationPayload, Severity.NONE, reserved=_NO_SENDING
     )
     failed: Final = transient(
-        "notification.failed", delivery.NotificationFailed, Severity.LOW, why_reserved=_NO_SENDING
+        "notification.failed", delivery.NotificationFailed, Severity.LOW, reserved=_NO_SENDING
     )
 
 
-class _IntegrationSettings:
-    __slots__ = ()
+class _IntegrationSettings(Branch):
     updated: Final = audited(
         "integration.settings.updated",
         delivery.IntegrationSettingsUpdated,
         Severity.INFO,
         _INTEGRATIONS,
-        is_outbound=True,
+        outbound=True,
     )
 
 
-class _IntegrationSync:
-    __slots__ = ()
+class _IntegrationSync(Branch):
     completed: Final = transient(
-        "integration.sync.completed", delivery.IntegrationSynced, Severity.NONE, why_reserved=_NO_SYNC
+        "integration.sync.completed", delivery.IntegrationSynced, Severity.NONE, reserved=_NO_SYNC
     )
     failed: Final = transient(
-        "integration.sync.failed", delivery.IntegrationFailed, Severity.MEDIUM, is_outbound=True,
-        why_reserved=_NO_SYNC,
-    )  # fmt: skip
-
-
-class _IntegrationDelivery:
-    __slots__ = ()
-    failed: Final = transient(
-        "integration.delivery.failed", delivery.IntegrationDeliveryFailed, Severity.LOW, _PUMPING
+        "integration.sync.failed",
+        delivery.IntegrationFailed,
+        Severity.MEDIUM,
+        outbound=True,
+        reserved=_NO_SYNC,
     )
 
 
-class _IntegrationEndpoint:
-    __slots__ = ()
+class _IntegrationDelivery(Branch):
+    failed: Final = transient(
+        "integration.delivery.failed", delivery.IntegrationDeliveryFailed, Severity.LOW, _SENDER
+    )
+
+
+class _IntegrationEndpoint(Branch):
     disabled: Final = transient(
-        "integration.endpoint.disabled", delivery.IntegrationFailed, Severity.HIGH, _PUMPING
+        "integration.endpoint.disabled", delivery.IntegrationFailed, Severity.HIGH, _SENDER
     )
     recovered: Final = transient(
-        "integration.endpoint.recovered", delivery.IntegrationPayload, Severity.INFO, _PUMPING
+        "integration.endpoint.recovered", delivery.IntegrationPayload, Severity.INFO, _SENDER
     )
 
 
-class _IntegrationTicket:
-    __slots__ = ()
+class _IntegrationTicket(Branch):
     created: Final = transient(
-        "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _PUMPING, is_outbound=True
+        "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _SENDER, outbound=True
     )
     updated: Final = transient(
-        "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
+        "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, reserved=_TICKETS_FOLLOW
     )
     closed: Final = transient(
-        "integration.ticket.closed", delivery.IntegrationTicket, Severity.NONE, why_reserved=_TICKETS_FOLLOW
+        "integration.ticket.closed", delivery.IntegrationTicket, Severity.NONE, reserved=_TICKETS_FOLLOW
     )
 
 
-class Integration:
-    """Systems of others that are told."""
-
-    __slots__ = ()
+class Integration(Branch):
     connected: Final = audited(
-        "integration.connected", delivery.IntegrationPayload, Severity.INFO, _INTEGRATIONS, is_outbound=True
+        "integration.connected", delivery.IntegrationPayload, Severity.INFO, _INTEGRATIONS, outbound=True
     )
     disconnected: Final = audited(
-        "integration.disconnected",
-        delivery.IntegrationPayload,
-        Severity.MEDIUM,
-        _INTEGRATIONS,
-        is_outbound=True,
+        "integration.disconnected", delivery.IntegrationPayload, Severity.MEDIUM, _INTEGRATIONS, outbound=True
     )
     settings: Final = _IntegrationSettings()
     sync: Final = _IntegrationSync()
@@ -103,9 +94,6 @@ class Integration:
     ticket: Final = _IntegrationTicket()
 
 
-class DeadLetter:
-    """Events that a sink could not handle."""
-
-    __slots__ = ()
-    created: Final = transient("dead_letter.created", delivery.DeadLetterCreated, Severity.MEDIUM, _LETTERS)
-    redriven: Final = audited("dead_letter.redriven", delivery.DeadLetterRedriven, Severity.INFO, _LETTERS)
+class DeadLetter(Branch):
+    created: Final = transient("dead_letter.created", delivery.DeadLetterCreated, Severity.MEDIUM, _DLQ)
+    redriven: Final = audited("dead_letter.redriven", delivery.DeadLetterRedriven, Severity.INFO, _DLQ)

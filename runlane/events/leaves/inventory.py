@@ -1,145 +1,131 @@
-"""Branches of the inventory: targets, assets, findings, issues."""
+"""Event types for targets, assets, findings and issues."""
 
 from typing import Final
 
-from runlane.events.leaf import audited, transient
-from runlane.events.payloads import administration, inventory
+from runlane.events.leaf import Branch, audited, transient
+from runlane.events.payloads import administration as admin
+from runlane.events.payloads import inventory
 from runlane.events.policy import Severity
 
-_ACTS: Final = "runlane.bus.audit"
+_AUDIT: Final = "runlane.bus.audit"
 _MERGE: Final = "runlane.registry.inventory.events"
 _SCANS: Final = "runlane.registry.runs.events"
-_NO_ANALYSIS: Final = "nothing analyses findings"
-_NO_ISSUES: Final = "people discuss findings in the ticket systems that integrations reach"
-_JUDGING: Final = "runlane.registry.inventory.triage"
-_CHANGES: Final = "runlane.registry.inventory.events"
+_NO_ANALYSIS: Final = "automatic analysis of findings is not implemented"
+_NO_ISSUES: Final = "findings are discussed in external issue trackers"
+_TRIAGE: Final = "runlane.registry.inventory.triage"
 
 
-class _TargetScan:
-    __slots__ = ()
+class _TargetScan(Branch):
     started: Final = transient(
-        "target.scan.started", inventory.TargetScanPayload, Severity.NONE,
-        why_reserved="`workflow.run.started` says it once for all targets of a run",
-    )  # fmt: skip
+        "target.scan.started",
+        inventory.TargetScanPayload,
+        Severity.NONE,
+        reserved="`workflow.run.started` covers all targets of a run",
+    )
     completed: Final = transient(
-        "target.scan.completed", inventory.TargetScanPayload, Severity.INFO, _SCANS, is_outbound=True,
-        is_batchable=True,
-    )  # fmt: skip
+        "target.scan.completed",
+        inventory.TargetScanPayload,
+        Severity.INFO,
+        _SCANS,
+        outbound=True,
+        batchable=True,
+    )
     failed: Final = transient(
-        "target.scan.failed", inventory.TargetScanPayload, Severity.MEDIUM, _SCANS, is_outbound=True,
-        is_batchable=True,
-    )  # fmt: skip
+        "target.scan.failed",
+        inventory.TargetScanPayload,
+        Severity.MEDIUM,
+        _SCANS,
+        outbound=True,
+        batchable=True,
+    )
 
 
-class Target:
-    """What may be scanned."""
-
-    __slots__ = ()
+class Target(Branch):
     created: Final = audited(
         "target.created",
         inventory.TargetCreated,
         Severity.INFO,
         "runlane.registry.targets.service",
-        is_outbound=True,
+        outbound=True,
     )
-    updated: Final = audited("target.updated", administration.TargetUpdated, Severity.NONE, _ACTS)
+    updated: Final = audited("target.updated", admin.TargetUpdated, Severity.NONE, _AUDIT)
     deleted: Final = audited(
-        "target.deleted", administration.TargetDeleted, Severity.LOW, is_outbound=True,
-        why_reserved="targets stay: an exclusion keeps runs away from one",
-    )  # fmt: skip
+        "target.deleted",
+        admin.TargetDeleted,
+        Severity.LOW,
+        outbound=True,
+        reserved="targets are excluded instead of deleted",
+    )
     scan: Final = _TargetScan()
 
 
-class _AssetService:
-    __slots__ = ()
+class _AssetService(Branch):
     discovered: Final = transient(
-        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, is_outbound=True,
-        is_batchable=True,
-    )  # fmt: skip
-    closed: Final = transient(
-        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _CHANGES, is_batchable=True
-    )
-
-
-class _AssetPort:
-    __slots__ = ()
-    opened: Final = transient(
-        "asset.port.opened",
-        inventory.AssetPortOpened,
-        Severity.LOW,
-        _MERGE,
-        is_outbound=True,
-        is_batchable=True,
-    )
-    closed: Final = transient(
-        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _CHANGES, is_batchable=True
-    )
-
-
-class _AssetUrl:
-    __slots__ = ()
-    discovered: Final = transient(
-        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE, is_batchable=True
-    )
-
-
-class _AssetTechnology:
-    __slots__ = ()
-    detected: Final = transient(
-        "asset.technology.detected",
-        inventory.AssetTechnologyDetected,
-        Severity.NONE,
-        _MERGE,
-        is_batchable=True,
-    )
-
-
-class _AssetCertificate:
-    __slots__ = ()
-    expired: Final = transient(
-        "asset.certificate.expired", inventory.AssetCertificateExpired, Severity.MEDIUM, _CHANGES, is_outbound=True,
-        is_batchable=True,
-    )  # fmt: skip
-
-
-class _AssetScreenshot:
-    __slots__ = ()
-    captured: Final = transient(
-        "asset.screenshot.captured",
-        inventory.AssetScreenshotCaptured,
-        Severity.NONE,
-        _MERGE,
-        is_batchable=True,
-    )
-
-
-class Asset:
-    """What scans found at a target."""
-
-    __slots__ = ()
-    discovered: Final = transient(
-        "asset.discovered",
-        inventory.AssetDiscovered,
+        "asset.service.discovered",
+        inventory.AssetServiceDiscovered,
         Severity.INFO,
         _MERGE,
-        is_outbound=True,
-        is_batchable=True,
+        outbound=True,
+        batchable=True,
     )
-    updated: Final = transient(
-        "asset.updated", inventory.AssetUpdated, Severity.NONE, _CHANGES, is_batchable=True
+    closed: Final = transient(
+        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _MERGE, batchable=True
     )
+
+
+class _AssetPort(Branch):
+    opened: Final = transient(
+        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _MERGE, outbound=True, batchable=True
+    )
+    closed: Final = transient(
+        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _MERGE, batchable=True
+    )
+
+
+class _AssetUrl(Branch):
+    discovered: Final = transient(
+        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE, batchable=True
+    )
+
+
+class _AssetTechnology(Branch):
+    detected: Final = transient(
+        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE, batchable=True
+    )
+
+
+class _AssetCertificate(Branch):
+    expired: Final = transient(
+        "asset.certificate.expired",
+        inventory.AssetCertificateExpired,
+        Severity.MEDIUM,
+        _MERGE,
+        outbound=True,
+        batchable=True,
+    )
+
+
+class _AssetScreenshot(Branch):
+    captured: Final = transient(
+        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _MERGE, batchable=True
+    )
+
+
+class Asset(Branch):
+    discovered: Final = transient(
+        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True, batchable=True
+    )
+    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE, batchable=True)
     disappeared: Final = transient(
-        "asset.disappeared",
-        inventory.AssetPayload,
-        Severity.LOW,
-        _CHANGES,
-        is_outbound=True,
-        is_batchable=True,
+        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True, batchable=True
     )
     deleted: Final = audited(
-        "asset.deleted", inventory.AssetPayload, Severity.LOW, is_outbound=True,
-        why_reserved="assets stay: one that is not seen any more is told by `asset.disappeared`",
-    )  # fmt: skip
+        "asset.deleted",
+        inventory.AssetPayload,
+        Severity.LOW,
+        outbound=True,
+        reserved="assets are never deleted; see `asset.disappeared`",
+    )
     service: Final = _AssetService()
     port: Final = _AssetPort()
     url: Final = _AssetUrl()
@@ -148,63 +134,60 @@ class Asset:
     screenshot: Final = _AssetScreenshot()
 
 
-class _VulnerabilityStatus:
-    __slots__ = ()
+class _VulnerabilityStatus(Branch):
     updated: Final = audited(
-        "vulnerability.status.updated", inventory.VulnerabilityStatusUpdated, Severity.INFO, _JUDGING,
-        is_outbound=True,
-    )  # fmt: skip
+        "vulnerability.status.updated",
+        inventory.VulnerabilityStatusUpdated,
+        Severity.INFO,
+        _TRIAGE,
+        outbound=True,
+    )
 
 
-class _VulnerabilityAnalysis:
-    __slots__ = ()
+class _VulnerabilityAnalysis(Branch):
     completed: Final = transient(
-        "vulnerability.analysis.completed", inventory.VulnerabilityAnalysis, Severity.INFO, is_outbound=True,
-        why_reserved=_NO_ANALYSIS,
-    )  # fmt: skip
+        "vulnerability.analysis.completed",
+        inventory.VulnerabilityAnalysis,
+        Severity.INFO,
+        outbound=True,
+        reserved=_NO_ANALYSIS,
+    )
     failed: Final = transient(
-        "vulnerability.analysis.failed", inventory.VulnerabilityAnalysis, Severity.LOW, is_outbound=True,
-        why_reserved=_NO_ANALYSIS,
-    )  # fmt: skip
+        "vulnerability.analysis.failed",
+        inventory.VulnerabilityAnalysis,
+        Severity.LOW,
+        outbound=True,
+        reserved=_NO_ANALYSIS,
+    )
 
 
-class Vulnerability:
-    """Findings."""
-
-    __slots__ = ()
+class Vulnerability(Branch):
     detected: Final = transient(
-        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, is_outbound=True
+        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
     )
     reopened: Final = transient(
-        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _CHANGES, is_outbound=True
+        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _MERGE, outbound=True
     )
     resolved: Final = transient(
-        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _CHANGES, is_outbound=True
+        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
     )
     bulk_updated: Final = audited(
-        "vulnerability.bulk_updated",
-        inventory.VulnerabilitiesUpdated,
-        Severity.INFO,
-        _JUDGING,
-        is_outbound=True,
+        "vulnerability.bulk_updated", inventory.VulnerabilitiesUpdated, Severity.INFO, _TRIAGE, outbound=True
     )
     status: Final = _VulnerabilityStatus()
     analysis: Final = _VulnerabilityAnalysis()
 
 
-class Issue:
-    """What people discuss about findings."""
-
-    __slots__ = ()
+class Issue(Branch):
     created: Final = transient(
-        "issue.created", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.created", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
     )
     closed: Final = transient(
-        "issue.closed", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.closed", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
     )
     reopened: Final = transient(
-        "issue.reopened", inventory.IssuePayload, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.reopened", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
     )
     commented: Final = transient(
-        "issue.commented", inventory.IssueCommented, Severity.INFO, is_outbound=True, why_reserved=_NO_ISSUES
+        "issue.commented", inventory.IssueCommented, Severity.INFO, outbound=True, reserved=_NO_ISSUES
     )

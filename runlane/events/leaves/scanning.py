@@ -1,115 +1,103 @@
-"""Branches of jobs, schedules and scan workers."""
+"""Event types for schedules, jobs and scan workers."""
 
 from typing import Final
 
-from runlane.events.leaf import audited, transient
-from runlane.events.payloads import administration, scanning
+from runlane.events.leaf import Branch, audited, transient
+from runlane.events.payloads import administration as admin
+from runlane.events.payloads import scanning
 from runlane.events.policy import Severity
 
 _SCHEDULES: Final = "runlane.registry.automation.schedules"
-_FIRES: Final = "runlane.registry.automation.firings"
-_VERDICTS: Final = "activities.job_events"
+_FIRINGS: Final = "runlane.registry.automation.firings"
+_FINALIZE: Final = "activities.job_events"
 _WORKERS: Final = "runlane.registry.fleet.service"
 
 
-class _ScanSchedule:
-    __slots__ = ()
+class _ScanSchedule(Branch):
     created: Final = audited("scan.schedule.created", scanning.ScheduleCreated, Severity.NONE, _SCHEDULES)
     updated: Final = audited("scan.schedule.updated", scanning.ScheduleUpdated, Severity.NONE, _SCHEDULES)
     deleted: Final = audited("scan.schedule.deleted", scanning.ScheduleDeleted, Severity.LOW, _SCHEDULES)
-    fired: Final = transient("scan.schedule.fired", scanning.ScheduleFired, Severity.NONE, _FIRES)
+    fired: Final = transient("scan.schedule.fired", scanning.ScheduleFired, Severity.NONE, _FIRINGS)
     skipped: Final = transient(
-        "scan.schedule.skipped", scanning.ScheduleSkipped, Severity.LOW, _FIRES, is_outbound=True
+        "scan.schedule.skipped", scanning.ScheduleSkipped, Severity.LOW, _FIRINGS, outbound=True
     )
     missed: Final = transient(
-        "scan.schedule.missed", scanning.ScheduleMissed, Severity.MEDIUM, _FIRES, is_outbound=True
+        "scan.schedule.missed", scanning.ScheduleMissed, Severity.MEDIUM, _FIRINGS, outbound=True
     )
 
 
-class Scan:
-    """Scans that begin by themselves."""
-
-    __slots__ = ()
+class Scan(Branch):
     schedule: Final = _ScanSchedule()
 
 
-class _JobResult:
-    __slots__ = ()
+class _JobResult(Branch):
     cleaned: Final = transient(
         "job.result.cleaned",
         scanning.JobResultCleaned,
         Severity.NONE,
         "runlane.maintenance.retention",
-        is_batchable=True,
+        batchable=True,
     )
 
 
-class Job:
-    """Units of work: one tool on one subject."""
-
-    __slots__ = ()
+class Job(Branch):
     created: Final = transient(
-        "job.created",
-        scanning.JobCreated,
-        Severity.NONE,
-        "runlane.registry.jobs.admission",
-        is_batchable=True,
+        "job.created", scanning.JobCreated, Severity.NONE, "runlane.registry.jobs.admission", batchable=True
     )
     started: Final = transient(
-        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", is_batchable=True
+        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", batchable=True
     )
     completed: Final = transient(
-        "job.completed", scanning.JobCompleted, Severity.NONE, _VERDICTS, is_batchable=True
+        "job.completed", scanning.JobCompleted, Severity.NONE, _FINALIZE, batchable=True
     )
     failed: Final = transient(
-        "job.failed", scanning.JobFailed, Severity.MEDIUM, _VERDICTS, is_outbound=True, is_batchable=True
+        "job.failed", scanning.JobFailed, Severity.MEDIUM, _FINALIZE, outbound=True, batchable=True
     )
     skipped: Final = transient(
-        "job.skipped",
-        scanning.JobSkipped,
-        Severity.NONE,
-        "runlane.registry.lifecycle.events",
-        is_batchable=True,
+        "job.skipped", scanning.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events", batchable=True
     )
     cancelled: Final = audited(
-        "job.cancelled", scanning.JobCancelled, Severity.INFO, "runlane.registry.runs.cancel", is_outbound=True,
-        is_batchable=True,
-    )  # fmt: skip
-    retried: Final = transient(
-        "job.retried", scanning.JobRetried, Severity.NONE, _VERDICTS, is_batchable=True
+        "job.cancelled",
+        scanning.JobCancelled,
+        Severity.INFO,
+        "runlane.registry.runs.cancel",
+        outbound=True,
+        batchable=True,
     )
+    retried: Final = transient("job.retried", scanning.JobRetried, Severity.NONE, _FINALIZE, batchable=True)
     released: Final = transient(
-        "job.released", scanning.JobReleased, Severity.NONE, _VERDICTS, is_batchable=True
+        "job.released", scanning.JobReleased, Severity.NONE, _FINALIZE, batchable=True
     )
     reset_stuck: Final = transient(
-        "job.reset_stuck", scanning.JobResetStuck, Severity.LOW, "runlane.maintenance.recovery",
-        is_outbound=True, is_batchable=True,
-    )  # fmt: skip
+        "job.reset_stuck",
+        scanning.JobResetStuck,
+        Severity.LOW,
+        "runlane.maintenance.recovery",
+        outbound=True,
+        batchable=True,
+    )
     result: Final = _JobResult()
 
 
-class _WorkerNetwork:
-    __slots__ = ()
+class _WorkerNetwork(Branch):
     connected: Final = transient(
         "worker.network.connected", scanning.WorkerNetworkConnected, Severity.INFO, _WORKERS
     )
     disconnected: Final = transient(
-        "worker.network.disconnected", scanning.WorkerNetworkConnected, Severity.MEDIUM,
-        why_reserved="a worker is of its network for good: `worker.left` or `worker.timed_out` tell its end",
-    )  # fmt: skip
-
-
-class _WorkerCommand:
-    __slots__ = ()
-    executed: Final = audited(
-        "worker.command.executed", administration.WorkerCommandExecuted, Severity.MEDIUM, "runlane.bus.audit"
+        "worker.network.disconnected",
+        scanning.WorkerNetworkConnected,
+        Severity.MEDIUM,
+        reserved="workers never change networks; see `worker.left` and `worker.timed_out`",
     )
 
 
-class Worker:
-    """Scan hosts."""
+class _WorkerCommand(Branch):
+    executed: Final = audited(
+        "worker.command.executed", admin.WorkerCommandExecuted, Severity.MEDIUM, "runlane.bus.audit"
+    )
 
-    __slots__ = ()
+
+class Worker(Branch):
     joined: Final = transient("worker.joined", scanning.WorkerJoined, Severity.INFO, _WORKERS)
     left: Final = transient("worker.left", scanning.WorkerLeft, Severity.INFO, _WORKERS)
     timed_out: Final = transient(

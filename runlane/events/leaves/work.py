@@ -1,35 +1,32 @@
-"""The branch of work items."""
+"""Event types for work items."""
 
 from typing import Final
 
-from runlane.events.leaf import transient
+from runlane.events.leaf import Branch, transient
 from runlane.events.payloads import work
 from runlane.events.policy import Severity
 
 _EVENTS: Final = "runlane.work.events"
-_IN_ROWS: Final = "a queue moves thousands of items a second: the row says it, and each end has its event"
+_TOO_FREQUENT: Final = "too frequent to publish; only outcomes produce events"
 
 
-class WorkItem:
-    """Stages of work that the queue drives."""
-
-    __slots__ = ()
+class WorkItem(Branch):
     enqueued: Final = transient(
-        "work_item.enqueued", work.WorkItemPayload, Severity.NONE, why_reserved=_IN_ROWS
+        "work_item.enqueued", work.WorkItemPayload, Severity.NONE, reserved=_TOO_FREQUENT
     )
     started: Final = transient(
-        "work_item.started", work.WorkItemPayload, Severity.NONE, why_reserved=_IN_ROWS
+        "work_item.started", work.WorkItemPayload, Severity.NONE, reserved=_TOO_FREQUENT
     )
-    done: Final = transient("work_item.done", work.WorkItemDone, Severity.NONE, _EVENTS, is_batchable=True)
+    done: Final = transient("work_item.done", work.WorkItemDone, Severity.NONE, _EVENTS, batchable=True)
     failed: Final = transient(
-        "work_item.failed", work.WorkItemFailed, Severity.MEDIUM, _EVENTS, is_outbound=True, is_batchable=True
+        "work_item.failed", work.WorkItemFailed, Severity.MEDIUM, _EVENTS, outbound=True, batchable=True
     )
     retried: Final = transient(
-        "work_item.retried", work.WorkItemRetried, Severity.NONE, _EVENTS, is_batchable=True
+        "work_item.retried", work.WorkItemRetried, Severity.NONE, _EVENTS, batchable=True
     )
     released: Final = transient(
-        "work_item.released", work.WorkItemReleased, Severity.NONE, _EVENTS, is_batchable=True
+        "work_item.released", work.WorkItemReleased, Severity.NONE, _EVENTS, batchable=True
     )
     cancelled: Final = transient(
-        "work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS, is_batchable=True
+        "work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS, batchable=True
     )

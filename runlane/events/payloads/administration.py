@@ -1,4 +1,4 @@
-"""Payloads of what people do to their workspace; `runlane.events.payloads.scanning` says the rules."""
+"""Payloads of administrative events: workspaces, keys, members and configuration."""
 
 from uuid import UUID
 
@@ -8,11 +8,7 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class ActPayload(Payload):
-    """What every event of a person's act says.
-
-    `action`: what was done, as `runlane.bus.audit` names it; `resource_id`: to what; `value`: what was set;
-    `jobs`: how many that changed.
-    """
+    """An operator action on a resource. `value` is the new setting; `jobs` counts the affected jobs."""
 
     action: Text
     resource_id: UUID
@@ -22,9 +18,9 @@ class ActPayload(Payload):
 
 
 class RequestPayload(Payload):
-    """What an event says that is a mirror of a request: what was asked for, and what was answered.
+    """An API request, with `changes` taken from its body and `metadata` from its response.
 
-    `truncated`: it was too much to tell, so the largest values are their sizes (`{"bytes": n}`).
+    If `truncated` is true, the largest values were replaced by their sizes (`{"bytes": n}`).
     """
 
     resource_id: UUID
@@ -35,11 +31,11 @@ class RequestPayload(Payload):
 
 
 class ConfigUpdated(ActPayload):
-    """A rule, a secret or a profile of a workspace was set or removed; `resource_id` is its own."""
+    """The rule, secret or config profile identified by `resource_id` was set or deleted."""
 
 
 class WorkspaceUpdated(Payload):
-    """A tenant has another name or other settings. `changes`: the names of what was changed."""
+    """A workspace was renamed or reconfigured. `changes` lists the changed fields."""
 
     workspace_id: UUID
     name: Text
@@ -47,35 +43,35 @@ class WorkspaceUpdated(Payload):
 
 
 class WorkspaceDeleted(Payload):
-    """A tenant is no more; its audit trail stays as long as any."""
+    """A workspace was deleted. Its audit log is kept for the usual retention period."""
 
     workspace_id: UUID
     name: Text
 
 
 class InvitationPayload(Payload):
-    """What every event of an invitation says."""
+    """An invitation to join a workspace."""
 
     invitation_id: UUID
     email: Text
 
 
 class MemberRemoved(Payload):
-    """A person is not of the workspace any more."""
+    """A member was removed from the workspace."""
 
     member_id: UUID
     name: Text
 
 
 class MemberPermissionsUpdated(Payload):
-    """A person may do more, or less. `groups`: the permission groups from now on."""
+    """A member's permissions changed. `groups` lists the new permission groups."""
 
     member_id: UUID
     groups: tuple[Text, ...]
 
 
 class PermissionGroupPayload(Payload):
-    """What every event of a permission group says."""
+    """A named set of permissions."""
 
     group_id: UUID
     name: Text
@@ -83,14 +79,11 @@ class PermissionGroupPayload(Payload):
 
 
 class TargetUpdated(ActPayload):
-    """Targets have other tags, or one is in another network.
-
-    `resource_id`: of the target, or of the workspace when it concerns many.
-    """
+    """Targets were retagged or moved to a network. For a bulk change, `resource_id` is the workspace id."""
 
 
 class TargetDeleted(Payload):
-    """Something may not be scanned any more."""
+    """A target was deleted and can no longer be scanned."""
 
     target_id: UUID
     kind: Text
@@ -98,34 +91,34 @@ class TargetDeleted(Payload):
 
 
 class AssetGroupPayload(RequestPayload):
-    """A group of targets was made, changed or deleted. `metadata`: its name and its size from now on."""
+    """A target group was created, updated or deleted. `metadata` holds its current name and size."""
 
 
 class NetworkPayload(ActPayload):
-    """An internal network was made or deleted."""
+    """An internal network was created or deleted."""
 
 
 class WorkflowPayload(ActPayload):
-    """A saved definition has its first or another version, or is deleted. `value`: name and version."""
+    """A workflow definition was created, updated or deleted. `value` holds its name and version."""
 
 
 class ToolPayload(ActPayload):
-    """A tool that a workspace brings may be used, or may not any more. `value`: slug, version, digest."""
+    """A connector was added, enabled or disabled. `value` holds its slug, version and digest."""
 
 
 class WorkerCommandExecuted(ActPayload):
-    """A person told a scan worker to drain, to go on, to change its credential, or to go."""
+    """An operator drained, resumed, revoked or deleted a scan worker, or rotated its credential."""
 
 
 class ReportPayload(Payload):
-    """What every event of a report says."""
+    """A report was generated, exported or deleted."""
 
     report_id: UUID
     name: Text
 
 
 class AuditExported(Payload):
-    """A part of the audit trail was taken out."""
+    """A range of the audit log was exported."""
 
     first_at: Text
     last_at: Text
@@ -133,14 +126,14 @@ class AuditExported(Payload):
 
 
 class WorkspaceCreated(Payload):
-    """A tenant exists."""
+    """A workspace was created."""
 
     workspace_id: UUID
     name: Text
 
 
 class ApiKeyCreated(Payload):
-    """An API key was made; the key itself is told once, to its maker."""
+    """An API key was created. The event never contains the key itself."""
 
     key_id: UUID
     name: Text
@@ -148,14 +141,14 @@ class ApiKeyCreated(Payload):
 
 
 class ApiKeyRevoked(Payload):
-    """An API key is good for nothing any more."""
+    """An API key was revoked."""
 
     key_id: UUID
     name: Text
 
 
 class ApiKeyRotated(Payload):
-    """An API key was replaced by another one and expires."""
+    """An API key was replaced. The old key stays valid until `expires_at`."""
 
     key_id: UUID
     name: Text
@@ -164,7 +157,7 @@ class ApiKeyRotated(Payload):
 
 
 class OperatorActed(Payload):
-    """A person acted on runs or jobs. `action`: run.cancel, job.rerun …; `value`: what was set or made."""
+    """An operator performed an `action` such as `run.cancel`. `value` is the new setting or resource."""
 
     action: Text
     run_id: UUID | None

@@ -1,4 +1,4 @@
-"""Payloads of projects and statistics; `runlane.events.payloads.scanning` says the rules."""
+"""Payloads of workflow run, project and statistics events."""
 
 from uuid import UUID
 
@@ -6,42 +6,42 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class ProjectPayload(Payload):
-    """What every event of a project says."""
+    """The project that an event refers to."""
 
     project_id: UUID
     name: Text
 
 
 class ProjectAssets(ProjectPayload):
-    """Assets came into a project, or left it. `sample`: some of them, at most a hundred."""
+    """Assets joined or left a project. `sample` lists up to 100 of them."""
 
     assets: Count
     sample: tuple[UUID, ...]
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """An event is to start a run of a project. `cause`: the type of that event."""
+    """An event of the type `cause` matched a project's trigger."""
 
     cause: Text
     definition_id: UUID
 
 
 class ProjectRun(ProjectPayload):
-    """What every event of a project's run says."""
+    """A project's run started, completed or failed."""
 
     run_id: UUID
     reason: Text | None
 
 
 class StatisticSnapshotCreated(Payload):
-    """The figures of a workspace were kept as those of a day (in UTC)."""
+    """A workspace's statistics were saved for a UTC day."""
 
     day: Text
     taken_at: Text
 
 
 class RunPayload(Payload):
-    """What every event of a run says. `kind`: what started it; `reason`: why it failed or was cancelled."""
+    """A run changed state. `kind` is how it was started; `reason` explains a failure or cancellation."""
 
     run_id: UUID
     name: Text
@@ -50,7 +50,7 @@ class RunPayload(Payload):
 
 
 class StepPayload(Payload):
-    """A step closed."""
+    """A step completed, failed or was cancelled."""
 
     run_id: UUID
     step_id: Text
@@ -60,9 +60,9 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """Events do not start a run of a definition, and why: `hop_limit`, or the code of the refusal.
+    """A trigger did not start its run. `reason` is `hop_limit` or an error code.
 
-    `cause`: an event of those that were gathered; `run_id`: a run that brought one about.
+    `cause` is the type of one triggering event, and `run_id` is a run that emitted one.
     """
 
     definition_id: UUID

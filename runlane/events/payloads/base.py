@@ -1,3 +1,5 @@
+"""The base model and field types of event payloads."""
+
 import re
 from typing import Annotated, Final, Literal
 
@@ -6,13 +8,10 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 from runlane.events.redaction.scrub import scrub_text
 
 EVENT_SCHEMA_VERSION: Final = 1
-"""Version of all payloads, for breaking changes only. Source: Event bridge, The contract."""
+"""Increased only for breaking changes to a payload. Source: Event bridge, The contract."""
 
 MAX_TEXT: Final = 4096
-"""Characters of a text in a payload; the rest is cut."""
-
 MAX_ERROR: Final = 2000
-"""Characters of an error in a payload; the rest is cut."""
 
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 
@@ -27,21 +26,19 @@ def _text(value: object) -> object:
 
 
 def _error(value: object) -> object:
-    # masked before it is cut: half a token may look like none
+    # Redact before truncating, because a partial token may not be recognized.
     return _storable(scrub_text(value), MAX_ERROR) if isinstance(value, str) else value
 
 
 Text = Annotated[str, BeforeValidator(_text)]
-"""Text of outside origin: unstorable characters replaced, cut to `MAX_TEXT`. Never refused."""
+"""Untrusted text. Unstorable characters are replaced and long values are truncated, never rejected."""
 
 ErrorText = Annotated[str, BeforeValidator(_error)]
-"""As `Text`, with token-looking words masked, cut to `MAX_ERROR`."""
+"""Like `Text`, but with credentials masked and a lower length limit."""
 
 Count = Annotated[int, Field(ge=0)]
 FindingSeverity = Literal["info", "low", "medium", "high", "critical"]
 
 
 class Payload(BaseModel):
-    """Base of all payloads."""
-
     model_config = ConfigDict(frozen=True, extra="forbid")

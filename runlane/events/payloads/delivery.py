@@ -1,4 +1,4 @@
-"""Payloads of notifications, integrations and dead letters; `runlane.events.payloads.scanning` says the rules."""
+"""Payloads of notification, integration and dead letter events."""
 
 from uuid import UUID
 
@@ -6,7 +6,7 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class NotificationPayload(Payload):
-    """What every event of a notification says. `cause`: the type of the event that it is about."""
+    """A notification about an event of the type `cause`."""
 
     notification_id: UUID
     cause: Text
@@ -19,7 +19,7 @@ class NotificationFailed(NotificationPayload):
 
 
 class IntegrationPayload(Payload):
-    """What every event of an integration says. `kind`: webhook, slack …"""
+    """The integration that an event refers to. `kind` is, for example, `webhook` or `slack`."""
 
     integration_id: UUID
     kind: Text
@@ -27,39 +27,39 @@ class IntegrationPayload(Payload):
 
 
 class IntegrationSettingsUpdated(IntegrationPayload):
-    """An integration is told something else. `changes`: the names of what was changed."""
+    """An integration's settings changed. `changes` lists the changed fields."""
 
     changes: tuple[Text, ...]
 
 
 class IntegrationSynced(IntegrationPayload):
-    """What another system knows was compared with what is known here."""
+    """Records were synchronized with an external system."""
 
     records: Count
 
 
 class IntegrationFailed(IntegrationPayload):
-    """An integration does not do what it should."""
+    """An integration failed or was disabled because of errors."""
 
     error: ErrorText | None
 
 
 class IntegrationDeliveryFailed(IntegrationFailed):
-    """One event could not be delivered, for good. `cause`: its type."""
+    """Delivery of an event of the type `cause` failed permanently."""
 
     delivery_id: UUID
     cause: Text
 
 
 class IntegrationTicket(IntegrationPayload):
-    """What every event of a ticket in another system says. `reference`: what it is called there."""
+    """A ticket in an external tracker. `reference` is its identifier there."""
 
     reference: Text
     vulnerability_id: UUID | None
 
 
 class DeadLetterCreated(Payload):
-    """A lane has given an event up."""
+    """A lane dead-lettered an event after repeated failures."""
 
     letter_id: UUID
     lane: str
@@ -71,7 +71,7 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """The lane of a dead letter has handled it once more, or failed to."""
+    """A lane retried a dead letter, successfully or not."""
 
     letter_id: UUID
     lane: str

@@ -1,4 +1,4 @@
-"""Payloads of what becomes of targets, assets and findings; `runlane.events.payloads.scanning` says the rules."""
+"""Payloads of target, asset, finding and issue events."""
 
 from typing import Annotated
 from uuid import UUID
@@ -11,7 +11,7 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class TargetScanPayload(Payload):
-    """What every event of a run on one of its targets says."""
+    """A run's scan of one target."""
 
     target_id: UUID
     run_id: UUID
@@ -19,7 +19,7 @@ class TargetScanPayload(Payload):
 
 
 class AssetPayload(Payload):
-    """What every event of an asset says."""
+    """The asset that an event refers to."""
 
     asset_id: UUID
     target_id: UUID
@@ -27,14 +27,14 @@ class AssetPayload(Payload):
 
 
 class AssetUpdated(AssetPayload):
-    """Something about an asset is different. `changes`: the names of what was changed."""
+    """An asset changed. `changes` lists the changed fields."""
 
     changes: tuple[Text, ...]
     run_id: UUID | None
 
 
 class AssetServicePayload(Payload):
-    """Nothing answers any more where something did."""
+    """A previously discovered service no longer responds."""
 
     service_id: UUID
     asset_id: UUID
@@ -53,7 +53,7 @@ class AssetPortClosed(Payload):
 
 
 class AssetCertificateExpired(Payload):
-    """A service shows a certificate that is not valid any more."""
+    """A service presented an expired certificate."""
 
     service_id: UUID
     asset_id: UUID
@@ -63,7 +63,7 @@ class AssetCertificateExpired(Payload):
 
 
 class AssetScreenshotCaptured(Payload):
-    """There is a screenshot of what a service shows."""
+    """A screenshot of a service was captured."""
 
     service_id: UUID
     asset_id: UUID
@@ -71,7 +71,7 @@ class AssetScreenshotCaptured(Payload):
 
 
 class VulnerabilityPayload(Payload):
-    """What every event of a finding says."""
+    """The finding that an event refers to."""
 
     vulnerability_id: UUID
     asset_id: UUID
@@ -80,13 +80,13 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A finding is gone, or there again, as a run has seen."""
+    """A scan resolved or reopened a finding."""
 
     run_id: UUID | None = None
 
 
 class VulnerabilityStatusUpdated(VulnerabilityPayload):
-    """A person judged a finding."""
+    """An operator changed the status of a finding."""
 
     before: Text
     after: Text
@@ -94,7 +94,7 @@ class VulnerabilityStatusUpdated(VulnerabilityPayload):
 
 
 class VulnerabilitiesUpdated(Payload):
-    """A person judged many findings at once."""
+    """An operator changed the status of several findings at once."""
 
     vulnerabilities: Count
     after: Text
@@ -102,13 +102,13 @@ class VulnerabilitiesUpdated(Payload):
 
 
 class VulnerabilityAnalysis(VulnerabilityPayload):
-    """A finding was looked at more closely, or that failed."""
+    """The analysis of a finding completed or failed."""
 
     error: ErrorText | None
 
 
 class IssuePayload(Payload):
-    """What every event of an issue says."""
+    """The issue that an event refers to."""
 
     issue_id: UUID
     vulnerability_id: UUID | None
@@ -116,13 +116,13 @@ class IssuePayload(Payload):
 
 
 class IssueCommented(IssuePayload):
-    """Somebody said something about an issue."""
+    """A comment was added to an issue."""
 
     comment_id: UUID
 
 
 class TargetCreated(Payload):
-    """Something may be scanned now. `kind`: domain, ip …; `network_id`: of its internal network."""
+    """A target, such as a domain or IP address, was created. `network_id` is set for internal targets."""
 
     target_id: UUID
     kind: Text
@@ -140,12 +140,12 @@ class AssetDiscovered(Payload):
 
 
 class AssetServiceDiscovered(Payload):
-    """Something answers on a port of an asset."""
+    """A service was discovered on a port of an asset."""
 
     service_id: UUID
     asset_id: UUID
     value: Text
-    port: Annotated[int, Field(ge=1, le=65535)]
+    port: Port
     protocol: Text
     run_id: UUID | None = None
 
@@ -155,7 +155,7 @@ class AssetPortOpened(Payload):
 
     asset_id: UUID
     address: Text
-    port: Annotated[int, Field(ge=1, le=65535)]
+    port: Port
     protocol: Text
     run_id: UUID | None = None
 
@@ -170,7 +170,7 @@ class AssetUrlDiscovered(Payload):
 
 
 class AssetTechnologyDetected(Payload):
-    """A service runs a technology, or another version of it."""
+    """A new technology or version was detected on a service."""
 
     service_id: UUID
     name: Text
@@ -179,7 +179,7 @@ class AssetTechnologyDetected(Payload):
 
 
 class VulnerabilityDetected(Payload):
-    """A new finding. Its severity goes before that of the policy."""
+    """A new finding was detected. Its severity overrides the event type's default."""
 
     vulnerability_id: UUID
     asset_id: UUID

@@ -1,9 +1,4 @@
-"""The `data` of each event, one frozen model per shape.
-
-Ids and facts only: what a consumer needs to decide whether to read the row. A field is required even when
-it may be null, so that a producer cannot forget it. Removing or retyping a field is a breaking change
-(`EVENT_SCHEMA_VERSION`); a new optional field is not.
-"""
+"""Payloads of schedule, job and scan worker events."""
 
 from typing import Literal
 from uuid import UUID
@@ -12,45 +7,45 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class SchedulePayload(Payload):
-    """What every event of a schedule says."""
+    """The schedule that an event refers to."""
 
     schedule_id: UUID
     name: Text
 
 
 class ScheduleCreated(SchedulePayload):
-    """A workspace has a new schedule."""
+    """A schedule was created."""
 
 
 class ScheduleUpdated(SchedulePayload):
-    """A person changed a schedule. `change`: edited, paused, resumed."""
+    """An operator changed a schedule. `change` is `edited`, `paused` or `resumed`."""
 
     change: Text
     reason: Text | None
 
 
 class ScheduleDeleted(SchedulePayload):
-    """A schedule fires no more; its runs go on."""
+    """A schedule was deleted. Runs that it already started continue."""
 
     reason: Text | None
 
 
 class ScheduleFired(SchedulePayload):
-    """A fire started a run. `due_at`: its nominal time (RFC 3339)."""
+    """A schedule started a run. `due_at` is the scheduled time (RFC 3339)."""
 
     due_at: Text
     run_id: UUID
 
 
 class ScheduleSkipped(SchedulePayload):
-    """A fire starts no run, and why."""
+    """A schedule was due but did not start a run."""
 
     due_at: Text
     reason: Text
 
 
 class ScheduleMissed(SchedulePayload):
-    """Fires did not happen in time: so many, from the first to the last of their nominal times."""
+    """A schedule missed `fires` firings between `first_due_at` and `last_due_at`."""
 
     fires: Count
     first_due_at: Text
@@ -58,7 +53,7 @@ class ScheduleMissed(SchedulePayload):
 
 
 class JobPayload(Payload):
-    """What every event of a job says. `attempt` is the fence of the claim in force, 0 before the first."""
+    """The job that an event refers to. `attempt` is the current claim's fencing number, or 0 if unclaimed."""
 
     job_id: UUID
     run_id: UUID
@@ -82,7 +77,7 @@ class JobStarted(JobPayload):
 
 
 class JobCompleted(JobPayload):
-    """The result is merged. `new`: rows that the inventory did not have before."""
+    """A job's result was merged. `new` counts the records added to the inventory."""
 
     records: Count
     quarantined: Count
@@ -90,7 +85,7 @@ class JobCompleted(JobPayload):
 
 
 class JobFailed(JobPayload):
-    """Terminal. `reason`: fatal, budget, infrastructure, merge …; `failures`: charged attempts."""
+    """A job failed permanently, for a `reason` such as `budget`. `failures` counts its charged attempts."""
 
     reason: Text
     error: ErrorText | None
@@ -98,9 +93,9 @@ class JobFailed(JobPayload):
 
 
 class JobRetried(JobPayload):
-    """A charged attempt failed, or a person wants a final job once more; pending at `due_at` (RFC 3339).
+    """A job will run again at `due_at` (RFC 3339), after a failed attempt or a manual rerun.
 
-    `retry_job_id`: the new job that is a re-run of this final one; null after a failed attempt.
+    `retry_job_id` is the new job created by a rerun, and null after a failed attempt.
     """
 
     failures: Count
@@ -110,39 +105,39 @@ class JobRetried(JobPayload):
 
 
 class JobReleased(JobPayload):
-    """Nobody's fault: the job is pending again. `free_attempts`: how often that happened so far."""
+    """A job is pending again without being charged. `free_attempts` counts its uncharged attempts."""
 
     outcome: Text
     free_attempts: Count
 
 
 class JobSkipped(JobPayload):
-    """It never ran. `reason`: `upstream_failed` (a step that it needs), `out_of_scope` (an exclusion)."""
+    """A job never ran, because a dependency failed (`upstream_failed`) or it is excluded (`out_of_scope`)."""
 
     reason: Text
 
 
 class JobCancelled(JobPayload):
-    """A person or the end of the run stopped it; a late result is discarded."""
+    """A job was cancelled by an operator or because its run ended. A late result is discarded."""
 
     reason: Text | None
 
 
 class JobResetStuck(JobPayload):
-    """The stuck sweep re-ran a job whose merge had failed. `retry_job_id`: the job that replaces it."""
+    """The recovery sweep reran a job whose merge had failed. `retry_job_id` is the new job."""
 
     retry_job_id: UUID
 
 
 class JobResultCleaned(Payload):
-    """A staged result that nobody needed was removed. `run_id` is null of an object that no row knew."""
+    """An unused staged result was deleted. `run_id` is null if no row referred to the object."""
 
     result_ref: Text
     run_id: UUID | None
 
 
 class WorkerPayload(Payload):
-    """What every event of a worker of a workspace says."""
+    """The scan worker that an event refers to."""
 
     worker_id: UUID
     name: Text
@@ -155,33 +150,30 @@ class WorkerJoined(WorkerPayload):
 
 
 class WorkerLeft(WorkerPayload):
-    """A scan worker drained and went."""
+    """A scan worker finished draining and disconnected."""
 
 
 class WorkerNetworkConnected(WorkerPayload):
-    """A scan worker that is bound to an internal network is there for the first time."""
+    """A scan worker bound to an internal network connected for the first time."""
 
     network_id: UUID
     network: Text
 
 
 class WorkerTimedOut(WorkerPayload):
-    """A scan worker was lost; its jobs were released.
-
-    Its stream broke, nobody heard of it, or it took no work though some waited for it.
-    """
+    """A scan worker disconnected, went silent or stopped polling, and its jobs were released."""
 
     reason: Literal["disconnected", "silent", "not_polling"]
 
 
 class WorkerCredentialRotated(WorkerPayload):
-    """A scan worker uses a new credential; the old one is good for nothing in a moment."""
+    """A scan worker switched to a new credential. The old one expires shortly."""
 
     cause: Literal["asked", "age"]
 
 
 class WorkerRejected(Payload):
-    """A host was refused. `worker_id` is null when it gave no known one."""
+    """A scan worker was rejected. `worker_id` is null if it did not present a known id."""
 
     worker_id: UUID | None
     reason: Text

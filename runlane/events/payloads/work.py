@@ -1,4 +1,4 @@
-"""Payloads of work items; `runlane.events.payloads.scanning` says the rules."""
+"""Payloads of work item events."""
 
 from uuid import UUID
 
@@ -6,7 +6,7 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class WorkItemPayload(Payload):
-    """What every event of a work item says. `attempt`: claims of it so far."""
+    """The work item that an event refers to. `attempt` counts its claims."""
 
     item_id: UUID
     kind: Text
@@ -14,16 +14,13 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """Its work is done. `is_late`: by a worker from which it had been taken back, but given to no other."""
+    """A work item completed. `is_late` means that its lease was revoked but not yet given to another worker."""
 
     is_late: bool
 
 
 class WorkItemFailed(WorkItemPayload):
-    """It is not tried again by itself. `reason`: permanent, timeout, budget, quarantined …
-
-    `epoch`: retries by hand so far.
-    """
+    """A work item failed permanently, for a `reason` such as `timeout`. `epoch` counts manual retries."""
 
     reason: Text
     error: ErrorText
@@ -32,9 +29,9 @@ class WorkItemFailed(WorkItemPayload):
 
 
 class WorkItemRetried(WorkItemPayload):
-    """It is to be worked on once more: a transient failure, or somebody wants it (`is_by_hand`).
+    """A work item was requeued after a transient failure, or manually (`is_by_hand`).
 
-    `run_after`: not before that (RFC 3339); null: at once.
+    `run_after` is its earliest start time (RFC 3339), or null to start immediately.
     """
 
     is_by_hand: bool
@@ -44,12 +41,12 @@ class WorkItemRetried(WorkItemPayload):
 
 
 class WorkItemReleased(WorkItemPayload):
-    """Nobody's fault: others can have it. `outcome`: expired (its lease ran out), released (given back)."""
+    """A work item can be claimed again, uncharged, because its lease was `expired` or `released`."""
 
     outcome: Text
 
 
 class WorkItemCancelled(WorkItemPayload):
-    """Somebody does not want it any more; what is finished of it later counts for nothing."""
+    """A work item was cancelled. A late result is discarded."""
 
     reason: Text | None

@@ -1,4 +1,4 @@
-"""Redaction of argument lists, which a credential may enter in more ways than a field of an event. Pure."""
+"""Redaction of command-line arguments."""
 
 import re
 from collections.abc import Sequence
@@ -28,18 +28,17 @@ _STEMS: Final = (
     "cookie",
     "cert",
 )
-"""Each name of a credential has one of these in it (asserted by a test)."""
+"""Every credential name contains one of these substrings."""
 
 _URL_SIGNS: Final = ("sig=", "signature=", "code=", "pass=", "auth=", "hook", "/bot")
 _SIGNS: Final = (*_STEMS, *_URL_SIGNS, *(prefix.lower() for prefix in CREDENTIAL_PREFIXES), "@", "\\")
-"""A backslash may hide a name in the text of a JSON object."""
+"""Substrings that call for a full check. A backslash escape can hide a name inside JSON."""
 
 
 def scrub_argv(argv: Sequence[str]) -> list[str]:
-    """A copy of an argument list without credentials. Idempotent.
+    """Return a copy of an argument list with credentials masked. Idempotent.
 
-    Masked are: the value after a flag that is named like a credential, the value of `name=value` and of
-    `Name: value` (a header), the user part of a URL, fields of a JSON object, words that look like a token.
+    This covers credential flags, `name=value` pairs, headers, URL user info, JSON fields and bare tokens.
     """
     scrubbed: list[str] = []
     is_value_of_credential = False
@@ -60,7 +59,7 @@ def _scrub_argument(argument: str) -> str:
         try:
             return orjson.dumps(scrub(orjson.loads(argument))).decode()
         except orjson.JSONDecodeError:
-            pass  # then it is a text like any other
+            pass  # Treat it as plain text.
     named = _NAMED.fullmatch(argument)
     if named and named["value"] and is_credential_name(named["name"]):
         return f"{named['name']}{named['sign']}{MASK}"
@@ -68,7 +67,7 @@ def _scrub_argument(argument: str) -> str:
 
 
 def _is_suspicious(argument: str) -> bool:
-    """Whether a credential may be in it at all. Nearly none is, and every job of a probe has an argument."""
+    """Cheaply check whether an argument could contain a credential. This runs for every probe job."""
     lowered = argument.lower()
     if any(sign in lowered for sign in _SIGNS) or has_shape(argument):
         return True

@@ -1,7 +1,7 @@
-"""Which names of fields are those of credentials, and which say that a value is a hash. Pure.
+"""Classification of field names as credentials or hashes.
 
-A name is read as words: `tokenizer` is no token, `certificate` is no cert. A word at its end that describes
-(`apiKeyId`, `passwordChangedAt`) says that the value is about a credential and none itself.
+Names are matched by word, so `tokenizer` is not a token and `certificate` is not a cert. A descriptive last
+word (`apiKeyId`, `passwordChangedAt`) marks metadata about a credential, which is kept.
 Source: Event bridge, Redaction happens at the producer.
 """
 
@@ -19,10 +19,10 @@ def _words(text: str) -> frozenset[str]:
 _HARD: Final = _words(
     "secret secrets password passwords passwd pwd passphrase passphrases authorization bearer cookie cookies"
 )
-"""Words that make a name that of a credential, wherever they stand."""
+"""Words that mark a credential at any position in a name."""
 
 _HARD_PARTS: Final = ("password", "passwd", "passphrase", "authorization", "apikeysecret", "secretkey")
-"""As `_HARD`, glued to something else: no other word contains one."""
+"""Substrings that mark a credential even inside a word, because no harmless word contains them."""
 
 _HARD_ENDS: Final = ("secret", "secrets", "cookie", "cookies")
 
@@ -41,22 +41,22 @@ _DESCRIPTIVE: Final = _words(
     "updated rotated changed used limit limits max min url urls uri endpoint endpoints valid invalid present "
     "required days ttl age format"
 )
-"""A name that ends in one of these is about a credential."""
+"""Last words that mark metadata about a credential."""
 
 _IDENTIFYING: Final = _words("id ids hash name names url urls uri")
-"""These do not excuse a hard word: `secret_id` is a credential, and so is `password_hash`."""
+"""Last words that do not override a strong match: `secret_id` and `password_hash` are credentials."""
 
 _MEASURING: Final = _words("max min num total prompt completion")
-"""`maxTokens` counts them."""
+"""First words that mark a quantity, as in `maxTokens`."""
 
 _HASHES: Final = _words(
     "sha md hash hashes digest digests fingerprint fingerprints thumbprint checksum checksums favicon etag "
     "commit rev revision jarm ja serial ski aki spki integrity cursor"
 )
-"""Words of a name under which a hexadecimal text is a hash. Digits at the end of a word do not count."""
+"""Words that mark a hexadecimal value as a hash. Trailing digits are ignored, so `sha` covers `sha256`."""
 
 _STEM: Final = re.compile("secret|token|passw|passphrase|pwd|credential|cert|authorization|bearer|cookie|key")
-"""One of these is in every name of a credential; nearly no other name has one."""
+"""A fast prefilter that matches every credential name and few others."""
 
 _WORD: Final = re.compile("[A-Z]+(?![a-z])[0-9]*|[A-Z]?[a-z]+[0-9]*")
 _FLAT_WORD: Final = re.compile("[a-z]+")
@@ -68,23 +68,20 @@ _LOOKALIKES: Final = str.maketrans(
     | dict(zip("αοερκτιυνωςʋɑɡıᴄᴋ", "aoepktiuvwsvagick", strict=True))
     | dict(zip("ΑΒΕΗΙΚΜΝΟΡΤΥΧΖ", "ABEHIKMNOPTYXZ", strict=True))
 )  # fmt: skip
-"""Letters of other alphabets that look like those of our words."""
+"""Homoglyphs from other scripts, mapped to Latin letters."""
 
 
 _MAX_NAME: Final = 512
-"""Characters of a name that are read: to decompose letters with many marks takes quadratic time."""
+"""Names are truncated because normalizing many combining marks takes quadratic time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Name:
-    """What a name says of its value."""
-
     is_credential: bool
     is_hash: bool
 
 
 def judge_name(name: str) -> Name:
-    """What the name of a field says of its value."""
     folded = _fold(name[:_MAX_NAME])
     words = [word.lower().rstrip(_DIGITS) for word in _WORD.findall(folded)]
     is_hash = not _HASHES.isdisjoint(words)
@@ -95,7 +92,7 @@ def judge_name(name: str) -> Name:
 
 
 def _fold(name: str) -> str:
-    """The name in Latin letters, without marks and without characters that nobody sees."""
+    """Replace homoglyphs and remove combining marks and invisible characters."""
     if name.isascii():
         return name
     decomposed = unicodedata.normalize("NFKD", name).translate(_LOOKALIKES)
@@ -103,7 +100,7 @@ def _fold(name: str) -> str:
 
 
 def _is_credential(words: list[str], flat: list[str]) -> bool:
-    """`words`: by their capitals, `flat`: without regard to them, since `PassWord` and `apiKEYs` exist."""
+    """Check a name split by case (`words`) and by separators only (`flat`), which catches `PassWord`."""
     last = words[-1] if words else ""
     describes = last in _DESCRIPTIVE
     either = {*words, *flat}

@@ -1,8 +1,7 @@
-"""Credentials inside a text: known shapes, and what stands where a credential belongs. Pure.
+"""Masking of credentials embedded in text, recognized by their format or their context.
 
-Only the credential is masked, what is around it stays readable. Cheap questions come first: nearly no text
-has one, and every text of every event is asked. All patterns take time linear in the text.
-Source: Event bridge, Redaction happens at the producer.
+The surrounding text stays readable. Every string of every event passes through here, so cheap checks come
+first and all patterns run in linear time. Source: Event bridge, Redaction happens at the producer.
 """
 
 import re
@@ -14,7 +13,7 @@ from runlane.events.redaction.credential_names import judge_name
 from runlane.events.redaction.tokens import MASK
 
 LEAST: Final = 8
-"""Characters below which a text holds no credential but by its beginning."""
+"""Shorter strings are checked only for a credential prefix."""
 
 _LEAST_SHAPE: Final = 20
 
@@ -22,12 +21,12 @@ _PEM_HEADER: Final = "-----BEGIN"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN.*?(?:-----END[^\n-]*-----|\Z)", re.DOTALL)
 
 _RUN: Final = re.compile(r"(?:[A-Za-z0-9+/_-]{0,15}+[^A-Za-z0-9+/_-]++)*+[A-Za-z0-9+/_-]{16}")
-"""Each shape has so many such characters in a row. To be matched from the start: one pass, no way back."""
+"""A prefilter without backtracking: every known format has 16 consecutive token characters."""
 
 _EDGE: Final = r"(?<![A-Za-z0-9].)"
 _SERVICE: Final = r"[_-](?:live|test|proj|ant|or|svcacct|admin)[A-Za-z0-9_-]{16,}"
 _SHAPES: Final = re.compile(
-    # what differs is the first letter: a search passes over all others at once
+    # Each alternative starts with a literal letter, which lets the search skip other positions quickly.
     rf"(?:A{_EDGE}(?:3T[A-Z0-9]|BIA|CCA|GPA|IDA|IPA|KIA|NPA|NVA|ROA|SIA)[A-Z0-9]{{16,}}"
     rf"|A{_EDGE}Iza[A-Za-z0-9_-]{{30,}}|S{_EDGE}G\.[A-Za-z0-9_-]{{16,}}\.[A-Za-z0-9_-]{{16,}}"
     rf"|s{_EDGE}k{_SERVICE}|r{_EDGE}k{_SERVICE}|p{_EDGE}k{_SERVICE}"
@@ -40,10 +39,9 @@ _SHAPES: Final = re.compile(
     rf"|e{_EDGE}yJ[A-Za-z0-9_-]{{13,}}(?:\.[A-Za-z0-9_-]+){{1,4}}\.?"
     r")[A-Za-z0-9]*"
 )
-"""Keys of well-known services and of our own, JSON web tokens."""
+"""API keys of well-known services and of Runlane, and JSON Web Tokens."""
 
 _BOT: Final = re.compile(r"(?<![A-Za-z0-9])[0-9]{6,12}:[A-Za-z0-9_-]{35,}")
-"""A token of a chat bot."""
 
 _USER: Final = re.compile(r"(?<=://)(?P<user>[^\s/:@?#\"'<>]{0,128}):[^\s/?#\"'<>]{1,1024}@")
 _TOKEN_AS_USER: Final = re.compile(r"(?<=://)[A-Za-z0-9_.~%+-]{20,256}@")
@@ -57,7 +55,7 @@ _SCHEME: Final = re.compile(
     r"(?P<scheme>[Bb](?:[Ee][Aa][Rr][Ee][Rr]|[Aa][Ss][Ii][Cc])[ \t]{1,4})"
     r"(?=[A-Za-z._~+/-]{0,256}(?:[0-9=]|(?<=[a-z])[A-Z]))[A-Za-z0-9._~+/=-]{6,}"
 )
-"""`Bearer`, `Basic` and a token; not the words "basic authentication"."""
+"""`Bearer` or `Basic` followed by a token, but not prose such as "basic authentication"."""
 
 _SIGNED: Final = re.compile(
     r"(?<![A-Za-z0-9_])(?P<name>[A-Za-z][A-Za-z0-9_.-]{0,127})(?P<sign>\\*[\"']?[ \t]?[=:][ \t]?)"
@@ -70,13 +68,13 @@ _HEADER_VALUE: Final = re.compile(
     r"\\*[\"']?(?:(?:Bearer|Basic|Digest|Negotiate|Token)[ \t]+)?(?P<value>[^\r\n\"'\\]+)"
 )
 _INDENT: Final = 80
-"""Characters before a name in which its line is to begin."""
+"""How far before a name to search for the start of its line."""
 
 _LINE_VALUE: Final = re.compile(
     r"(?!\S*\*\*\*)[^\s\"'\\{\[#&*!|>%@`]\S{0,1023}"
     r"(?=[ \t]*(?:[ \t]#[^\n]*|\r)?(?:\n|\Z))"
 )
-"""A word that is all of the rest of its line, as in YAML; not what is masked in part."""
+"""A single word that ends its line, like a YAML scalar, unless it is already partly masked."""
 
 _HEADERS: Final = frozenset({"authorization", "proxy-authorization", "cookie", "set-cookie"})
 _QUERY: Final = frozenset({"key", "sig", "signature", "code", "auth", "pass"})
@@ -87,19 +85,16 @@ _HINT: Final = re.compile(
     "secret|token|passw|passphrase|pwd|credential|cert|authorization|bearer|cookie|key"
     "|pass=|auth=|sig=|signature|code="
 )
-"""One of these is in the name of each field whose value is masked."""
+"""A fast prefilter that matches the name of every field whose value is masked."""
 
 
 def has_shape(text: str) -> bool:
-    """Whether a key of a well-known service is in it."""
+    """Return whether the text contains a key in a well-known format."""
     return _RUN.match(text) is not None and (_SHAPES.search(text) or _BOT.search(text)) is not None
 
 
 def mask_inside(text: str) -> str:
-    """`text` with the credentials in it masked: keys in PEM, known shapes, parts of URLs, headers and fields.
-
-    Idempotent.
-    """
+    """Mask PEM blocks, known key formats, and credentials in URLs, headers and fields. Idempotent."""
     size = len(text)
     has_sign = "=" in text or ":" in text
     if size < _LEAST_SHAPE and not has_sign and " " not in text:
@@ -114,7 +109,7 @@ def mask_inside(text: str) -> str:
         text = _mask_url_parts(text)
     lowered = text.lower()
     if "bearer" in lowered or "basic" in lowered:
-        text = _SCHEME.sub(_scheme, text)
+        text = _SCHEME.sub(rf"\g<scheme>{MASK}", text)
     return _mask_fields(text) if has_sign and _HINT.search(lowered) else text
 
 
@@ -122,7 +117,7 @@ def _mask_url_parts(text: str) -> str:
     if "hook" in text or "/bot" in text:
         text = _HOOK.sub(_hook, text)
     if "@" in text and "://" in text:
-        text = _TOKEN_AS_USER.sub(f"{MASK}@", _USER.sub(_user, text))
+        text = _TOKEN_AS_USER.sub(f"{MASK}@", _USER.sub(rf"\g<user>:{MASK}@", text))
     return text
 
 
@@ -131,16 +126,8 @@ def _hook(found: re.Match[str]) -> str:
     return f"{host}/{MASK}"
 
 
-def _scheme(found: re.Match[str]) -> str:
-    return found["scheme"] + MASK
-
-
-def _user(found: re.Match[str]) -> str:
-    return f"{found['user']}:{MASK}@"
-
-
 def _mask_fields(text: str) -> str:
-    """Masks the value of each `name=value`, `"name": value` and header whose name is that of a credential."""
+    """Mask the value of each `name=value`, `"name": value` or header that has a credential name."""
     parts: list[str] = []
     kept = position = 0
     while found := _SIGNED.search(text, position):
@@ -156,7 +143,7 @@ def _mask_fields(text: str) -> str:
 
 
 _Way = Callable[[str, int], tuple[str, int]]
-"""Takes a text and where a value begins in it; answers what takes its place, and where it ended."""
+"""Takes a text and the offset of a value in it. Returns the replacement and the value's end offset."""
 
 
 def _way_to_mask(found: re.Match[str]) -> _Way | None:
@@ -176,7 +163,7 @@ def _way_to_mask(found: re.Match[str]) -> _Way | None:
 
 
 def _is_line_of_yaml(found: re.Match[str]) -> bool:
-    """Whether `password: x` begins its line. What a certificate says of itself is inventory."""
+    """Return whether a line starts like `password: x`. Certificate details are scan results and are kept."""
     start, text = found.start(), found.string
     _, end, indent = text[max(0, start - _INDENT) : start].rpartition("\n")
     if indent.strip(" \t-") or not (end or start <= _INDENT):
@@ -205,7 +192,7 @@ def _mask_value(text: str, start: int) -> tuple[str, int]:
 
 
 def _closing(text: str, start: int) -> int:
-    """Where the object or list that begins there ends: at its bracket, or with the line."""
+    """Return the offset after the matching closing bracket, or the end of the line if that comes first."""
     depth = 0
     for found in _BRACKET.finditer(text, start):
         if found.group() == "\n":

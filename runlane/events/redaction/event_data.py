@@ -1,9 +1,7 @@
-"""The Prometheus counter of redacted fields and values.
+"""Redaction of event data, and the metric that counts redactions.
 
-The data of an event without credentials, with a note of which fields were dropped.
-
-The note is `metadata.redactedFields`: so a row of the audit trail says that a password was changed, and an
-integration is told the same. It is data, not an attribute, since trail and integrations keep data only.
+Dropped fields are listed in `metadata.redactedFields`, so an audit entry can show that a password changed.
+The list is part of the data because the audit log and integrations do not keep extension attributes.
 """
 
 import re
@@ -16,6 +14,12 @@ from prometheus_client import Counter
 
 from runlane.events.redaction.scrub import Scrubbed, scrub_with_paths
 
+METADATA: Final = "metadata"
+REDACTED_FIELDS: Final = "redactedFields"
+MAX_NOTED: Final = 50
+MAX_PATH: Final = 128
+_UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
 
 class Door(StrEnum):
     """The stage at which data is redacted."""
@@ -25,7 +29,7 @@ class Door(StrEnum):
     LOG = "log"
 
 
-_REDACTED: Final = Counter("bridge_redacted_total", "Credentials dropped or masked.", ["door", "kind"])
+_REDACTED: Final = Counter("bridge_redacted_total", "Credentials dropped or masked.", ["stage", "kind"])
 _SERIES: Final = {labels: _REDACTED.labels(*labels) for labels in product(Door, ("dropped", "masked"))}
 
 
@@ -37,27 +41,12 @@ def note_redacted(door: Door, *, dropped: int, masked: int) -> None:
         _SERIES[door, "masked"].inc(masked)
 
 
-METADATA: Final = "metadata"
-REDACTED_FIELDS: Final = "redactedFields"
-
-MAX_NOTED: Final = 50
-"""Paths that are noted; an event with more of them is no list of fields."""
-
-MAX_PATH: Final = 128
-"""Characters of a path; the rest is cut."""
-
-_UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-
-
 def scrub_data(data: Mapping[str, object], door: Door | None = None) -> dict[str, Scrubbed]:
-    """A copy of the data without credentials that names the fields it has lost. Idempotent.
-
-    `door`: where what it took away is counted.
-    """
+    """Return a redacted copy that lists its dropped fields, and count them under `stage`. Idempotent."""
     scrubbed = scrub_with_paths(data)
     if door is not None:
         note_redacted(door, dropped=len(scrubbed.dropped), masked=scrubbed.masked)
-    kept = cast("dict[str, Scrubbed]", scrubbed.value)  # a mapping comes out as one
+    kept = cast("dict[str, Scrubbed]", scrubbed.value)
     if not scrubbed.dropped:
         return kept
     metadata = kept.setdefault(METADATA, {})

@@ -1,7 +1,7 @@
-"""The document's rule to the letter, which strict mode applies besides the precise one. Pure.
+"""The specification's redaction rule taken literally, which strict mode adds to the precise rule.
 
-Names are matched as parts, whatever their case, so `certificate` and `tokenizer` are credentials as well;
-every text of 40 characters without a delimiter is a token, hashes included. Only ids of our own are spared.
+Names are matched by case-insensitive substring, so `certificate` and `tokenizer` count as credentials. Any 40
+characters without a delimiter count as a token, including hashes. Only Runlane's own ids are exempt.
 Source: Event bridge, Redaction happens at the producer.
 """
 
@@ -24,20 +24,18 @@ CREDENTIAL_WORDS: Final = (
     "cert",
     r"ssh[-_. ]?key",
 )
-"""Twelve patterns; a key that contains one is dropped with its value."""
+"""A field is dropped if its name contains one of these patterns."""
 
 _CREDENTIAL_KEY: Final = re.compile("|".join(CREDENTIAL_WORDS), re.IGNORECASE)
 _PEM_HEADER: Final = "-----BEGIN"
 
 
 def is_named_like_a_credential(name: str) -> bool:
-    """Whether the document drops a field of this name."""
     return _CREDENTIAL_KEY.search(name) is not None
 
 
 def is_credential(value: str) -> bool:
-    """Whether the document takes the value for a credential."""
-    # blanks around it must not hide a credential
+    # Surrounding whitespace must not hide a credential.
     bare = value.strip()
     if bare.startswith(CREDENTIAL_PREFIXES) or _PEM_HEADER in bare:
         return True
@@ -45,5 +43,5 @@ def is_credential(value: str) -> bool:
 
 
 def mask_words_literally(text: str) -> str:
-    """The text with each long word in it masked."""
+    """Mask every long word, whether or not it looks random."""
     return mask_words(text, lambda _word, _is_hash: True)

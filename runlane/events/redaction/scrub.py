@@ -1,8 +1,8 @@
-"""The one redaction of the product: every outbox row, error log and log line passes here.
+"""The redaction applied to all events, error messages and log lines.
 
-A field whose name is that of a credential is dropped, a value that looks like one becomes `***`, and so does
-one inside a text. The precise rule reads names as words and knows what is a hash; strict mode applies the
-document's literal rule as well. Source: Event bridge, Redaction happens at the producer.
+Fields with a credential name are dropped. Credentials in values are replaced by `***`. The precise rule
+matches names by word and preserves hashes; strict mode also applies the rule in `literal`.
+Source: Event bridge, Redaction happens at the producer.
 """
 
 from collections.abc import Mapping
@@ -29,34 +29,31 @@ from runlane.events.redaction.tokens import (
 )
 
 MAX_DEPTH: Final = 32
-"""Levels of lists and objects; what lies deeper becomes `[max depth]`."""
+"""Values nested more deeply are replaced by `[max depth]`."""
 
 MAX_SCANNED: Final = 65_536
-"""Characters of one text that are looked at; what comes after them is dropped."""
+"""Longer strings are truncated, so that no unscanned text is kept."""
 
 CUT_MARK: Final = "\n[cut]"
-"""Stands where the rest of a text was dropped."""
-
 _UUID_LENGTH: Final = 36
 _CACHED_NAME: Final = 128
 _KNOWN: Final = 4096
 _HASH_REACH: Final = 2
-"""A name of a hash speaks for its value, and for the values of an object right below it."""
+"""A hash name applies to its value and to the values of an object directly below it."""
 
 _WHOLE: Final = (int, bool)
 _LISTS: Final = (list, tuple)
 _SETS: Final = (set, frozenset)
 _CONTAINERS: Final = (dict, *_LISTS, *_SETS, Mapping)
-"""The built-in ones first: nearly every value is one of these, and to ask for `Mapping` takes long."""
+"""Built-in types come first because `isinstance(value, Mapping)` is slow."""
 
 Container = Mapping[object, object] | list[object] | tuple[object, ...] | set[object] | frozenset[object]
 
 Scrubbed = bool | int | float | str | list["Scrubbed"] | dict[str, "Scrubbed"] | None
-"""What comes out: plain JSON values in new containers."""
 
 
 class Redaction(StrEnum):
-    """How much is taken for a credential."""
+    """The redaction mode of a process."""
 
     PRECISE = "precise"
     STRICT = "strict"
@@ -64,9 +61,8 @@ class Redaction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Scrub:
-    """What is left of a value, and the paths of the fields that were dropped (`changes.password`).
-
-    `masked`: how many texts are not what they were.
+    """A redacted value, the paths of its dropped fields (`changes.password`) and a count of masked
+    strings.
     """
 
     value: Scrubbed
@@ -81,7 +77,7 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _Key:
-    """What is known of a field by its name. `shown`: the name as it comes out."""
+    """The classification of a field name, and the name after redaction."""
 
     shown: str
     is_dropped: bool
@@ -90,11 +86,10 @@ class _Key:
 
 _rule: Final = _Rule()
 _known: Final[dict[str, _Key]] = {}
-"""What was found out about names, under the rule of this process."""
 
 
 def use_redaction(mode: Redaction) -> None:
-    """Sets the mode of this process, once, at its start: every door is under the same rule."""
+    """Set the redaction mode for the whole process. Call this once at startup."""
     _rule.is_strict = mode is Redaction.STRICT
     _known.clear()
 
@@ -104,22 +99,23 @@ def scrub(value: Mapping[str, object]) -> dict[str, Scrubbed]: ...
 @overload
 def scrub(value: object) -> Scrubbed: ...
 def scrub(value: object) -> Scrubbed:
-    """A copy of `value` without credentials, made of JSON types only. Never changes its argument, idempotent.
+    """Return a redacted copy of `value` that contains only JSON types. Idempotent.
 
-    Bytes become `[n bytes]`, a cycle `[cycle]`, an unknown object its type's name (its repr could tell).
+    Bytes become `[n bytes]` and a cycle becomes `[cycle]`. An unknown object becomes the name of its type,
+    because its repr could contain a secret.
     """
     return _Walk().of(value, 0)
 
 
 def scrub_with_paths(value: object) -> Scrub:
-    """As `scrub`, and which fields it dropped."""
+    """Redact a value like `scrub`, and also report the changes."""
     walk = _Walk()
     scrubbed = walk.of(value, 0)
     return Scrub(scrubbed, tuple(walk.dropped), walk.masked)
 
 
 def scrub_text(text: str) -> str:
-    """`text` with each credential and long token in it masked: for errors and log lines. Idempotent."""
+    """Mask credentials and long tokens in free text, such as an error message. Idempotent."""
     masked = mask_words(mask_inside(text[:MAX_SCANNED]), looks_random)
     if _rule.is_strict:
         masked = mask_words_literally(masked)
@@ -127,23 +123,23 @@ def scrub_text(text: str) -> str:
 
 
 def is_credential_name(key: str) -> bool:
-    """Whether a field of this name is dropped whatever it holds."""
+    """Return whether a field with this name is dropped regardless of its value."""
     return _key(key).is_dropped
 
 
 class _Walk:
-    """One pass over one value."""
+    """The state of one recursive redaction."""
 
-    __slots__ = ("_parents", "_trail", "dropped", "masked")
+    __slots__ = ("_parents", "_path", "dropped", "masked")
 
     def __init__(self) -> None:
         self.dropped: list[str] = []
         self.masked = 0
         self._parents: list[int] = []
-        self._trail: list[str] = []
+        self._path: list[str] = []
 
     def of(self, value: object, reach: int) -> Scrubbed:
-        """The value without credentials; a hash is expected while `reach` is positive."""
+        """Redact a value. Hexadecimal strings are treated as hashes while `hash_depth` is positive."""
         if isinstance(value, str):
             return self._text(value if type(value) is str else str(value), reach > 0)
         if value is None or isinstance(value, _WHOLE):
@@ -193,7 +189,7 @@ class _Walk:
         for name, value in values.items():
             key = _key(name if isinstance(name, str) else str(self.of(name, 0)))
             if key.is_dropped:
-                self.dropped.append(".".join([*self._trail, key.shown]))
+                self.dropped.append(".".join([*self._path, key.shown]))
                 continue
             inside = _HASH_REACH if key.is_hash else reach
             if type(value) is str:
@@ -201,9 +197,9 @@ class _Walk:
             elif value is None or isinstance(value, _WHOLE):
                 kept[key.shown] = value
             else:
-                self._trail.append(key.shown)
+                self._path.append(key.shown)
                 kept[key.shown] = self.of(value, inside)
-                self._trail.pop()
+                self._path.pop()
         return kept
 
 
@@ -211,7 +207,7 @@ def _key(name: str) -> _Key:
     key = _known.get(name)
     if key is None:
         key = _read_key(name)
-        # a long name is none of ours: it is not worth its memory
+        # Long names come from untrusted input and are not worth caching.
         if len(name) <= _CACHED_NAME:
             if len(_known) >= _KNOWN:
                 _known.clear()
@@ -229,7 +225,7 @@ def _read_key(name: str) -> _Key:
 
 
 def _scrub_string(value: str, is_hash: bool) -> str:
-    # blanks around it must not hide a credential
+    # Surrounding whitespace must not hide a credential.
     if value.lstrip().startswith(CREDENTIAL_PREFIXES) or (_rule.is_strict and is_credential(value)):
         return MASK
     size = len(value)
@@ -248,5 +244,5 @@ def _is_token(bare: str, is_hash: bool) -> bool:
 
 
 def _cut(text: str) -> str:
-    """The beginning of a long text, with a mark. What a mask is cut in half of is taken away with it."""
+    """Truncate a text and append a marker, removing any partial mask at the cut."""
     return text[: MAX_SCANNED - len(CUT_MARK)].rstrip("*\"'\\") + CUT_MARK

@@ -1,6 +1,6 @@
-"""Long tokens: which words of 40 characters and more are credentials, and which only look long. Pure.
+"""Heuristics that distinguish long random tokens from hashes, paths and identifiers.
 
-A hash and a secret in hexadecimal are the same characters, so what stands around one decides.
+A hexadecimal secret looks exactly like a hash, so the surrounding text decides.
 Source: Event bridge, Redaction happens at the producer.
 """
 
@@ -11,39 +11,36 @@ from typing import Final
 from runlane.events.redaction.credential_names import judge_name
 
 MASK: Final = "***"
-"""What a credential-looking value becomes."""
 
 TOKEN_LENGTH: Final = 40
-"""Characters without a delimiter from which a value counts as a token: four more than a uuid has."""
+"""Minimum length of a token, chosen to exceed the 36 characters of a UUID."""
 
 CREDENTIAL_PREFIXES: Final = ("sk-", "AKIA", "-----BEGIN")
-"""A value that starts so is a credential, however short."""
+"""A value with one of these prefixes is a credential regardless of its length."""
 
 MAX_ODD: Final = 16
-"""Characters of a long identifier that may be in parts which are no words: `-7d4b9c6f5-`."""
+"""Number of characters that an identifier may have in random-looking parts, such as `-7d4b9c6f5-`."""
 
 TOKEN: Final = re.compile(rf"[A-Za-z0-9+/=_-]{{{TOKEN_LENGTH},}}")
-"""A long text without a delimiter."""
-
 _UUID: Final = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _OWN_NAME: Final = re.compile(
     r"(?:(?:asset|job|run|service|step|target|url|vulnerability|worker|workspace)/)?"
     rf"{_UUID}(?:/[a-z0-9_-]{{1,32}}){{0,2}}"
 )
-"""Ids, workflow ids and event subjects: they may have 40 characters and more, and no credential looks so."""
+"""Runlane's ids, workflow ids and event subjects, which can be as long as a token."""
 
 _HEX: Final = re.compile(r"[0-9a-fA-F]+")
 _SRI: Final = re.compile(
     r"sha1-(?:[0-9a-f]{40}|[A-Za-z0-9+/]{27}=)|sha256-(?:[0-9a-f]{64}|[A-Za-z0-9+/]{43}=)"
     r"|sha384-(?:[0-9a-f]{96}|[A-Za-z0-9+/]{64})|sha512-(?:[0-9a-f]{128}|[A-Za-z0-9+/]{86}==)"
 )
-"""A hash that says what it is, in exactly its length."""
+"""A Subresource Integrity hash: an algorithm name and a digest of the matching length."""
 
 _PARTS: Final = re.compile(r"[-_/=]")
 _WORDLIKE: Final = re.compile(
     r"(?:[a-z]{1,39}|[A-Z]{1,39}|[0-9]{1,39}|(?=.{1,19}\Z)[A-Z]?[a-z]+(?:[A-Z][a-z]+){0,4}[0-9]{0,4})"
 )
-"""A part of an identifier: letters of one case, digits, or a few capitalised words."""
+"""One part of an identifier: letters in a single case, digits, or a few camel-case words."""
 
 _HASH_LABEL: Final = re.compile(
     r"(?:sha-?[0-9]{1,3}|md5|hash|digest|fingerprint|thumbprint|checksum|jarm|commit|serial|etag|favicon)"
@@ -59,24 +56,22 @@ _WORD: Final = re.compile(
 _SEGMENT: Final = re.compile(
     rf"(?<![A-Za-z0-9_-])(?:sk-|AKIA)[A-Za-z0-9+=_-]*|[A-Za-z0-9+=_-]{{{TOKEN_LENGTH},}}"
 )
-"""As `_WORD` inside a URL or an absolute path, where `/` parts words."""
+"""The equivalent of `_WORD` inside a URL or an absolute path, where `/` separates words."""
 
 Judge = Callable[[str, bool], bool]
-"""Whether a long word is a credential; the second argument says that a hash is expected at its place."""
+"""Decides whether a long word is a credential. The second argument is True if the context suggests a hash."""
 
 
 def is_own_name(text: str) -> bool:
-    """Whether it is an id of ours, alone or as the subject of an event."""
     return _OWN_NAME.fullmatch(text) is not None
 
 
 def is_hexadecimal(text: str) -> bool:
-    """Whether it has hexadecimal digits only."""
     return _HEX.fullmatch(text) is not None
 
 
 def looks_random(word: str, is_hash: bool) -> bool:
-    """Whether a long word is a credential rather than a number, a hash or an identifier made of words."""
+    """Return whether a long word is a credential rather than a number, a hash or a readable identifier."""
     if _HEX.fullmatch(word):
         return not (is_hash or word.isdecimal())
     if _SRI.fullmatch(word):
@@ -89,7 +84,7 @@ def _is_odd(parts: list[str]) -> bool:
 
 
 def mask_words(text: str, is_token: Judge) -> str:
-    """`text` with each word masked that is a long token or begins like a credential. Idempotent."""
+    """Mask each word that is a long token or has a credential prefix. Idempotent."""
     if len(text) < TOKEN_LENGTH and "sk-" not in text and "AKIA" not in text:
         return text
     return _WORD.sub(lambda found: _mask_word(found, is_token), text)
@@ -105,14 +100,14 @@ def _mask_word(found: re.Match[str], is_token: Judge) -> str:
 
 
 def _only_looks_like_a_path(path: str) -> bool:
-    """Whether it is base64 that begins with a slash: nearly none of its parts is a word or a digest."""
+    """Detect base64 that starts with a slash: few of its segments are words or digests."""
     if len(path) < TOKEN_LENGTH or not path.startswith("/"):
         return False
     return _is_odd([part for part in _PARTS.split(path) if part and not _HEX.fullmatch(part)])
 
 
 def _mask_segment(found: re.Match[str], is_token: Judge) -> str:
-    # the name of a file is often its digest
+    # Files are often named after their digest.
     is_name = found.start() > 0 and found.string[found.start() - 1] == "/"
     return _mask(found.group(), is_token, is_hash=is_name)
 
@@ -120,7 +115,7 @@ def _mask_segment(found: re.Match[str], is_token: Judge) -> str:
 def _mask(word: str, is_token: Judge, *, is_hash: bool) -> str:
     if word.startswith(CREDENTIAL_PREFIXES):
         return MASK
-    # `job_id=<uuid>` is long only because `=` and `/` may also stand inside a token
+    # `job_id=<uuid>` reaches the token length only because `=` and `/` are valid token characters.
     if not TOKEN.search(_OWN_NAME.sub(" ", word)):
         return word
     name, _, value = word.partition("=")

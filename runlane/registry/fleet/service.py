@@ -33,7 +33,7 @@ from runlane.db.crud import require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
 from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.catalog import Leaf, PayloadT
+from runlane.events.leaf import Leaf, PayloadT
 from runlane.events.payloads.scanning import WorkerJoined, WorkerLeft, WorkerNetworkConnected, WorkerRejected
 from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter
 
 from api.dependencies import Access
-from api.request_events import Mirror, emits
+from api.request_events import emits
 from api.schemas import Answer
 from api.targets.routes import router
 from runlane.bus import outbox
@@ -192,7 +192,7 @@ async def test_request_that_says_more_than_an_event_may_is_told_shortened(
 
 def test_what_was_redacted_is_counted_by_door_and_kind(workspace_id: UUID) -> None:
     def counted(kind: str) -> float:
-        return metric_value("bridge_redacted_total", door="event", kind=kind)
+        return metric_value("bridge_redacted_total", stage="event", kind=kind)
 
     before = {kind: counted(kind) for kind in ("dropped", "masked")}
     payload = AssetGroupPayload(
@@ -242,4 +242,4 @@ def test_a_route_whose_event_could_not_be_read_off_it_is_refused_when_it_is_decl
         raise NotImplementedError
 
     with pytest.raises(Defect, match="remove has no"):
-        emits(EVENT_CATALOG.asset_group.deleted, Mirror(names.group_subject))(remove)
+        emits(EVENT_CATALOG.asset_group.deleted, names.group_subject)(remove)

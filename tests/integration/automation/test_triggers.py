@@ -260,12 +260,12 @@ async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
             await relay(api, settings)
 
     assert await api.pool.fetchval("SELECT array_agg(name) FROM job_histories") == ["good"]
-    assert [line["kind"] for line in lines if line["event"] == "command_put_aside"] == ["trigger"] * 3
+    assert [line["kind"] for line in lines if line["event"] == "command_parked"] == ["trigger"] * 3
     (aside,) = await api.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
     assert aside["attempts"] == 3
     assert aside["error"].startswith("ValueError")
     async with api.pool.acquire() as conn:
-        assert (await read_bus(conn)).commands_aside == 1
+        assert (await read_bus(conn)).commands_parked == 1
 
 
 def _finding(caller: Caller, asset_id: UUID) -> Envelope:

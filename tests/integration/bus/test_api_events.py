@@ -1,4 +1,4 @@
-"""Events, dead letters and lanes over HTTP and on the command line: what is seen by whom, what it costs."""
+"""The API and CLI for events, dead letters and lanes."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ async def platform(api: ApiWorld) -> AsyncIterator[httpx2.AsyncClient]:
 
 
 async def publish(pool: Pool) -> int:
-    """Gives every event its place, as the relay would; answers the newest."""
+    """Sequence all events as the relay would, and return the highest number."""
     await pool.execute(
         """WITH numbered AS (
              SELECT id, row_number() OVER (ORDER BY id) AS n FROM outbox WHERE bus_seq IS NULL)
@@ -51,7 +51,7 @@ async def publish(pool: Pool) -> int:
     return newest
 
 
-async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_only(
+async def test_dead_letter_operations_are_scoped_to_the_workspace(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 3)
@@ -65,7 +65,7 @@ async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_on
         foreign = {"ids": [page["items"][0]["id"]]}
         assert (await theirs.http.post("/v1/dead-letters/redrive", json=foreign)).json() == {"letters": 0}
         assert (await theirs.http.post("/v1/dead-letters/purge", json=foreign)).json() == {"letters": 0}
-    body = {"lane": "audit", "reason": "mended"}
+    body = {"lane": "audit", "reason": "fixed"}
     asked = [(await caller.http.post("/v1/dead-letters/redrive", json=body)).json() for _ in range(2)]
     purged = await caller.http.post("/v1/dead-letters/purge", json={"type": "job.created"})
     left = (await caller.http.get("/v1/dead-letters")).json()["items"]
@@ -80,14 +80,12 @@ async def test_letters_are_listed_redriven_once_and_purged_by_their_workspace_on
     assert [row["action"] for row in acts] == ["dead_letters.redrive", "dead_letters.purge"]
 
 
-async def test_events_are_found_by_type_subject_and_time_and_by_their_workspace_only(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_event_filters_are_scoped_to_the_workspace(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     ours = [created(caller.workspace_id) for _ in range(3)] + [cancelled(caller.workspace_id)]
     await produce(pool, ours)
     await publish(pool)
 
-    def got(answer: httpx2.Response) -> list[str]:
+    def event_ids(answer: httpx2.Response) -> list[str]:
         assert answer.status_code == 200, answer.text
         return [each["event_id"] for each in answer.json()["items"]]
 
@@ -98,14 +96,14 @@ async def test_events_are_found_by_type_subject_and_time_and_by_their_workspace_
     late = await caller.http.get("/v1/events", params={"since": "2100-01-01T00:00:00Z"})
     one = await caller.http.get(f"/v1/events/{about.json()['items'][0]['sequence']}")
     async with api.caller("theirs") as theirs, platform(api) as ops:
-        hidden = got(await theirs.http.get("/v1/events", params={"type": "job.created"}))
+        hidden = event_ids(await theirs.http.get("/v1/events", params={"type": "job.created"}))
         refused = await theirs.http.get(f"/v1/events/{one.json()['sequence']}")
         where = {"workspace": str(caller.workspace_id)}
-        everywhere = got(await ops.get("/v1/platform/events", params=where))
+        everywhere = event_ids(await ops.get("/v1/platform/events", params=where))
 
-    assert got(first) + got(rest) == newest_first[1:]
-    assert got(about) == newest_first[:1]
-    assert got(late) == []
+    assert event_ids(first) + event_ids(rest) == newest_first[1:]
+    assert event_ids(about) == newest_first[:1]
+    assert event_ids(late) == []
     assert one.json()["data"]["job_id"] == str(ours[3].data["job_id"])
     assert hidden == []
     assert_problem(refused, 404, "event.not_found")
@@ -114,9 +112,7 @@ async def test_events_are_found_by_type_subject_and_time_and_by_their_workspace_
     assert_problem(await caller.http.get("/v1/platform/events"), 403, "key.scope")
 
 
-async def test_events_that_have_left_the_outbox_are_read_from_the_audit_trail(
-    caller: Caller, pool: Pool
-) -> None:
+async def test_pruned_events_are_listed_from_the_audit_log(caller: Caller, pool: Pool) -> None:
     await pool.execute(
         """INSERT INTO audit_events (workspace_id, event_id, bus_seq, type, subject, severity, actor_id, data,
                                      occurred_at)
@@ -130,15 +126,15 @@ async def test_events_that_have_left_the_outbox_are_read_from_the_audit_trail(
 
     found = (await caller.http.get("/v1/events")).json()
 
-    assert found["whole_after"] == 3
-    kept = [(each["sequence"], each["kept_in"]) for each in found["items"]]
+    assert found["complete_after"] == 3
+    kept = [(each["sequence"], each["stored_in"]) for each in found["items"]]
     assert kept[0] == (newest, "outbox")
     assert kept[-3:] == [(3, "audit"), (2, "audit"), (1, "audit")]
     assert (4, "audit") not in kept
     assert found["items"][-1]["attributes"] == {"actorid": "me"}
 
 
-async def test_page_of_events_costs_no_more_when_others_have_many(
+async def test_event_page_does_not_scan_other_workspaces(
     caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await pool.execute(
@@ -173,14 +169,14 @@ async def test_page_of_events_costs_no_more_when_others_have_many(
 
 
 def most_rows(plan: dict[str, object]) -> int:
-    """The most rows that a node has read."""
+    """Return the largest number of rows that any plan node read."""
     children = plan.get("Plans", [])
     assert isinstance(children, list)
     own = sum(int(str(plan.get(name, 0)).split(".")[0]) for name in ("Actual Rows", "Rows Removed by Filter"))
     return max([own, *(most_rows(child) for child in children)])
 
 
-async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
+async def test_lane_health_is_exposed_in_status_and_metrics(
     api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -201,33 +197,33 @@ async def test_lanes_tell_how_they_fare_to_the_platform_and_to_a_scraper(
 
         await until(has_reported)
         status = await audit()
-        theirs = await scraper.get(f"http://127.0.0.1:{port}/metrics")
+        lanes_metrics = await scraper.get(f"http://127.0.0.1:{port}/metrics")
         missing = await scraper.get(f"http://127.0.0.1:{port}/other")
-        ours = await ops.get("/v1/platform/metrics")
+        api_metrics = await ops.get("/v1/platform/metrics")
     stop.set()
     await process
 
     assert (status["health"], status["lost"], status["dead_letters"]) == ("ok", 0, 0)
     assert int(str(status["skipped"])) >= 1
-    assert ours.headers["content-type"].startswith("text/plain; version=0.0.4")
-    for text in (ours.text, theirs.text):
+    assert api_metrics.headers["content-type"].startswith("text/plain; version=0.0.4")
+    for text in (api_metrics.text, lanes_metrics.text):
         assert 'bridge_lane_up{lane="audit"} 1' in text
         assert 'bridge_lane_lag_events{lane="audit"} 0' in text
         assert 'bridge_outcome_total{lane="audit",outcome="lost"} 0' in text
         assert 'bridge_fence_rejected_total{lane="audit",reason="refused"} 0' in text
-        assert "runlane_commands_aside 0" in text
+        assert "runlane_commands_parked 0" in text
         assert "# TYPE bridge_epoch gauge" in text
-        assert 'bridge_redacted_total{door="event",kind="dropped"} ' in text
-    assert "# TYPE bridge_handler_seconds histogram" in theirs.text
-    assert "# TYPE bridge_publish_seconds histogram" in theirs.text
-    assert 'bridge_handler_seconds_count{lane="audit"} ' in theirs.text
-    assert "bridge_retention_seconds " in theirs.text
+        assert 'bridge_redacted_total{kind="dropped",stage="event"} ' in text
+    assert "# TYPE bridge_handler_seconds histogram" in lanes_metrics.text
+    assert "# TYPE bridge_publish_seconds histogram" in lanes_metrics.text
+    assert 'bridge_handler_seconds_count{lane="audit"} ' in lanes_metrics.text
+    assert "bridge_retention_seconds " in lanes_metrics.text
     assert missing.status_code == 404
     assert_problem(await caller.http.get("/v1/platform/lanes"), 403, "key.scope")
     assert_problem(await caller.http.get("/v1/platform/metrics"), 403, "key.scope")
 
 
-async def test_events_letters_and_lanes_are_shown_on_the_command_line(
+async def test_cli_shows_events_and_dead_letters(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 2)

@@ -1,4 +1,4 @@
-"""Dead letters: kept once, shown to whom they belong, redriven in their lane only, purged for good."""
+"""Creation, redrive, purging and retention of dead letters."""
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
@@ -44,12 +44,12 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Failing(AuditSink):
-    """An audit lane without order that fails on everything until it is mended."""
+    """An unordered sink that fails on every event while `is_broken` is set."""
 
     is_ordered = False
 
     def __init__(self, name: str = "audit") -> None:
-        self.lane = name  # type: ignore[assignment]  # a lane of the test's own
+        self.lane = name  # type: ignore[assignment]  # A test-only lane.
         self.is_broken = True
         self.seen: list[UUID] = []
 
@@ -60,7 +60,7 @@ class Failing(AuditSink):
 
 
 async def give_up(pool: Pool, settings: Settings, sink: Failing, events: Sequence[Envelope]) -> None:
-    """Has a lane give events up."""
+    """Publish events and run the lane until all of them are dead-lettered."""
     await produce(pool, events)
     async with running(relay(settings)), running(lane(settings, sink)):
         await until(lambda: are_published(pool))
@@ -83,7 +83,7 @@ async def told(pool: Pool, name: str) -> list[dict[str, object]]:
     ]
 
 
-async def test_an_event_that_is_given_up_is_a_letter_with_its_whole_story(
+async def test_dead_letter_records_the_event_and_its_failures(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     event = cancelled(workspace_id, reason="was not needed")
@@ -104,9 +104,7 @@ async def test_an_event_that_is_given_up_is_a_letter_with_its_whole_story(
     assert said["letter_id"] == str(row["id"])
 
 
-async def test_event_that_is_given_up_twice_makes_one_letter(
-    pool: Pool, redis: Redis, workspace_id: UUID
-) -> None:
+async def test_dead_lettering_is_idempotent(pool: Pool, redis: Redis, workspace_id: UUID) -> None:
     event_id = uuid4()
     given_up = GivenUp("audit", workspace_id, event_id, 1, "job.failed", "job/x", {"id": "x"}, "1-0")
     reader = LaneReader(redis, "audit")
@@ -123,9 +121,7 @@ async def test_event_that_is_given_up_twice_makes_one_letter(
         assert 0 < await redis.ttl(f"{key}{workspace_id}") <= timedelta(days=30).total_seconds()
 
 
-async def test_event_about_a_dead_letter_that_fails_makes_no_further_event(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_failed_dead_letter_event_emits_no_further_event(pool: Pool, workspace_id: UUID) -> None:
     given_up = GivenUp("audit", workspace_id, uuid4(), 1, "dead_letter.created", "dead-letter/x", {}, None)
 
     async with pool.acquire() as conn, conn.transaction():
@@ -134,10 +130,10 @@ async def test_event_about_a_dead_letter_that_fails_makes_no_further_event(
     assert await told(pool, "dead_letter.created") == []
 
 
-async def test_redriven_letter_reaches_its_own_lane_only_once_in_order_and_is_audited(
+async def test_redrive_delivers_in_order_to_the_original_lane_only(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(SUBSCRIPTIONS, "other", None)  # type: ignore[misc]  # a lane of the test's own
+    monkeypatch.setitem(SUBSCRIPTIONS, "other", None)  # type: ignore[misc]  # A test-only lane.
     events = [cancelled(workspace_id) for _ in range(3)]
     sink, other = Failing(), Failing("other")
     await give_up(pool, settings, sink, events)
@@ -159,7 +155,7 @@ async def test_redriven_letter_reaches_its_own_lane_only_once_in_order_and_is_au
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE attributes ->> 'actorid' = 'key-1'") == 4
 
 
-async def test_letter_that_fails_once_more_is_open_again_with_the_reason(
+async def test_failed_redrive_reopens_the_dead_letter(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     sink = Failing()
@@ -177,7 +173,7 @@ async def test_letter_that_fails_once_more_is_open_again_with_the_reason(
     assert [each["has_succeeded"] for each in await told(pool, "dead_letter.redriven")] == [False]
 
 
-async def test_letter_whose_handling_ends_the_process_each_time_is_not_tried_for_ever(
+async def test_redrive_stops_after_repeated_crashes(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     sink = Failing()
@@ -186,17 +182,17 @@ async def test_letter_whose_handling_ends_the_process_each_time_is_not_tried_for
     await redis.hset(f"{names.EVENT_STREAM}:redrives:audit", "1", str(MAX_ATTEMPTS))
     await ask(pool, workspace_id, Letters(lane="audit"))
 
-    async def is_given_up() -> bool:
+    async def has_redrive_error() -> bool:
         return bool(await pool.fetchval("SELECT redrive_error FROM dead_letters"))
 
     async with running(lane(settings, sink)):
-        await until(is_given_up)
+        await until(has_redrive_error)
 
     assert sink.seen == []
     assert await has_letters(pool, 1)
 
 
-async def test_letter_whose_handling_takes_too_long_stops_no_lane_and_says_so(
+async def test_redrive_timeout_does_not_stop_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     class Slow(Failing):
@@ -223,10 +219,10 @@ async def test_letter_whose_handling_takes_too_long_stops_no_lane_and_says_so(
     assert row["redrive_error"].startswith("TimeoutError")
 
 
-async def test_outages_while_a_letter_is_handled_are_not_held_against_it(
+async def test_outages_do_not_count_against_a_redrive(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class Away(Failing):
+    class OutageSink(Failing):
         left = MAX_ATTEMPTS + 2
 
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
@@ -236,7 +232,7 @@ async def test_outages_while_a_letter_is_handled_are_not_held_against_it(
             await super().handle(conn, events)
 
     await give_up(pool, settings, Failing(), [cancelled(workspace_id)])
-    sink = Away()
+    sink = OutageSink()
     sink.is_broken = False
     await ask(pool, workspace_id, Letters(lane="audit"))
 
@@ -247,7 +243,7 @@ async def test_outages_while_a_letter_is_handled_are_not_held_against_it(
     assert not await redis.exists(f"{names.EVENT_STREAM}:redrives:audit")
 
 
-async def test_purged_letter_leaves_its_row_and_its_stream(
+async def test_purge_deletes_the_row_and_the_redis_copy(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     sink = Failing()
@@ -266,7 +262,7 @@ async def test_purged_letter_leaves_its_row_and_its_stream(
     assert {letter[b"id"].decode() for letter in letters} == left
 
 
-async def test_letters_past_their_time_or_beyond_the_cap_go_and_so_do_those_of_a_workspace(
+async def test_dead_letters_are_deleted_by_age_cap_or_workspace_deletion(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pool.execute(
@@ -289,20 +285,20 @@ async def test_letters_past_their_time_or_beyond_the_cap_go_and_so_do_those_of_a
     assert await pool.fetchval("SELECT count(*) FROM dead_letters") == 0
 
 
-async def test_letter_of_a_workspace_that_is_gone_is_not_kept(pool: Pool) -> None:
+async def test_dead_letter_of_a_deleted_workspace_is_not_stored(pool: Pool) -> None:
     given_up = GivenUp("audit", uuid4(), uuid4(), 1, "job.failed", "job/x", {}, None)
 
     async with pool.acquire() as conn, conn.transaction():
         assert not await dead_letters.write(conn, given_up, Failure(5, "no", datetime.now(UTC)))
 
 
-async def test_entry_that_every_lane_meets_is_one_letter_without_credentials(
+async def test_unroutable_entry_is_stored_once_and_redacted(
     pool: Pool, redis: Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(SUBSCRIPTIONS, "other", None)  # type: ignore[misc]  # a lane of the test's own
+    monkeypatch.setitem(SUBSCRIPTIONS, "other", None)  # type: ignore[misc]  # A test-only lane.
     secret = "sk-" + "a1" * 30
     fields = {b"type": b"job.abolished", b"note": secret.encode(), b"raw": b"\x00\xff", b"password": b"x"}
-    await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # bytes, which its types do not know
+    await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # The stubs reject bytes.
 
     async def is_acknowledged(group: str) -> bool:
         groups = {row["name"]: row for row in await redis.xinfo_groups(names.EVENT_STREAM)}

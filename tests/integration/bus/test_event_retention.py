@@ -1,4 +1,4 @@
-"""What leaves the database of the event bridge, and what cannot: days of the outbox, the audit trail."""
+"""Retention of outbox partitions and immutability of the audit log."""
 
 from uuid import UUID
 
@@ -29,7 +29,7 @@ FROM generate_series(1, 3) n RETURNING audit_id
 
 @pytest.fixture
 async def old_day(database: Database, pool: Pool) -> str:
-    """A day of the outbox long ago with one event, number 7; everything is published up to number 9."""
+    """Create an expired partition that holds event 7, with events up to 9 marked as published."""
     owner = await asyncpg.connect(database.owner)
     await owner.execute(OLD_DAY)
     await owner.close()
@@ -38,7 +38,7 @@ async def old_day(database: Database, pool: Pool) -> str:
     return "outbox_20200101"
 
 
-async def test_day_of_the_outbox_that_everybody_has_handled_is_dropped(pool: Pool, old_day: str) -> None:
+async def test_fully_handled_partition_is_dropped(pool: Pool, old_day: str) -> None:
     await pool.execute(
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 7, now())"
     )
@@ -56,9 +56,9 @@ async def test_day_of_the_outbox_that_everybody_has_handled_is_dropped(pool: Poo
         "UPDATE bus_state SET published_seq = 6",
         "UPDATE outbox SET bus_seq = NULL",
     ],
-    ids=["a live lane is behind", "not published", "without a number"],
+    ids=["a live lane is behind", "not published", "not sequenced"],
 )
-async def test_day_of_the_outbox_stays_while_somebody_needs_it(pool: Pool, old_day: str, reason: str) -> None:
+async def test_partition_is_kept_while_it_is_needed(pool: Pool, old_day: str, reason: str) -> None:
     await pool.execute(reason)
 
     assert not await pool.fetchval(DROP)
@@ -66,7 +66,7 @@ async def test_day_of_the_outbox_stays_while_somebody_needs_it(pool: Pool, old_d
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
 
 
-async def test_lane_that_is_dead_for_long_does_not_keep_the_outbox(pool: Pool, old_day: str) -> None:
+async def test_dead_lane_does_not_retain_a_partition(pool: Pool, old_day: str) -> None:
     await pool.execute(
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES "
         "('audit', 1, now() - interval '1 h')"
@@ -75,7 +75,7 @@ async def test_lane_that_is_dead_for_long_does_not_keep_the_outbox(pool: Pool, o
     assert await pool.fetchval(DROP)
 
 
-async def test_recent_day_and_other_tables_cannot_be_dropped(pool: Pool) -> None:
+async def test_recent_and_default_partitions_cannot_be_dropped(pool: Pool) -> None:
     today = await pool.fetchval("SELECT 'outbox_' || to_char(current_date, 'YYYYMMDD')")
 
     assert not await pool.fetchval("SELECT runlane_drop_outbox_partition($1)", today)
@@ -83,18 +83,15 @@ async def test_recent_day_and_other_tables_cannot_be_dropped(pool: Pool) -> None
         await pool.fetchval("SELECT runlane_drop_outbox_partition('outbox_default')")
 
 
-async def test_audit_trail_cannot_be_changed_by_anybody(
-    database: Database, pool: Pool, workspace_id: UUID
-) -> None:
-    """Neither by the roles of the processes nor by the owner of the tables."""
+async def test_no_role_can_modify_the_audit_log(database: Database, pool: Pool, workspace_id: UUID) -> None:
     await pool.execute(AUDITED, workspace_id, "100 days")
     refused = []
 
     for url in (database.system, database.api, database.owner):
         conn = await asyncpg.connect(url)
-        for act in ("DELETE FROM audit_events", "UPDATE audit_events SET type = ''", "TRUNCATE audit_events"):
+        for sql in ("DELETE FROM audit_events", "UPDATE audit_events SET type = ''", "TRUNCATE audit_events"):
             with pytest.raises(asyncpg.InsufficientPrivilegeError) as refusal:
-                await conn.execute(act)
+                await conn.execute(sql)
             refused.append(refusal.value)
         await conn.close()
 
@@ -105,7 +102,7 @@ async def test_audit_trail_cannot_be_changed_by_anybody(
 @pytest.mark.parametrize(
     ("age", "count"), [("100 days", 2), ("10 days", 3)], ids=["not all are archived", "too young"]
 )
-async def test_audit_events_leave_only_when_archived_and_old(
+async def test_audit_events_must_be_old_and_archived_to_be_deleted(
     pool: Pool, workspace_id: UUID, age: str, count: int
 ) -> None:
     ids = [row[0] for row in await pool.fetch(AUDITED, workspace_id, age)]

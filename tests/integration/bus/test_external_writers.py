@@ -1,4 +1,4 @@
-"""What somebody else puts on the stream, or makes of what is there: it stops nothing and hides nothing."""
+"""Entries that another program adds or alters neither block lanes nor hide real events."""
 
 from collections.abc import Iterator
 from datetime import timedelta
@@ -35,13 +35,11 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Unordered(AuditSink):
-    """Writes the trail as the lanes without order do."""
-
     is_ordered = False
 
 
 def entry(workspace_id: UUID, sequence: str) -> dict[str, str]:
-    """An entry as a stranger would write it, with a number of his own."""
+    """Build the fields of a forged entry."""
     return {
         "id": str(uuid4()),
         "type": "job.cancelled",
@@ -62,15 +60,15 @@ async def ids_in_the_trail(pool: Pool) -> list[UUID]:
 
 @pytest.mark.parametrize("sink", [AuditSink(), Unordered()], ids=["ordered", "unordered"])
 @pytest.mark.parametrize("number", ["4", "7", "1000000000000", "99999999999999999999"])
-async def test_number_that_a_stranger_made_up_moves_no_lane_and_hides_no_event(
+async def test_forged_sequence_number_does_not_move_the_checkpoint(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: AuditSink, number: str
 ) -> None:
-    """A lane that believed it would count what is between as lost, and take all that follows for handled."""
+    """A lane that trusted the number would count the gap as lost and then skip real events."""
     events = [cancelled(workspace_id) for _ in range(6)]
     await publish(pool, settings, events[:3])
     async with running(lane(settings, sink)):
         await reaches(pool, 3)
-        await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]  # texts
+        await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]
         await until(lambda: _is_set_aside(redis))
         async with running(relay(settings)):
             await produce(pool, events[3:])
@@ -87,12 +85,12 @@ async def _is_set_aside(redis: Redis) -> bool:
 
 
 @pytest.mark.parametrize("number", ["0x10", "1e3", "inf", " 7", "9" * 5_000, "3"])
-async def test_entry_with_an_odd_number_does_not_stop_what_is_published(
+async def test_invalid_sequence_number_does_not_block_publishing(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, number: str
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(6)]
     await publish(pool, settings, events[:3])
-    await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]  # texts
+    await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]
 
     async with running(relay(settings)), running(lane(settings)):
         await produce(pool, events[3:])
@@ -113,7 +111,7 @@ async def test_entry_with_an_odd_number_does_not_stop_what_is_published(
         {b"subject": b"x" * 100_000},
     ],
 )
-async def test_entry_that_the_database_cannot_take_holds_up_no_lane(
+async def test_unstorable_entry_does_not_block_the_lane(
     pool: Pool,
     redis: Redis,
     settings: Settings,
@@ -129,7 +127,7 @@ async def test_entry_that_the_database_cannot_take_holds_up_no_lane(
     kept[2] |= change
     await redis.delete(names.EVENT_STREAM)
     for fields in kept:
-        await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # bytes, unknown to its types
+        await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # The stubs reject bytes.
 
     async with running(lane(settings, sink)):
         await reaches(pool, 5)

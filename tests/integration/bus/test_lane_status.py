@@ -1,4 +1,4 @@
-"""Accidents of the bus: a reply that is lost, a holder that stands still, a turn that is taken away."""
+"""Exactly-once handling despite lost replies, stalled instances and lost locks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -11,12 +11,12 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.consumer import base, unordered
-from lanes.consumer.counters import Tallies
+from lanes.consumer.counters import Tallies, Tally
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
-from lanes.tasks.lane_reports import Reporter
+from lanes.tasks.lane_reports import Reporter, write_reports
 from runlane.bus import checkpoints
-from runlane.bus.stream import Overlook, Waiting
+from runlane.bus.stream import Overlook, Waiting, delete_idle_consumers, get_pending_summary
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent
@@ -29,6 +29,7 @@ from tests.support.bus.event_bus import (
     lane,
     produce,
     quick_lanes,
+    reaches,
     relay,
     running,
     sequences,
@@ -45,7 +46,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Swallowing:
-    """Stands before a Redis server and swallows the answer to the next publishes, with the connection."""
+    """A Redis proxy that closes the connection instead of forwarding the first `times` publish replies."""
 
     def __init__(self, url: str, times: int) -> None:
         self._server = urlsplit(url)
@@ -53,7 +54,7 @@ class Swallowing:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:
-        """Serves for the length of the block; gives the URL to use instead."""
+        """Run the proxy and yield its URL."""
         server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         credentials = self._server.netloc.rpartition("@")[0]
@@ -79,7 +80,7 @@ class Swallowing:
             writer.close()
 
 
-async def test_publish_whose_answer_is_lost_puts_each_event_on_the_stream_once(
+async def test_lost_publish_reply_causes_no_duplicates(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     swallowing = Swallowing(settings.redis_url, times=3)
@@ -96,7 +97,7 @@ async def test_publish_whose_answer_is_lost_puts_each_event_on_the_stream_once(
 
 
 class Pausing(AuditSink):
-    """An audit sink that stands still in its first call, until it is let go on."""
+    """An audit sink that blocks in its first call until it is released."""
 
     def __init__(self) -> None:
         self.is_paused = asyncio.Event()
@@ -111,20 +112,13 @@ class Pausing(AuditSink):
             await self.go_on.wait()
 
 
-async def lane_reaches(pool: Pool, sequence: int) -> None:
-    async def is_there() -> bool:
-        return await checkpoint(pool) >= sequence
-
-    await until(is_there)
-
-
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
     await produce(pool, [cancelled(workspace_id) for _ in range(count)])
     async with running(relay(settings)):
         await until(lambda: are_published(pool))
 
 
-async def test_instance_that_stands_still_loses_its_turn_and_the_order_holds(
+async def test_stalled_instance_loses_the_lock_without_breaking_order(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await publish(pool, settings, workspace_id, 250)
@@ -134,15 +128,15 @@ async def test_instance_that_stands_still_loses_its_turn_and_the_order_holds(
     async with running(lane(settings, paused)):
         await paused.is_paused.wait()
         async with running(lane(settings)):
-            await lane_reaches(pool, 250)
+            await reaches(pool, 250)
             paused.go_on.set()
             await publish(pool, settings, workspace_id, 50)
-            await lane_reaches(pool, 300)
+            await reaches(pool, 300)
 
     assert await audited(pool) == list(range(1, 301))
 
 
-async def test_turn_that_is_taken_away_in_the_middle_writes_nothing(
+async def test_instance_that_loses_its_lock_commits_nothing(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 150)
@@ -155,45 +149,47 @@ async def test_turn_that_is_taken_away_in_the_middle_writes_nothing(
             " WHERE datname = current_database() AND application_name = 'runlane-audit'"
         )
         async with running(lane(settings)):
-            await lane_reaches(pool, 150)
+            await reaches(pool, 150)
             robbed.go_on.set()
             await publish(pool, settings, workspace_id, 50)
-            await lane_reaches(pool, 200)
+            await reaches(pool, 200)
 
     assert await audited(pool) == list(range(1, 201))
 
 
-async def test_turns_that_another_instance_had_or_that_were_taken_away_are_counted_in_the_status(
+async def test_lock_conflicts_and_losses_are_counted_once(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 5)
-    robbed, robbed_tallies, other_tallies = Pausing(), Tallies(), Tallies()
-    addresses = (settings.database_system_url, settings.redis_url)
-    first, second = LaneConfig(*addresses, robbed_tallies), LaneConfig(*addresses, other_tallies)
+    robbed, first_counters, second_counters = Pausing(), Tally(), Tally()
+    urls = (settings.database_system_url, settings.redis_url)
+    first, second = (
+        LaneConfig(*urls, {"audit": first_counters}),
+        LaneConfig(*urls, {"audit": second_counters}),
+    )
 
     async with running(lambda stop: run_lane(robbed, first, stop)):
         await robbed.is_paused.wait()
         async with running(lambda stop: run_lane(AuditSink(), second, stop)):
-            await until(lambda: other_tallies.of("audit").counts["lock_conflicts"] > 1)
+            await until(lambda: second_counters.counts["lock_conflicts"] > 1)
             await pool.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_locks"
                 " WHERE locktype = 'advisory' AND granted AND database ="
                 " (SELECT oid FROM pg_database WHERE datname = current_database())"
             )
             robbed.go_on.set()
-            await lane_reaches(pool, 5)
-            await until(lambda: robbed_tallies.of("audit").counts["locks_lost"])
+            await reaches(pool, 5)
+            await until(lambda: first_counters.counts["locks_lost"])
 
-    reporter = Reporter(pool, Overlook(redis))
-    for tallies in (robbed_tallies, other_tallies):
-        await reporter.report(tallies)
+    for config in (first, second, first):  # A restarted report task must not report the same counts again.
+        await write_reports(pool, redis, config.counters)
     async with pool.acquire() as conn:
         (status,) = (await checkpoints.read_bus(conn)).lanes
     assert status.lock_conflicts > 1
     assert status.locks_lost == 1
 
 
-async def test_sink_that_takes_longer_than_entries_rest_is_started_once(
+async def test_slow_sink_is_not_run_twice_after_the_retry_delay(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Slow(Pausing):
@@ -209,28 +205,27 @@ async def test_sink_that_takes_longer_than_entries_rest_is_started_once(
         async with running(lane(settings, other)) as standby:
             await standby.restart()
             slow.go_on.set()
-            await lane_reaches(pool, 5)
+            await reaches(pool, 5)
 
     assert (slow.starts, other.starts) == (1, 0)
     assert await audited(pool) == [1, 2, 3, 4, 5]
 
 
-async def test_consumers_that_nobody_is_any_more_go_unless_something_is_pending_with_them(
+async def test_idle_consumers_are_deleted_unless_they_have_pending_entries(
     redis: Redis,
 ) -> None:
     await redis.xgroup_create(names.EVENT_STREAM, "audit", "0", mkstream=True)
     await redis.xadd(names.EVENT_STREAM, {"sequence": "1"})
-    for consumer in ("audit", "audit-of-before", "left-behind"):
+    for consumer in ("audit", "old-version", "left-behind"):
         await redis.xgroup_createconsumer(names.EVENT_STREAM, "audit", consumer)
     await redis.xreadgroup("audit", "left-behind", {names.EVENT_STREAM: ">"}, count=1)
-    overlook = Overlook(redis)
 
-    early = await overlook.drop_idle_consumers("audit", timedelta(hours=1))
-    dropped = await overlook.drop_idle_consumers("audit", timedelta(0))
+    early = await delete_idle_consumers(redis, "audit", timedelta(hours=1))
+    dropped = await delete_idle_consumers(redis, "audit", timedelta(0))
 
     left = {row["name"] for row in await redis.xinfo_consumers(names.EVENT_STREAM, "audit")}
     assert (early, dropped) == (0, 1)
     assert left == {b"audit", b"left-behind"}
-    assert await overlook.drop_idle_consumers("nobody", timedelta(0)) == 0
-    assert await overlook.waiting("nobody") is None
-    assert (await overlook.waiting("audit") or Waiting(0, None)).entries == 1
+    assert await delete_idle_consumers(redis, "missing", timedelta(0)) == 0
+    assert await get_pending_summary(redis, "missing") == (None, None)
+    assert (await get_pending_summary(redis, "audit"))[0] == 1

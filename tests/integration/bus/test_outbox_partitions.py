@@ -1,4 +1,4 @@
-"""Partitions of the outbox after the installation stood still for longer than it had made them ahead."""
+"""Outbox partitioning after downtime that outlasted the partitions created in advance."""
 
 import asyncpg
 import pytest
@@ -16,7 +16,7 @@ VALUES (gen_random_uuid(), gen_random_uuid(), 'job.created', 'test', '{}')
 """
 
 
-async def test_events_that_came_before_their_partition_do_not_keep_later_days_from_theirs(
+async def test_rows_in_the_default_partition_do_not_block_later_partitions(
     database: Database, pool: Pool
 ) -> None:
     owner = await asyncpg.connect(database.owner)
@@ -25,8 +25,8 @@ async def test_events_that_came_before_their_partition_do_not_keep_later_days_fr
     await owner.close()
     await pool.execute(EVENT)
 
-    made = await pool.fetchval("SELECT runlane_ensure_outbox_partitions(7)")
+    created = await pool.fetchval("SELECT runlane_ensure_outbox_partitions(7)")
 
-    assert made == outbox.PARTITION_DAYS_AHEAD
+    assert created == outbox.PARTITION_DAYS_AHEAD
     assert len(await pool.fetch(DAYS)) == 7
     assert await pool.fetchval("SELECT count(*) FROM outbox_default") == 1

@@ -1,4 +1,4 @@
-"""Nothing that looks like a credential gets through the bus, whoever has put it there."""
+"""Credentials do not pass through the bus, regardless of who wrote the event."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -36,10 +36,10 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-async def test_what_another_program_put_on_the_stream_is_scrubbed_once_more(
+async def test_external_entry_is_redacted_before_it_is_audited(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    # the bus knows the number of an entry that is put on the stream by hand
+    # Assign sequence number 1 so that the lane accepts the forged entry.
     await produce(pool, [cancelled(workspace_id)])
     await pool.execute("UPDATE outbox SET bus_seq = 1")
     await pool.execute("UPDATE bus_state SET last_seq = 1")
@@ -67,7 +67,7 @@ async def test_what_another_program_put_on_the_stream_is_scrubbed_once_more(
     }
 
 
-async def test_a_changed_password_is_named_in_outbox_stream_and_trail_and_shown_in_none(
+async def test_password_change_is_recorded_without_its_value(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     web_token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"

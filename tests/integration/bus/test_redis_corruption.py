@@ -1,4 +1,4 @@
-"""Keys of the bus that somebody else has written over, and what a server refuses for good: no lane waits."""
+"""Corrupt Redis keys and permanent Redis errors do not block lanes."""
 
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 FAILURES = f"{names.EVENT_STREAM}:failures:audit"
 MANY = 12_000
-"""Fields that no script can hand on at once."""
+"""More fields than a Lua script can unpack."""
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +45,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Failing(AuditSink):
-    """Fails on the third event of the bus."""
+    """A sink that always fails on event 3."""
 
     def __init__(self, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
@@ -62,19 +62,19 @@ def sink(request: pytest.FixtureRequest) -> Failing:
 
 
 async def letters(pool: Pool) -> list[tuple[int, int]]:
-    """Place on the bus and attempts of each dead letter."""
+    """Return the sequence number and attempt count of each dead letter."""
     rows = await pool.fetch("SELECT bus_seq, attempts FROM dead_letters ORDER BY bus_seq")
     return [(row["bus_seq"], row["attempts"]) for row in rows]
 
 
 @pytest.mark.parametrize("prefix", [names.DLQ_PREFIX, names.DLQ_INDEX_PREFIX])
-async def test_dead_letter_key_of_another_type_holds_up_no_lane(
+async def test_dlq_key_of_the_wrong_type_does_not_block_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing, prefix: str
 ) -> None:
-    """The row is the truth: the copy is given up, and counted."""
+    """The row is authoritative, so the Redis copy is skipped and counted."""
     before = metric_value("bridge_dlq_refused_copies_total", lane="audit")
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
-    await redis.set(f"{prefix}{workspace_id}", "of somebody else")
+    await redis.set(f"{prefix}{workspace_id}", "corrupt")
     config = LaneConfig(settings.database_system_url, settings.redis_url)
 
     async with running(lambda stop: run_lane(sink, config, stop)):
@@ -84,7 +84,7 @@ async def test_dead_letter_key_of_another_type_holds_up_no_lane(
     assert metric_value("bridge_dlq_refused_copies_total", lane="audit") == before + 1
 
 
-async def test_entry_with_thousands_of_attributes_holds_up_no_lane(
+async def test_entry_with_thousands_of_fields_does_not_block_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
@@ -92,7 +92,7 @@ async def test_entry_with_thousands_of_attributes_holds_up_no_lane(
     kept[2] |= {f"a{number}".encode(): b"x" for number in range(MANY)}
     await redis.delete(names.EVENT_STREAM)
     for fields in kept:
-        await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # bytes, unknown to its types
+        await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # The stubs reject bytes.
 
     async with running(lane(settings, sink)):
         await reaches(pool, 5)
@@ -102,12 +102,12 @@ async def test_entry_with_thousands_of_attributes_holds_up_no_lane(
     assert not await redis.exists(f"{names.DLQ_PREFIX}{workspace_id}")
 
 
-async def test_key_of_unroutable_entries_of_another_type_holds_up_no_lane(
+async def test_unroutable_key_of_the_wrong_type_does_not_block_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
-    await redis.set(f"{names.DLQ_PREFIX}_unroutable", "of somebody else")
-    await redis.xadd(names.EVENT_STREAM, {"type": "of nobody"})
+    await redis.set(f"{names.DLQ_PREFIX}_unroutable", "corrupt")
+    await redis.xadd(names.EVENT_STREAM, {"type": "unknown"})
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
 
     async with running(lane(settings)):
@@ -116,12 +116,12 @@ async def test_key_of_unroutable_entries_of_another_type_holds_up_no_lane(
     assert await pool.fetchval("SELECT count(*) FROM dead_letters WHERE workspace_id IS NULL") == 1
 
 
-@pytest.mark.parametrize("field", ["3", "3/first", "3/error", "in_hand"])
-async def test_odd_notes_of_failures_hold_up_no_lane(
+@pytest.mark.parametrize("field", ["3", "3/first", "3/error", "in_flight"])
+async def test_corrupt_failure_field_does_not_block_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing, field: str
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
-    await redis.hset(FAILURES, field, b"\xff\0 of somebody else")
+    await redis.hset(FAILURES, field, b"\xff\0 corrupt")
 
     async with running(lane(settings, sink)):
         await reaches(pool, 5)
@@ -129,11 +129,11 @@ async def test_odd_notes_of_failures_hold_up_no_lane(
     assert [place for place, _ in await letters(pool)] == [3]
 
 
-async def test_notes_of_failures_that_are_no_notes_hold_up_no_lane(
+async def test_failures_key_of_the_wrong_type_does_not_block_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
-    await redis.set(FAILURES, "of somebody else")
+    await redis.set(FAILURES, "corrupt")
 
     async with running(lane(settings, sink)):
         await reaches(pool, 5)
@@ -142,42 +142,40 @@ async def test_notes_of_failures_that_are_no_notes_hold_up_no_lane(
 
 
 @pytest.mark.parametrize("note", [b"yesterday", b"0001-01-01T00:00:00+23:59", b"9999-12-31T23:59:59-23:59"])
-async def test_time_of_a_failure_that_is_none_is_forgotten(redis: Redis, note: bytes) -> None:
+async def test_invalid_failure_time_is_discarded(redis: Redis, note: bytes) -> None:
     await redis.hset(FAILURES, mapping={"3/first": note, "3": "5"})
 
     assert (await Attempts(redis, "audit").story(3)).first_at is None
 
 
-async def test_copy_of_a_purged_letter_under_a_key_of_another_type_stays_what_it_is(
-    redis: Redis, workspace_id: UUID
-) -> None:
+async def test_purge_leaves_a_key_of_the_wrong_type_untouched(redis: Redis, workspace_id: UUID) -> None:
     key = f"{names.DLQ_INDEX_PREFIX}{workspace_id}"
-    await redis.set(key, "of somebody else")
+    await redis.set(key, "corrupt")
 
     await LaneReader(redis, "audit").take_back(workspace_id, "audit/1")
 
-    assert await redis.get(key) == b"of somebody else"
+    assert await redis.get(key) == b"corrupt"
 
 
-async def test_stream_whose_key_is_of_another_type_is_begun_anew(
+async def test_stream_key_of_the_wrong_type_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
     async with running(relay(settings)), running(lane(settings)):
         await reaches(pool, 3)
-        await redis.set(names.EVENT_STREAM, "of somebody else")
+        await redis.set(names.EVENT_STREAM, "corrupt")
         await produce(pool, [cancelled(workspace_id) for _ in range(3)])
         await reaches(pool, 6)
 
     assert await audited(pool) == [1, 2, 3, 4, 5, 6]
 
 
-async def test_stream_whose_last_id_somebody_has_used_is_begun_anew(
+async def test_stream_with_exhausted_ids_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
     last = 2**64 - 1
-    await redis.xadd(names.EVENT_STREAM, {"type": "of nobody"}, id=f"{last}-{last}")
+    await redis.xadd(names.EVENT_STREAM, {"type": "unknown"}, id=f"{last}-{last}")
 
     async with running(relay(settings)), running(lane(settings)):
         await produce(pool, [cancelled(workspace_id) for _ in range(3)])

@@ -1,4 +1,4 @@
-"""The publish script: steps of exactly one, whoever publishes and whatever was lost."""
+"""The publish script accepts only consecutive sequence numbers."""
 
 import pytest
 import pytest_asyncio
@@ -22,21 +22,21 @@ def batch(first: int, last: int) -> list[tuple[int, dict[str, str]]]:
     return [(n, {"id": f"event-{n}", "sequence": f"{n:020d}"}) for n in range(first, last + 1)]
 
 
-async def test_an_empty_stream_takes_nothing_without_a_base(publisher: Publisher, redis: Redis) -> None:
+async def test_empty_stream_accepts_nothing_without_a_base(publisher: Publisher, redis: Redis) -> None:
     answer = await publisher.publish(batch(1, 3))
 
     assert answer == Published(accepted=0, last=None, begun=False)
     assert not await redis.exists(names.EVENT_STREAM)
 
 
-async def test_an_empty_stream_begins_at_the_base(publisher: Publisher, redis: Redis) -> None:
+async def test_empty_stream_starts_at_the_base(publisher: Publisher, redis: Redis) -> None:
     answer = await publisher.publish(batch(41, 43), base=41)
 
     assert answer == Published(accepted=3, last=43, begun=True)
     assert await sequences(redis) == [41, 42, 43]
 
 
-async def test_a_base_does_not_move_a_stream_that_has_entries(publisher: Publisher) -> None:
+async def test_base_is_ignored_if_the_stream_has_entries(publisher: Publisher) -> None:
     await publisher.publish(batch(1, 3), base=1)
 
     answer = await publisher.publish(batch(10, 12), base=10)
@@ -44,7 +44,7 @@ async def test_a_base_does_not_move_a_stream_that_has_entries(publisher: Publish
     assert answer == Published(accepted=0, last=3, begun=False)
 
 
-async def test_a_repeated_batch_is_refused_and_told_where_the_stream_is(
+async def test_repeated_batch_is_rejected_with_the_stream_position(
     publisher: Publisher, redis: Redis
 ) -> None:
     await publisher.publish(batch(1, 3), base=1)
@@ -55,17 +55,17 @@ async def test_a_repeated_batch_is_refused_and_told_where_the_stream_is(
     assert await sequences(redis) == [1, 2, 3]
 
 
-async def test_a_batch_with_a_hole_is_taken_up_to_the_hole(publisher: Publisher, redis: Redis) -> None:
+async def test_batch_is_accepted_up_to_its_first_gap(publisher: Publisher, redis: Redis) -> None:
     answer = await publisher.publish([*batch(1, 2), *batch(4, 5)], base=1)
 
     assert answer == Published(accepted=2, last=2, begun=True)
     assert await sequences(redis) == [1, 2]
 
 
-async def test_entries_of_others_do_not_hide_the_newest_sequence(publisher: Publisher, redis: Redis) -> None:
+async def test_external_entries_do_not_hide_the_newest_sequence(publisher: Publisher, redis: Redis) -> None:
     await publisher.publish(batch(1, 3), base=1)
     for _ in range(25):
-        await redis.xadd(names.EVENT_STREAM, {"type": "of somebody else"})
+        await redis.xadd(names.EVENT_STREAM, {"type": "external"})
 
     newest = await publisher.newest()
     answer = await publisher.publish(batch(4, 4))
@@ -79,12 +79,12 @@ async def test_the_stream_is_trimmed_and_expires(redis: Redis) -> None:
 
     await publisher.publish(batch(1, 1000), base=1)
 
-    assert 200 <= await redis.xlen(names.EVENT_STREAM) < 400  # trimming is by whole nodes
+    assert 200 <= await redis.xlen(names.EVENT_STREAM) < 400  # Redis trims whole nodes only.
     left_ms = await redis.pttl(names.EVENT_STREAM)
     assert 0 < left_ms <= stream.RETENTION.total_seconds() * 1000
 
 
-async def test_remove_leaves_a_stream_that_has_moved_on(publisher: Publisher, redis: Redis) -> None:
+async def test_stream_is_not_deleted_if_it_has_grown(publisher: Publisher, redis: Redis) -> None:
     await publisher.publish(batch(1, 3), base=1)
 
     await publisher.remove(2)
@@ -93,7 +93,7 @@ async def test_remove_leaves_a_stream_that_has_moved_on(publisher: Publisher, re
     assert await sequences(redis) == []
 
 
-async def test_text_of_any_language_survives_the_script(publisher: Publisher, redis: Redis) -> None:
+async def test_non_ascii_text_is_published_unchanged(publisher: Publisher, redis: Redis) -> None:
     text = 'ключ "é" \\ \n 鍵 \U0001f511'
 
     await publisher.publish([(1, {"sequence": "1", "data": text})], base=1)
@@ -102,7 +102,7 @@ async def test_text_of_any_language_survives_the_script(publisher: Publisher, re
     assert fields[b"data"].decode() == text
 
 
-async def test_a_client_of_the_bus_repeats_nothing_by_itself(settings: Settings) -> None:
+async def test_redis_client_does_not_retry(settings: Settings) -> None:
     client = stream.connect(settings.redis_url, block_s=2)
     options = client.connection_pool.connection_kwargs
     try:

@@ -1,4 +1,4 @@
-"""A lane whose sink fails, and entries that nobody can handle."""
+"""Sink failures and undecodable entries in an ordered lane."""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -18,15 +18,15 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent, Envelope
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
-    are_published,
     audited,
     cancelled,
-    checkpoint,
     created,
     entries,
     lane,
     produce,
+    publish,
     quick_lanes,
+    reaches,
     relay,
     running,
 )
@@ -44,7 +44,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Failing(AuditSink):
-    """An audit sink that fails on one event, so many times, and writes down what it was given."""
+    """An audit sink that records its input and fails a given number of times on one event."""
 
     def __init__(self, event: Envelope, times: int, error: Exception) -> None:
         self._event = event
@@ -60,24 +60,11 @@ class Failing(AuditSink):
             raise self._error
 
 
-async def publish(pool: Pool, settings: Settings, events: Sequence[Envelope]) -> None:
-    await produce(pool, events)
-    async with running(relay(settings)):
-        await until(lambda: are_published(pool))
-
-
 async def give_number_one(pool: Pool, workspace_id: UUID) -> None:
-    """Has the bus know the number of an entry that is put on the stream by hand."""
+    """Assign sequence number 1 so that the lane accepts a forged entry."""
     await produce(pool, [cancelled(workspace_id)])
     await pool.execute("UPDATE outbox SET bus_seq = 1")
     await pool.execute("UPDATE bus_state SET last_seq = 1")
-
-
-async def lane_reaches(pool: Pool, sequence: int) -> None:
-    async def is_there() -> bool:
-        return await checkpoint(pool) >= sequence
-
-    await until(is_there)
 
 
 async def dead_letters(redis: Redis, owner: UUID | str) -> list[dict[bytes, bytes]]:
@@ -92,13 +79,13 @@ async def test_order_holds_when_an_event_fails_a_few_times(
     sink = Failing(events[9], MAX_ATTEMPTS - 1, ValueError("no"))
 
     async with running(lane(settings, sink)):
-        await lane_reaches(pool, 30)
+        await reaches(pool, 30)
 
     assert await audited(pool) == list(range(1, 31))
     assert await dead_letters(redis, workspace_id) == []
 
 
-async def test_an_event_that_fails_five_times_is_dead_lettered_and_the_lane_goes_on(
+async def test_lane_continues_after_dead_lettering_an_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
@@ -106,7 +93,7 @@ async def test_an_event_that_fails_five_times_is_dead_lettered_and_the_lane_goes
     sink = Failing(events[9], 1000, ValueError(f"refused {LONG_TOKEN}"))
 
     async with running(lane(settings, sink)):
-        await lane_reaches(pool, 30)
+        await reaches(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
     (letter,) = await dead_letters(redis, workspace_id)
@@ -114,13 +101,13 @@ async def test_an_event_that_fails_five_times_is_dead_lettered_and_the_lane_goes
     assert letter[b"sequence"] == b"00000000000000000010"
     assert letter[b"dlqlane"] == b"audit"
     assert letter[b"dlqerror"] == b"ValueError: refused ***"
-    # once in its batch, then five times alone
+    # Once in its batch, then five times alone.
     assert sink.seen.count(10) == 1 + MAX_ATTEMPTS
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0
     assert not await redis.exists("oasm:events:failures:audit")
 
 
-async def test_a_single_event_that_fails_is_tried_five_times_in_all(
+async def test_single_failing_event_is_attempted_five_times(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id)]
@@ -128,13 +115,13 @@ async def test_a_single_event_that_fails_is_tried_five_times_in_all(
     sink = Failing(events[0], 1000, ValueError("no"))
 
     async with running(lane(settings, sink)):
-        await lane_reaches(pool, 1)
+        await reaches(pool, 1)
 
     assert sink.seen == [1] * MAX_ATTEMPTS
     assert len(await dead_letters(redis, workspace_id)) == 1
 
 
-async def test_an_event_whose_handling_takes_too_long_is_dead_lettered_and_the_ordered_lane_goes_on(
+async def test_event_that_times_out_is_dead_lettered(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     class Slow(AuditSink):
@@ -147,7 +134,7 @@ async def test_an_event_whose_handling_takes_too_long_is_dead_lettered_and_the_o
     await publish(pool, settings, events)
 
     async with running(lane(settings, Slow())):
-        await lane_reaches(pool, 30)
+        await reaches(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
     (letter,) = await dead_letters(redis, workspace_id)
@@ -157,7 +144,7 @@ async def test_an_event_whose_handling_takes_too_long_is_dead_lettered_and_the_o
 
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
 @pytest.mark.slow
-async def test_an_event_at_which_its_process_stands_still_each_time_is_dead_lettered(
+async def test_event_that_always_stalls_is_dead_lettered(
     pool: Pool,
     redis: Redis,
     settings: Settings,
@@ -165,9 +152,9 @@ async def test_an_event_at_which_its_process_stands_still_each_time_is_dead_lett
     is_ordered: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The server ends the turn, as if it were away; that must not be repeated for ever."""
+    """PostgreSQL ends the stalled session. That resembles an outage but must not be retried forever."""
 
-    class Still(AuditSink):
+    class StallingSink(AuditSink):
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
             await super().handle(conn, events)
             if any(event.sequence == 10 for event in events):
@@ -175,18 +162,18 @@ async def test_an_event_at_which_its_process_stands_still_each_time_is_dead_lett
 
     monkeypatch.setattr(base, "PAUSED", timedelta(milliseconds=400))
     monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=20))
-    monkeypatch.setattr(Still, "is_ordered", is_ordered)
+    monkeypatch.setattr(StallingSink, "is_ordered", is_ordered)
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(30)])
 
-    async with running(lane(settings, Still())):
-        await lane_reaches(pool, 30)
+    async with running(lane(settings, StallingSink())):
+        await reaches(pool, 30)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
     (letter,) = await dead_letters(redis, workspace_id)
     assert letter[b"dlqerror"].decode() == CRASHED
 
 
-async def test_the_server_that_forgets_all_between_two_tries_dead_letters_no_sooner_and_nothing_else(
+async def test_redis_flush_causes_no_premature_dead_letter(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
@@ -198,14 +185,14 @@ async def test_the_server_that_forgets_all_between_two_tries_dead_letters_no_soo
         await redis.flushdb()
         before = sink.seen.count(10)
         await produce(pool, [cancelled(workspace_id)])
-        await lane_reaches(pool, 31)
+        await reaches(pool, 31)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 32)]
     assert len(await dead_letters(redis, workspace_id)) == 1
     assert sink.seen.count(10) - before >= MAX_ATTEMPTS - 1
 
 
-async def test_the_server_that_lost_its_last_second_neither_doubles_nor_gives_up_what_went_through_in_it(
+async def test_redis_rollback_causes_no_duplicates_or_dead_letters(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
@@ -218,33 +205,33 @@ async def test_the_server_that_lost_its_last_second_neither_doubles_nor_gives_up
     remembered = await redis.hgetall(key)
     mended = Failing(events[9], 0, ValueError("no"))
     async with running(lane(settings, mended)):
-        await lane_reaches(pool, 30)
-    # as of before the last second: what failed then is remembered, and in hand, and what was read comes again
-    await redis.hset(key, mapping={**remembered, b"in_hand": b"10"})  # type: ignore[dict-item]  # all are bytes
+        await reaches(pool, 30)
+    # Simulate lost writes: restore the failure counts, the in-flight mark and the group's position.
+    await redis.hset(key, mapping={**remembered, b"in_flight": b"10"})  # type: ignore[dict-item]
     await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
     async with running(lane(settings, mended)):
         await publish(pool, settings, [cancelled(workspace_id)])
-        await lane_reaches(pool, 31)
+        await reaches(pool, 31)
 
     assert await audited(pool) == list(range(1, 32))
     assert await dead_letters(redis, workspace_id) == []
 
 
-async def test_one_event_at_two_places_of_the_bus_has_one_row_in_the_trail(
+async def test_duplicate_event_id_is_audited_once(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    """Written twice by its cause, in one turn and in another."""
+    """The duplicates arrive both in the same batch and in a later one."""
     event = cancelled(workspace_id)
     await publish(pool, settings, [event, event, cancelled(workspace_id)])
     async with running(lane(settings)):
-        await lane_reaches(pool, 3)
+        await reaches(pool, 3)
         await publish(pool, settings, [event])
-        await lane_reaches(pool, 4)
+        await reaches(pool, 4)
 
     assert await audited(pool) == [1, 3]
 
 
-async def test_an_outage_is_not_held_against_an_event(
+async def test_outage_does_not_count_against_an_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(5)]
@@ -252,13 +239,13 @@ async def test_an_outage_is_not_held_against_an_event(
     sink = Failing(events[0], MAX_ATTEMPTS + 2, asyncpg.CannotConnectNowError("starting up"))
 
     async with running(lane(settings, sink)):
-        await lane_reaches(pool, 5)
+        await reaches(pool, 5)
 
     assert await audited(pool) == [1, 2, 3, 4, 5]
     assert await dead_letters(redis, workspace_id) == []
 
 
-async def test_a_failing_event_in_a_gap_is_dead_lettered_too(
+async def test_failing_backfilled_event_is_dead_lettered(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
@@ -266,7 +253,7 @@ async def test_a_failing_event_in_a_gap_is_dead_lettered_too(
     await redis.xtrim(names.EVENT_STREAM, maxlen=5, approximate=False)
 
     async with running(lane(settings, Failing(events[9], 1000, ValueError("no")))):
-        await lane_reaches(pool, 30)
+        await reaches(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
     assert [letter[b"id"].decode() for letter in await dead_letters(redis, workspace_id)] == [
@@ -277,16 +264,16 @@ async def test_a_failing_event_in_a_gap_is_dead_lettered_too(
 @pytest.mark.parametrize(
     ("change", "fault"),
     [
-        ({"type": "job.abolished"}, b"not in the catalog"),
-        ({"workspaceid": None}, b"no workspace"),
-        ({"workspaceid": "nobody"}, b"malformed: ValueError"),
-        ({"data": "[1]"}, b"not a CloudEvent of this bus"),
-        ({"data": "{"}, b"malformed: JSONDecodeError"),
-        ({"time": "2026-11-30"}, b"not a CloudEvent of this bus"),
-        ({"sequence": None}, b"no sequence"),
+        ({"type": "job.abolished"}, b"The event type is not in the catalog."),
+        ({"workspaceid": None}, b"The entry has no workspace id."),
+        ({"workspaceid": "invalid"}, b"The entry is malformed (ValueError)."),
+        ({"data": "[1]"}, b"The entry is not a supported CloudEvent."),
+        ({"data": "{"}, b"The entry is malformed (JSONDecodeError)."),
+        ({"time": "2026-11-30"}, b"The entry is not a supported CloudEvent."),
+        ({"sequence": None}, b"The entry has no valid sequence number."),
     ],
 )
-async def test_an_entry_that_nobody_can_handle_is_set_aside(
+async def test_undecodable_entry_is_stored_as_unroutable(
     pool: Pool,
     redis: Redis,
     settings: Settings,
@@ -310,11 +297,11 @@ async def test_an_entry_that_nobody_can_handle_is_set_aside(
     await give_number_one(pool, workspace_id)
     await redis.xadd(names.EVENT_STREAM, {name: text for name, text in fields.items() if text is not None})
 
-    async def is_set_aside() -> bool:
+    async def is_stored() -> bool:
         return bool(await dead_letters(redis, "_unroutable"))
 
     async with running(lane(settings)):
-        await until(is_set_aside)
+        await until(is_stored)
 
     (letter,) = await dead_letters(redis, "_unroutable")
     assert letter[b"dlqerror"] == fault
@@ -322,7 +309,7 @@ async def test_an_entry_that_nobody_can_handle_is_set_aside(
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0
 
 
-async def test_entries_trimmed_while_pending_are_healed(
+async def test_entries_trimmed_while_pending_are_backfilled(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(10)])
@@ -332,7 +319,7 @@ async def test_entries_trimmed_while_pending_are_healed(
     await publish(pool, settings, [created(workspace_id)])
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 11)
+        await reaches(pool, 11)
 
     assert await audited(pool) == list(range(1, 11))
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0

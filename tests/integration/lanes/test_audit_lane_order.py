@@ -1,4 +1,4 @@
-"""The audit lane: one row per persisted event, in the order of the bus, whatever happens to its servers."""
+"""The audit lane writes one row per persisted event, in order, even if Redis loses data."""
 
 from datetime import timedelta
 from uuid import UUID, uuid4
@@ -21,6 +21,7 @@ from tests.support.bus.event_bus import (
     entry_ids,
     lane,
     produce,
+    reaches,
     relay,
     running,
 )
@@ -35,38 +36,31 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
-    """Has `count` more events published, each second one for the audit trail."""
+    """Publish `count` events, of which every second one is audited."""
     events = [(created, cancelled)[number % 2](workspace_id) for number in range(count)]
     await produce(pool, events)
     async with running(relay(settings)):
         await until(lambda: are_published(pool))
 
 
-async def lane_reaches(pool: Pool, sequence: int) -> None:
-    async def is_there() -> bool:
-        return await checkpoint(pool) >= sequence
-
-    await until(is_there)
-
-
 async def pending(redis: Redis) -> int:
     return int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"])
 
 
-async def test_it_keeps_what_the_policy_persists_and_passes_the_rest(
+async def test_only_persisted_events_are_audited(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 250)
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 250)
+        await reaches(pool, 250)
 
     assert await audited(pool) == list(range(2, 251, 2))
-    assert await pool.fetchval("SELECT count(*) FROM lane_inbox") == 0  # the checkpoint says it all
+    assert await pool.fetchval("SELECT count(*) FROM lane_inbox") == 0  # Ordered lanes use no inbox.
     assert await pending(redis) == 0
 
 
-async def test_a_row_says_who_did_what(
+async def test_audit_row_records_the_actor_and_the_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     target = uuid4()
@@ -80,7 +74,7 @@ async def test_a_row_says_who_did_what(
     await produce(pool, [event])
 
     async with running(relay(settings)), running(lane(settings)):
-        await lane_reaches(pool, 1)
+        await reaches(pool, 1)
 
     row = await pool.fetchrow("SELECT * FROM audit_events")
     assert row is not None
@@ -101,44 +95,44 @@ async def test_a_row_says_who_did_what(
     }
 
 
-async def test_a_destroyed_group_is_made_again_and_repeats_nothing(
+async def test_destroyed_group_is_recreated_without_duplicates(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with running(lane(settings)):
         await publish(pool, settings, workspace_id, 100)
-        await lane_reaches(pool, 100)
+        await reaches(pool, 100)
         await redis.xgroup_destroy(names.EVENT_STREAM, "audit")
         await publish(pool, settings, workspace_id, 100)
-        await lane_reaches(pool, 200)
+        await reaches(pool, 200)
 
     assert await audited(pool) == list(range(2, 201, 2))
 
 
 @pytest.mark.parametrize("loss", ["flush", "delete"])
-async def test_a_lost_stream_costs_no_row_and_doubles_none(
+async def test_lost_stream_causes_no_missing_or_duplicate_rows(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, loss: str
 ) -> None:
     await publish(pool, settings, workspace_id, 300)
     async with running(lane(settings)):
-        await lane_reaches(pool, 100)
+        await reaches(pool, 100)
         await (redis.flushdb() if loss == "flush" else redis.delete(names.EVENT_STREAM))
         await publish(pool, settings, workspace_id, 100)
-        await lane_reaches(pool, 400)
+        await reaches(pool, 400)
 
     assert await audited(pool) == list(range(2, 401, 2))
 
 
-async def test_entries_that_came_before_are_only_acknowledged(
+async def test_redelivered_entries_are_only_acknowledged(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 100)
     async with running(lane(settings)):
-        await lane_reaches(pool, 100)
+        await reaches(pool, 100)
     await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
     await publish(pool, settings, workspace_id, 2)
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 102)
+        await reaches(pool, 102)
 
     assert await audited(pool) == list(range(2, 103, 2))
     assert await pending(redis) == 0
@@ -152,32 +146,32 @@ async def test_a_gap_in_the_stream_is_filled_from_the_outbox_in_order(
     await redis.xdel(names.EVENT_STREAM, *ids[:20], *ids[50:1450])
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 1500)
+        await reaches(pool, 1500)
 
     assert await audited(pool) == list(range(2, 1501, 2))
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 0
 
 
 @pytest.mark.breaks_invariants
-async def test_what_neither_has_any_more_is_counted_as_lost(
+async def test_events_missing_from_stream_and_outbox_are_counted_as_lost(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with running(lane(settings)):
         await publish(pool, settings, workspace_id, 10)
-        await lane_reaches(pool, 10)
+        await reaches(pool, 10)
     await publish(pool, settings, workspace_id, 90)
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[20:60])
     await pool.execute("DELETE FROM outbox WHERE bus_seq BETWEEN 31 AND 40 OR bus_seq BETWEEN 51 AND 55")
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 100)
+        await reaches(pool, 100)
 
     lost = {*range(31, 41), *range(51, 56)}
     assert await audited(pool) == [number for number in range(2, 101, 2) if number not in lost]
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 15
 
 
-async def test_a_new_lane_begins_with_the_oldest_event_that_the_outbox_has(
+async def test_new_lane_starts_at_the_oldest_retained_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 100)
@@ -185,7 +179,7 @@ async def test_a_new_lane_begins_with_the_oldest_event_that_the_outbox_has(
     await redis.xtrim(names.EVENT_STREAM, maxlen=40, approximate=False)
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 100)
+        await reaches(pool, 100)
 
     assert await audited(pool) == list(range(62, 101, 2))
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 0
@@ -197,23 +191,23 @@ async def test_two_instances_write_each_row_once_and_in_order(
     async with running(relay(settings)), running(lane(settings)) as first, running(lane(settings)):
         for _ in range(10):
             await produce(pool, [cancelled(workspace_id) for _ in range(100)])
-        await lane_reaches(pool, 500)
+        await reaches(pool, 500)
         await first.kill()
-        await lane_reaches(pool, 1000)
+        await reaches(pool, 1000)
 
     assert await audited(pool) == list(range(1, 1001))
 
 
-async def test_an_idle_lane_shows_that_it_lives(
+async def test_idle_lane_writes_heartbeats(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 1)
 
     async with running(lane(settings)):
-        await lane_reaches(pool, 1)
+        await reaches(pool, 1)
         seen = await pool.fetchval("SELECT heartbeat_at FROM lane_checkpoints")
 
-        async def beats() -> bool:
+        async def has_new_heartbeat() -> bool:
             return bool(await pool.fetchval("SELECT heartbeat_at > $1 FROM lane_checkpoints", seen))
 
-        await until(beats)
+        await until(has_new_heartbeat)

@@ -1,4 +1,4 @@
-"""The command relay on real servers: what it does when one of them is away or a connection is lost."""
+"""The command relay's handling of outages, lost connections and failing commands."""
 
 import asyncio
 from uuid import UUID, uuid4
@@ -24,9 +24,7 @@ LISTENING = (
 )
 
 
-async def test_relay_that_no_longer_hears_of_commands_ends_to_be_started_again(
-    settings: Settings, pool: Pool
-) -> None:
+async def test_relay_raises_when_its_listener_is_disconnected(settings: Settings, pool: Pool) -> None:
     async def is_listening() -> bool:
         return await pool.fetchval(LISTENING) is not None
 
@@ -40,7 +38,7 @@ async def test_relay_that_no_longer_hears_of_commands_ends_to_be_started_again(
             await relay
 
 
-async def test_relay_without_temporal_says_so_in_one_line_per_try(settings: Settings) -> None:
+async def test_temporal_outage_is_logged_without_tracebacks(settings: Settings) -> None:
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     stop = asyncio.Event()
 
@@ -50,11 +48,11 @@ async def test_relay_without_temporal_says_so_in_one_line_per_try(settings: Sett
         stop.set()
         await relay
 
-    assert {(line["event"], line["log_level"]) for line in lines} == {("part_interrupted", "warning")}
+    assert {(line["event"], line["log_level"]) for line in lines} == {("task_interrupted", "warning")}
     assert all("exc_info" not in line and "Temporal" in line["error"] for line in lines)
 
 
-async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds_up_no_other(
+async def test_unexpected_error_parks_only_the_failing_command(
     settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     client = await Client.connect(settings.temporal_address)
@@ -62,15 +60,15 @@ async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
         poisonous = await commands.write_fire(
             conn, workspace_id, f"schedule/{uuid4()}/fire-x", {"no": "date"}
         )
-        good = await commands.write_start(conn, workspace_id, uuid4())  # of a run that is gone: nothing to do
+        good = await commands.write_start(conn, workspace_id, uuid4())  # A no-op: there is no such run.
 
     with structlog.testing.capture_logs() as lines:
         rounds = [await relay_once(pool, client, DispatchLimits()) for _ in range(2)]
         await pool.execute("UPDATE commands SET due_at = clock_timestamp()")
         rounds.append(await relay_once(pool, client, DispatchLimits()))
 
-    assert [(each.done, each.failed) for each in rounds] == [(1, 1), (0, 0), (0, 1)]
-    assert [line["command"] for line in lines if line["event"] == "command_put_aside"] == [poisonous] * 2
+    assert [(result.done, result.failed) for result in rounds] == [(1, 1), (0, 0), (0, 1)]
+    assert [line["command"] for line in lines if line["event"] == "command_parked"] == [poisonous] * 2
     row = await pool.fetchrow(
         "SELECT attempts, error, parked_at, done_at FROM commands WHERE id = $1", poisonous
     )
@@ -80,4 +78,4 @@ async def test_command_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
     assert row["parked_at"] is not None
     assert await pool.fetchval("SELECT done_at IS NOT NULL FROM commands WHERE id = $1", good)
     async with pool.acquire() as conn:
-        assert (await read_bus(conn)).commands_aside == 1
+        assert (await read_bus(conn)).commands_parked == 1

@@ -1,4 +1,4 @@
-"""A lane that the platform's operator has paused handles nothing, holds up no other, and goes on later."""
+"""Pausing and resuming a lane, and the isolation of lanes from each other."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -61,7 +61,7 @@ async def last_seq(pool: Pool) -> int:
     return found
 
 
-async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it_in_order(
+async def test_paused_lane_catches_up_in_order_after_resuming(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     path = "/v1/platform/lanes/audit"
@@ -73,7 +73,7 @@ async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it
     ):
         await produce(pool, [cancelled(caller.workspace_id) for _ in range(3)])
         await until(lambda: _is_at(pool, 3))
-        paused = [await ops.post(f"{path}/pause", json={"reason": "the archive moves"}) for _ in range(2)]
+        paused = [await ops.post(f"{path}/pause", json={"reason": "maintenance"}) for _ in range(2)]
         stopped_at = await checkpoint(pool)
         await produce(pool, [cancelled(caller.workspace_id) for _ in range(20)])
         await driver.restart()
@@ -89,7 +89,7 @@ async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it
     assert [answer.json()["changed"] for answer in (*paused, *resumed)] == [True, False, True, False]
     assert while_paused == stopped_at
     assert (shown["audit"]["health"], shown["projection"]["health"]) == ("paused", "ok")
-    assert (shown["audit"]["paused_by"], shown["audit"]["pause_reason"]) == ("ops", "the archive moves")
+    assert (shown["audit"]["paused_by"], shown["audit"]["pause_reason"]) == ("ops", "maintenance")
     assert (ready, ready_again) == ({"status": "ok", "warnings": ["lane.paused"]}, {"status": "ok"})
     assert 'bridge_lane_paused{lane="audit"} 1.0' in metrics
     rows = await audited(pool)
@@ -99,7 +99,7 @@ async def test_paused_lane_handles_nothing_while_others_go_on_and_then_all_of_it
            WHERE type = 'operator.acted' AND data ->> 'action' LIKE 'lane.%' ORDER BY audit_id"""
     )
     assert [(row["data"]["action"], row["data"]["value"], row["data"]["reason"]) for row in acts] == [
-        ("lane.pause", "audit", "the archive moves"),
+        ("lane.pause", "audit", "maintenance"),
         ("lane.resume", "audit", None),
     ]
     assert {row["workspace_id"] for row in acts} == {caller.workspace_id}
@@ -121,7 +121,7 @@ async def _audit_has_all(pool: Pool) -> bool:
 async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    """It would stop all others with it; what the stream could not keep for it is in the outbox."""
+    """Waiting for it would block every other lane. It reads the trimmed events from the outbox instead."""
     path = "/v1/platform/lanes/audit"
     async with (
         operator(api) as (ops, _),
@@ -155,7 +155,7 @@ async def _to_be_audited(pool: Pool) -> list[int]:
 
 
 class Counting(AuditSink):
-    """Remembers what it was given."""
+    """An audit sink that records the event types that it receives."""
 
     def __init__(self) -> None:
         self.types: list[str] = []
@@ -165,7 +165,7 @@ class Counting(AuditSink):
         await super().handle(conn, events)
 
 
-async def test_letter_that_is_to_be_redriven_waits_for_its_paused_lane(
+async def test_redrive_waits_while_the_lane_is_paused(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     sink = Counting()
@@ -184,10 +184,10 @@ async def test_letter_that_is_to_be_redriven_waits_for_its_paused_lane(
 
 
 async def _turns(pool: Pool) -> None:
-    """Waits until an event has gone through another lane's turn, and this one has looked again and again."""
+    """Wait until the paused lane has queried the database three more times."""
     for _ in range(3):
         before = await pool.fetchval("SELECT clock_timestamp()")
-        await until(lambda before=before: _has_looked(pool, before))  # type: ignore[misc]  # bound now
+        await until(lambda before=before: _has_looked(pool, before))  # type: ignore[misc]
 
 
 async def _has_looked(pool: Pool, since: object) -> bool:
@@ -199,9 +199,7 @@ async def _is_decided(pool: Pool) -> bool:
     return bool(await pool.fetchval("SELECT status FROM dead_letters") != LetterStatus.ASKED)
 
 
-async def test_pause_of_no_lane_and_without_the_platforms_key_is_refused(
-    api: ApiWorld, caller: Caller
-) -> None:
+async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiWorld, caller: Caller) -> None:
     async with operator(api) as (ops, _):
         for verb in ("pause", "resume"):
             assert_problem(await ops.post(f"/v1/platform/lanes/mail/{verb}"), 404, "lane.not_found")
@@ -209,7 +207,7 @@ async def test_pause_of_no_lane_and_without_the_platforms_key_is_refused(
             assert_problem(refused, 403, "key.scope")
 
 
-async def test_operator_pauses_a_lane_and_purges_entries_of_no_workspace_on_the_command_line(
+async def test_cli_pauses_lanes_and_purges_unroutable_entries(
     api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     await redis.xadd("oasm:events", {"type": "job.abolished", "authorization": "Bearer x"})
@@ -243,7 +241,7 @@ async def _is_gone(pool: Pool, redis: Redis) -> bool:
 
 
 class Stuck(ProjectionSink):
-    """Does not come to an end until it may."""
+    """A projection sink that blocks until it is released."""
 
     def __init__(self) -> None:
         self.began, self.may_end = asyncio.Event(), asyncio.Event()
@@ -254,7 +252,7 @@ class Stuck(ProjectionSink):
         await super().handle(conn, events)
 
 
-async def test_lane_that_stands_still_in_its_sink_holds_up_no_other(
+async def test_blocked_sink_does_not_block_other_lanes(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     sink = Stuck()

@@ -1,4 +1,4 @@
-"""Lanes in processes of their own: killed or frozen in the middle of an event, by real signals."""
+"""Lane processes that crash or are suspended while handling an event."""
 
 import asyncio
 import os
@@ -25,6 +25,7 @@ from tests.support.bus.event_bus import (
     lane,
     produce,
     quick_lanes,
+    reaches,
     relay,
     running,
 )
@@ -47,14 +48,7 @@ async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int
         await until(lambda: are_published(pool))
 
 
-async def lane_reaches(pool: Pool, sequence: int) -> None:
-    async def is_there() -> bool:
-        return await checkpoint(pool) >= sequence
-
-    await until(is_there)
-
-
-async def test_frozen_process_loses_its_turn_and_spoils_no_order_when_it_goes_on(
+async def test_suspended_process_loses_the_lock_without_breaking_order(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 250)
@@ -66,36 +60,36 @@ async def test_frozen_process_loses_its_turn_and_spoils_no_order_when_it_goes_on
             assert await frozen.stdout.readline() == IN_THE_MIDDLE
         os.kill(frozen.pid, signal.SIGSTOP)
         async with running(lane(settings)):
-            await lane_reaches(pool, 250)
+            await reaches(pool, 250)
             frozen.stdin.write(b"\n")
             os.kill(frozen.pid, signal.SIGCONT)
             await publish(pool, settings, workspace_id, 50)
-            await lane_reaches(pool, 300)
+            await reaches(pool, 300)
         await publish(pool, settings, workspace_id, 50)
-        await lane_reaches(pool, 350)
+        await reaches(pool, 350)
 
     assert await audited(pool) == list(range(1, 351))
     assert await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}") == []
 
 
-# the sink writes the audit trail in any order then, which the audit lane itself never does
+# The unordered variant writes the audit log out of order, which the real audit lane never does.
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
-async def test_event_that_ends_its_process_each_time_is_dead_lettered_alone(
+async def test_only_the_event_that_crashes_the_process_is_dead_lettered(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, is_ordered: bool
 ) -> None:
     await publish(pool, settings, workspace_id, 30)
 
     async with lane_process(settings, Deed.END, 10, is_ordered=is_ordered) as process:
         assert process.stdout
-        await lane_reaches(pool, 30)
+        await reaches(pool, 30)
         await until(lambda: has_forgotten(redis))
-    ends = (await process.stdout.read()).count(IN_THE_MIDDLE)
+    crashes = (await process.stdout.read()).count(IN_THE_MIDDLE)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
     (letter,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
     assert letter[b"dlqerror"].decode() == CRASHED
-    # with others, until it is known who did it, and then alone
-    assert MAX_ATTEMPTS < ends <= MAX_ATTEMPTS + 2
+    # The first crashes happen in a batch, before the event is isolated.
+    assert MAX_ATTEMPTS < crashes <= MAX_ATTEMPTS + 2
 
 
 async def has_forgotten(redis: Redis) -> bool:

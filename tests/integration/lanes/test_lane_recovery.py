@@ -1,11 +1,10 @@
-"""Lanes after a death before the acknowledgement, and after a loss of what Redis held: nothing twice."""
+"""Lanes repeat no side effects after a crash before acknowledgement or a loss of Redis data."""
 
 from uuid import UUID
 
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer.base import open_bus
 from lanes.consumer.counters import Tally
 from lanes.consumer.ordered import OrderedLoop
 from lanes.consumer.sink import Sink
@@ -29,10 +28,10 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 RELAY_TURNS = 2
-"""After a loss: one finds the stream gone, one fills it."""
+"""One iteration detects the lost stream, and one refills it."""
 
 LANE_TURNS = 2
-"""After a loss: one makes the group, one handles."""
+"""One iteration recreates the group, and one handles the events."""
 
 WRITTEN = {
     Lane.AUDIT: "SELECT event_id FROM audit_events WHERE type = 'job.cancelled'",
@@ -69,7 +68,7 @@ async def catch_up(pool: Pool, redis: Redis, settings: Settings, sink: Sink) -> 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.slow
-async def test_lanes_killed_between_commit_and_acknowledgement_write_and_send_nothing_twice(
+async def test_crash_between_commit_and_acknowledgement_causes_no_duplicates(
     pool: Pool,
     redis: Redis,
     settings: Settings,
@@ -101,12 +100,12 @@ async def test_lanes_killed_between_commit_and_acknowledgement_write_and_send_no
 
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
-async def test_lane_goes_on_two_turns_after_each_kind_of_loss_and_repeats_nothing(
+async def test_lane_recovers_from_redis_data_loss_in_two_iterations(
     pool: Pool, redis: Redis, ways: DeliveryWorld, sink: Sink
 ) -> None:
     await ways.connect(NOWHERE, events=["job.cancelled"])
     epoch_after = {
-        "PING": 1,  # no loss yet: stream and group are made
+        "PING": 1,  # No loss yet. This pass creates the stream and the group.
         f"XGROUP DESTROY {names.EVENT_STREAM} {sink.lane}": 1,
         f"DEL {names.EVENT_STREAM}": 2,
         "FLUSHDB": 3,
@@ -116,9 +115,9 @@ async def test_lane_goes_on_two_turns_after_each_kind_of_loss_and_repeats_nothin
     async with pool.acquire() as conn:
         relay = Relay(conn, stream.Publisher(redis, cap=CAP), cap=CAP)
         kind = OrderedLoop if sink.is_ordered else UnorderedLoop
-        loop = kind(sink, conn, open_bus(redis, sink.lane), Tally())
+        loop = kind(sink, conn, redis, Tally())
         for loss, epoch in epoch_after.items():
-            await redis.execute_command(*loss.split())  # type: ignore[no-untyped-call]  # the library's
+            await redis.execute_command(*loss.split())  # type: ignore[no-untyped-call]
             events.append(cancelled(ways.workspace_id))
             await produce(pool, events[-1:])
             for turn in [relay.turn] * RELAY_TURNS + [loop.turn] * LANE_TURNS:

@@ -1,4 +1,4 @@
-"""Lanes that are stopped inside their sink, more often than an event has attempts: it is not to blame."""
+"""Stopping a lane while its sink runs does not count as a failure of the event."""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -25,7 +25,7 @@ pytestmark = [
 ]
 
 STOPS = MAX_ATTEMPTS + 1
-"""One more than attempts: what comes for the first time is not in hand."""
+"""One more than the attempt limit, because a first delivery is not marked as in flight."""
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Held(AuditSink):
-    """An audit sink that has written its rows and waits until it is let go on."""
+    """An audit sink that writes its rows and then blocks until it is released."""
 
     def __init__(self, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
@@ -48,7 +48,7 @@ class Held(AuditSink):
         await self.go_on.wait()
 
 
-async def test_lane_that_is_cut_off_in_its_sink_hands_the_event_back_each_time(
+async def test_cancellation_does_not_count_against_the_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, is_ordered: bool
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
@@ -58,7 +58,7 @@ async def test_lane_that_is_cut_off_in_its_sink_hands_the_event_back_each_time(
         sink.entered.clear()
         async with running(lane(settings, sink)) as run:
             await until(sink.entered.is_set)
-            # once only: on a busy machine a second cancellation would cut the hand-back too
+            # Cancel only once. On a busy machine, a second cancellation would interrupt the cleanup.
             run.task.cancel()
             await until(run.task.done)
     blamed = await Attempts(redis, sink.lane).failed_of([1, 2, 3])
@@ -71,7 +71,7 @@ async def test_lane_that_is_cut_off_in_its_sink_hands_the_event_back_each_time(
     assert not await redis.exists(f"{names.DLQ_PREFIX}{workspace_id}")
 
 
-async def test_lane_that_is_told_to_stop_in_its_sink_finishes_the_turn_each_time(
+async def test_graceful_stop_finishes_the_current_batch(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, is_ordered: bool
 ) -> None:
     for _ in range(STOPS):
@@ -79,7 +79,7 @@ async def test_lane_that_is_told_to_stop_in_its_sink_finishes_the_turn_each_time
         sink = Held(is_ordered=is_ordered)
         async with running(lane(settings, sink)) as run:
             await until(sink.entered.is_set)
-            run.stop.set()  # all that SIGTERM does
+            run.stop.set()  # Equivalent to SIGTERM.
             sink.go_on.set()
 
     assert await audited(pool) == list(range(1, STOPS + 1))

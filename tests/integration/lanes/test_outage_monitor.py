@@ -1,4 +1,4 @@
-"""The watch writes down when a server was away."""
+"""The outage monitor records when a server is unavailable."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ OVER = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at 
 
 @asynccontextmanager
 async def forwarded(port: int, address: str) -> AsyncIterator[None]:
-    """Forwards connections to a port to another address."""
+    """Forward connections from a local port to another address."""
     host, _, target = address.rpartition(":")
 
     async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -40,9 +40,7 @@ async def forwarded(port: int, address: str) -> AsyncIterator[None]:
         server.close()
 
 
-async def test_time_in_which_temporal_was_away_is_written_down_and_ends(
-    settings: Settings, pool: Pool
-) -> None:
+async def test_start_and_end_of_a_temporal_outage_are_recorded(settings: Settings, pool: Pool) -> None:
     port = free_port()
     stop = asyncio.Event()
     behind = settings.model_copy(update={"temporal_address": f"127.0.0.1:{port}"})

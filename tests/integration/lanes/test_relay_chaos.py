@@ -1,4 +1,4 @@
-"""Ten thousand events while everything between them and the audit trail is cut, flushed and restarted."""
+"""Ten thousand events reach the audit log despite restarts, dropped connections and Redis data loss."""
 
 import asyncio
 import random
@@ -38,7 +38,7 @@ SEED = 20261130
 
 
 async def produce_all(pool: Pool, workspace_id: UUID) -> None:
-    """In batches of one transaction, two events of each job, `created` before `cancelled`."""
+    """Produce a `created` and then a `cancelled` event for each job, one transaction per batch."""
     for _ in range(EVENTS // BATCH):
         jobs = [uuid4() for _ in range(BATCH // 2)]
         await produce(pool, [created(workspace_id, job) for job in jobs])
@@ -76,10 +76,10 @@ async def do_mischief(mischiefs: list[Callable[[], Awaitable[None]]]) -> None:
     chance = random.Random(SEED)
     for _ in range(MISCHIEFS):
         await chance.choice(mischiefs)()
-        await asyncio.sleep(chance.uniform(0.02, 0.25))  # something must be going on between two of them
+        await asyncio.sleep(chance.uniform(0.02, 0.25))  # Let the bus make progress between faults.
 
 
-async def test_every_event_is_on_the_bus_once_and_in_the_trail_once(
+async def test_every_event_is_published_and_audited_exactly_once(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with (

@@ -1,4 +1,4 @@
-"""Beside the backlog of one workspace the events of all others go on: in the outbox they take turns."""
+"""The relay serves workspaces round-robin, so one workspace's backlog does not delay the others."""
 
 import random
 from collections import defaultdict
@@ -20,7 +20,7 @@ from tests.support.bus.event_bus import created, produce
 pytestmark = pytest.mark.integration
 
 MADE = 1
-"""Events of a workspace that was just made: that it was."""
+"""Creating a workspace emits one event."""
 
 
 @pytest_asyncio.fixture
@@ -40,7 +40,7 @@ async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
 
 
 class Turns:
-    """Turns of the relay, as far as the database is concerned."""
+    """The database half of the relay's iterations."""
 
     def __init__(self, conn: Connection) -> None:
         self._conn = conn
@@ -58,7 +58,7 @@ class Turns:
 
 
 async def written(conn: Connection) -> dict[UUID, list[UUID]]:
-    """Ids of the events of each workspace, in the order in which they were written."""
+    """Return each workspace's event ids in insertion order."""
     found: defaultdict[UUID, list[UUID]] = defaultdict(list)
     for row in await conn.fetch("SELECT workspace_id, event_id FROM outbox ORDER BY id"):
         found[row["workspace_id"]].append(row["event_id"])
@@ -72,7 +72,7 @@ def by_workspace(events: Sequence[BusEvent]) -> dict[UUID, list[UUID]]:
     return found
 
 
-async def test_event_of_a_neighbour_is_in_the_next_turn_whatever_waits_before_it(
+async def test_backlog_does_not_delay_other_workspaces(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
     await write(pool, workspace_id, 2_000)
@@ -87,7 +87,7 @@ async def test_event_of_a_neighbour_is_in_the_next_turn_whatever_waits_before_it
     assert max(e.sequence for e in events if e.envelope.workspace_id != workspace_id) <= 4 * (MADE + 5)
 
 
-async def test_two_backlogs_go_on_side_by_side(
+async def test_two_backlogs_share_a_batch(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
     await write(pool, workspace_id, 1_000)
@@ -100,7 +100,7 @@ async def test_two_backlogs_go_on_side_by_side(
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_every_event_gets_the_next_number_in_the_order_of_its_workspace(
+async def test_sequencing_is_gapless_and_preserves_workspace_order(
     pool: Pool,
     conn: Connection,
     workspace_id: UUID,
@@ -122,7 +122,7 @@ async def test_every_event_gets_the_next_number_in_the_order_of_its_workspace(
     assert by_workspace(events) == await written(conn)
 
 
-async def test_bound_follows_when_a_backlog_is_over(
+async def test_watermark_catches_up_after_a_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
     turns = Turns(conn)
@@ -137,10 +137,10 @@ async def test_bound_follows_when_a_backlog_is_over(
     assert turns.bound.last_id == await conn.fetchval("SELECT max(id) FROM outbox")
 
 
-async def test_with_room_for_few_events_nobody_waits_for_the_backlogs_of_all_others(
+async def test_small_batches_rotate_through_workspaces(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
-    """Those with the oldest events would be the first each time."""
+    """Without rotation, the workspaces with the oldest events would always come first."""
     for each in neighbours:
         await write(pool, each, 100)
     await write(pool, workspace_id, 1)
@@ -151,7 +151,7 @@ async def test_with_room_for_few_events_nobody_waits_for_the_backlogs_of_all_oth
     assert workspace_id in {event.envelope.workspace_id for events in found for event in events}
 
 
-async def test_of_more_workspaces_than_a_turn_looks_at_each_has_its_turn(
+async def test_workspaces_beyond_the_page_size_are_served(
     pool: Pool, conn: Connection, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bus_outbox, "WORKSPACES", 5)
@@ -166,7 +166,7 @@ async def test_of_more_workspaces_than_a_turn_looks_at_each_has_its_turn(
     assert {each: len(found[each]) for each in others} == dict.fromkeys(others, 2)
 
 
-async def test_events_of_a_workspace_that_is_gone_are_numbered_in_their_order(
+async def test_events_of_a_deleted_workspace_are_sequenced_in_order(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
     (gone,) = await add_workspaces(conn, 1)
@@ -192,7 +192,7 @@ async def add_workspaces(conn: Connection, count: int) -> list[UUID]:
 
 
 @pytest.mark.slow
-async def test_a_turn_reads_no_more_beside_a_large_backlog(
+async def test_sequencing_cost_does_not_grow_with_the_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
     touched = []
@@ -208,7 +208,7 @@ async def test_a_turn_reads_no_more_beside_a_large_backlog(
 
 
 @pytest.mark.slow
-async def test_a_turn_reads_little_more_beside_thousands_of_workspaces(
+async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
     await write(pool, workspace_id, 2_000)
@@ -223,7 +223,7 @@ async def test_a_turn_reads_little_more_beside_thousands_of_workspaces(
 
 
 @pytest.mark.slow
-async def test_a_turn_reads_no_more_of_many_backlogs_than_it_may_number(
+async def test_rows_read_from_many_backlogs_are_bounded_by_the_batch_size(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
     others = [workspace_id, *await add_workspaces(conn, 40)]
@@ -238,7 +238,7 @@ async def test_a_turn_reads_no_more_of_many_backlogs_than_it_may_number(
 
 
 @pytest.mark.slow
-async def test_a_turn_passes_no_backlog_though_statistics_know_of_no_other_workspace(
+async def test_stale_statistics_do_not_cause_a_backlog_scan(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
 ) -> None:
     while await Turns(conn).take(500):
@@ -257,20 +257,19 @@ Plan = dict[str, Any]
 
 
 def parts(plan: Plan) -> Iterator[Plan]:
-    """A plan's nodes."""
     yield plan
-    for each in plan.get("Plans", []):
-        yield from parts(each)
+    for child in plan.get("Plans", []):
+        yield from parts(child)
 
 
 async def _buffers_of_a_turn(conn: Connection) -> int:
-    """Buffers that a turn's statement touches."""
+    """Count the buffers that the sequencing statement touches."""
     plan = await _plan_of_a_turn(conn)
     return int(plan["Shared Hit Blocks"]) + int(plan["Shared Read Blocks"])
 
 
 async def _plan_of_a_turn(conn: Connection) -> Plan:
-    """What a turn's statement does; it is rolled back."""
+    """Run the sequencing statement under EXPLAIN ANALYZE and roll it back."""
     for name in outbox.PLANNER:
         await conn.execute("SELECT set_config($1, 'off', false)", name)
     transaction = conn.transaction()

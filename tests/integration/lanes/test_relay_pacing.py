@@ -1,4 +1,4 @@
-"""The relay keeps the stream short before lanes at work, and leaves those far behind to themselves."""
+"""The relay paces itself for active lanes, but not for lanes that are idle or far behind."""
 
 from collections.abc import AsyncIterator
 from datetime import timedelta
@@ -37,7 +37,7 @@ async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
 
 
 class Paced:
-    """A relay whose turns are taken one by one, before a lane whose checkpoint is set by hand."""
+    """A manually stepped relay and a lane whose checkpoint the test sets."""
 
     def __init__(self, conn: Connection, redis: Redis, cap: int = CAP) -> None:
         self._conn = conn
@@ -61,13 +61,13 @@ class Paced:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A relay that waits for lanes at work for as long as the test lasts."""
+    """Make the relay wait for active lanes for the whole test."""
     monkeypatch.setattr(backpressure, "LONGEST_PACE", timedelta(hours=1))
     monkeypatch.setattr(outbox, "MOVES_WITHIN", timedelta(hours=1))
 
 
 @pytest.mark.usefixtures("patient")
-async def test_stream_stays_near_the_lanes_at_work(
+async def test_stream_stays_close_to_active_lanes(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, neighbour: UUID
 ) -> None:
     await write(pool, workspace_id, 2 * AHEAD)
@@ -87,7 +87,7 @@ async def test_stream_stays_near_the_lanes_at_work(
 
 
 @pytest.mark.slow
-async def test_lane_that_does_not_move_is_not_waited_for(
+async def test_relay_does_not_wait_for_an_inactive_lane(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
     await write(pool, workspace_id, 2 * AHEAD)
@@ -100,7 +100,7 @@ async def test_lane_that_does_not_move_is_not_waited_for(
 
 
 @pytest.mark.slow
-async def test_lane_that_crawls_is_waited_for_no_longer_than_the_longest_pause(
+async def test_wait_for_a_slow_lane_is_bounded(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backpressure, "LONGEST_PACE", timedelta(0))
@@ -128,10 +128,10 @@ async def test_a_small_stream_is_paced_within_its_cap(
 
 
 @pytest.mark.usefixtures("patient")
-async def test_lane_that_tries_one_event_again_and_again_is_not_waited_for_while_it_reads_on(
+async def test_pacing_follows_the_read_position_of_a_retrying_lane(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
-    """Its checkpoint stays before what has failed, for two minutes and a half each time."""
+    """The checkpoint stays before a failing event for the 2.5 minutes that its retries take."""
     await write(pool, workspace_id, AHEAD + 100)
     paced = Paced(conn, redis)
     await paced.lane_is_at(1, read_seq=AHEAD)
@@ -142,7 +142,7 @@ async def test_lane_that_tries_one_event_again_and_again_is_not_waited_for_while
 
 
 @pytest.mark.usefixtures("patient")
-async def test_lane_that_catches_up_from_far_behind_slows_nobody_down(
+async def test_lane_far_behind_does_not_slow_the_relay(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backpressure, "AHEAD", 100)
@@ -159,10 +159,10 @@ async def test_lane_that_catches_up_from_far_behind_slows_nobody_down(
 
 
 @pytest.mark.usefixtures("patient")
-async def test_stream_that_is_filled_again_does_not_wait_for_lanes_at_work(
+async def test_refilling_a_lost_stream_is_not_paced(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What has its number comes before all that is new, so to keep it back helps nobody."""
+    """The order of sequenced events is fixed, so delaying them would not improve fairness."""
     monkeypatch.setattr(backpressure, "AHEAD", 100)
     await write(pool, workspace_id, 1_000)
     await Paced(conn, redis).run()

@@ -1,4 +1,4 @@
-"""The relay in good and bad times: every committed event is on the stream once, in steps of exactly one."""
+"""The relay publishes every committed event exactly once, with consecutive sequence numbers."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -44,7 +44,7 @@ async def published(pool: Pool, redis: Redis, count: int) -> None:
     await until(are_there)
 
 
-async def test_events_arrive_in_the_order_of_their_causes(
+async def test_events_are_published_in_insertion_order(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     jobs = [uuid4() for _ in range(150)]
@@ -84,7 +84,7 @@ async def test_an_entry_is_a_cloud_event(
     assert abs((datetime.now(UTC) - moment).total_seconds()) < 60
 
 
-async def test_what_is_rolled_back_is_never_published_and_leaves_no_hole(
+async def test_rolled_back_event_leaves_no_entry_or_gap(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with running(relay(settings)):
@@ -120,7 +120,7 @@ async def _is_on_stream(redis: Redis, event: Envelope) -> bool:
     return str(event.id).encode() in [fields[b"id"] for fields in await entries(redis)]
 
 
-async def test_of_two_relays_one_leads_and_the_other_takes_over(
+async def test_standby_relay_takes_over_from_the_leader(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with running(relay(settings)) as first, running(relay(settings)):
@@ -144,7 +144,7 @@ async def _leaders(pool: Pool) -> int:
     return found
 
 
-async def test_a_relay_whose_connection_is_cut_goes_on(
+async def test_relay_recovers_from_a_lost_connection(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     async with running(relay(settings)):
@@ -161,13 +161,13 @@ async def test_a_relay_whose_connection_is_cut_goes_on(
 
 @pytest.fixture
 async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterator[Server]:
-    """One of the kind under test that keeps its data, the test's own: the stack's would not stay away."""
+    """Run a private, persistent Redis server. The shared one would be restarted automatically."""
     program = str(binaries.valkey_server()) if redis_server == stack.urls.redis else INSTALLED
     async with run_server(program, tmp_path, "--appendonly", "yes", "--appendfsync", "always") as own:
         yield own
 
 
-async def test_events_of_an_outage_of_the_stream_arrive_after_it(
+async def test_events_written_during_a_redis_outage_are_published_afterwards(
     pool: Pool, settings: Settings, workspace_id: UUID, server: Server
 ) -> None:
     starts = 0
@@ -183,7 +183,7 @@ async def test_events_of_an_outage_of_the_stream_arrive_after_it(
         before = starts
         await server.kill()
         await produce(pool, [created(workspace_id) for _ in range(100)])
-        await until(lambda: starts >= before + 2)  # it has lost its connection, and was refused another
+        await until(lambda: starts >= before + 2)  # One lost connection, then one refused reconnect.
         assert not await are_published(pool)
         await server.start()
         await until(lambda: are_published(pool))
@@ -192,7 +192,7 @@ async def test_events_of_an_outage_of_the_stream_arrive_after_it(
         assert await sequences(redis) == list(range(1, 201))
 
 
-async def test_the_relay_makes_the_partitions_of_the_next_days(
+async def test_relay_creates_upcoming_partitions(
     pool: Pool, redis: Redis, settings: Settings, database: Database
 ) -> None:
     async def partitions() -> int:
@@ -217,7 +217,7 @@ async def test_the_relay_makes_the_partitions_of_the_next_days(
         await until(are_back)
 
 
-async def test_an_event_of_no_leaf_is_refused_when_it_is_written(pool: Pool, workspace_id: UUID) -> None:
+async def test_outbox_rejects_an_unknown_event_type(pool: Pool, workspace_id: UUID) -> None:
     event = Envelope(uuid4(), "job.invented", workspace_id, "job/x", {})
 
     with pytest.raises(UnknownEvent, match=r"job\.invented"):
@@ -236,7 +236,7 @@ async def test_the_api_role_writes_events_of_its_own_workspace_only(
             await outbox.insert(conn, [created(uuid4())])
 
 
-def test_only_faults_of_servers_are_transient() -> None:
+def test_only_server_errors_are_transient() -> None:
     assert is_transient(asyncpg.InterfaceError("connection is closed"))
     assert is_transient(TimeoutError())
     assert is_transient(RedisConnectionError())

@@ -1,4 +1,4 @@
-"""What the relay does when the stream or the database is not what it was: it fills the stream again."""
+"""The relay refills the stream after Redis or PostgreSQL loses data or is restored."""
 
 from uuid import UUID
 
@@ -25,14 +25,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
-    """Has `count` more events published, by a relay that is gone afterwards."""
+    """Publish `count` events with a relay that stops afterwards."""
     await produce(pool, [created(workspace_id) for _ in range(count)])
     async with running(relay(settings)):
         await until(lambda: are_published(pool))
 
 
 async def place_lane(pool: Pool, last_seq: int, *, seconds_ago: int = 0, lane: str = "audit") -> None:
-    """Says that a lane came that far and was alive so long ago."""
+    """Set a lane's checkpoint and the age of its heartbeat."""
     await pool.execute(
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at)"
         " VALUES ($1, $2, clock_timestamp() - make_interval(secs => $3))"
@@ -57,7 +57,7 @@ async def epoch(pool: Pool) -> int:
     return number
 
 
-async def test_a_flushed_stream_begins_again_behind_the_slowest_live_lane(
+async def test_flushed_stream_restarts_after_the_slowest_live_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -72,7 +72,7 @@ async def test_a_flushed_stream_begins_again_behind_the_slowest_live_lane(
     assert await pool.fetchval("SELECT base_seq FROM bus_state") == 31
 
 
-async def test_a_stream_lost_before_anybody_read_it_is_filled_from_the_start(
+async def test_unread_lost_stream_is_refilled_from_the_start(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -85,7 +85,7 @@ async def test_a_stream_lost_before_anybody_read_it_is_filled_from_the_start(
     assert await sequences(redis) == list(range(1, 51))
 
 
-async def test_a_flushed_stream_goes_on_at_the_next_number_when_all_was_handled(
+async def test_fully_handled_stream_restarts_at_the_next_sequence(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -99,7 +99,7 @@ async def test_a_flushed_stream_goes_on_at_the_next_number_when_all_was_handled(
     assert await sequences(redis) == [51]
 
 
-async def test_a_lost_tail_is_sent_again_though_it_is_marked_as_published(
+async def test_lost_tail_is_republished(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 120)
@@ -113,7 +113,7 @@ async def test_a_lost_tail_is_sent_again_though_it_is_marked_as_published(
     assert await epoch(pool) == 1
 
 
-async def test_a_stream_ahead_of_a_restored_database_is_begun_anew(
+async def test_stream_ahead_of_a_restored_database_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -128,7 +128,7 @@ async def test_a_stream_ahead_of_a_restored_database_is_begun_anew(
     assert await sequences(redis) == list(range(11, 22))
 
 
-async def test_a_stream_of_another_history_is_begun_anew(
+async def test_stream_with_different_event_ids_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -148,7 +148,7 @@ async def _has_the_ids_of_the_outbox(pool: Pool, redis: Redis) -> bool:
     ]
 
 
-async def test_a_stream_older_than_what_the_outbox_still_has_is_begun_anew(
+async def test_stream_older_than_the_outbox_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
@@ -192,10 +192,10 @@ async def test_a_dead_lane_is_not_waited_for(
         await stream_ends(redis, 280)
 
 
-async def test_lane_that_was_away_for_longer_than_the_stream_reaches_does_not_stop_the_bus(
+async def test_lane_behind_the_start_of_the_stream_does_not_block_the_relay(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    """It reads from the outbox what the stream no longer has, as long as that takes."""
+    """Such a lane catches up from the outbox at its own pace."""
     await place_lane(pool, 0, seconds_ago=11 * 60)
     await produce(pool, [created(workspace_id) for _ in range(300)])
     async with running(relay(settings, cap=100)):
@@ -205,7 +205,7 @@ async def test_lane_that_was_away_for_longer_than_the_stream_reaches_does_not_st
         await stream_ends(redis, 350)
 
 
-async def test_a_flushed_stream_is_not_filled_with_what_a_lane_far_behind_reads_from_the_outbox(
+async def test_refill_ignores_a_lane_beyond_the_lag_limit(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 300)

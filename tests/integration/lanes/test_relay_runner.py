@@ -1,6 +1,8 @@
-"""The process of the lanes: all parts together, kept alive, stopped at once."""
+"""Supervision, shutdown and the metrics port of the lanes process."""
 
 import asyncio
+import socket
+from functools import partial
 from pathlib import Path
 from uuid import UUID
 
@@ -8,18 +10,20 @@ import pytest
 import structlog.testing
 from redis.asyncio import Redis
 
+from lanes import metrics
 from lanes.consumer.base import BLOCK
 from lanes.runner import run_lanes, supervise
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.support.bus.event_bus import audited, cancelled, checkpoint, cluster, produce
+from tests.support.bus.event_bus import audited, cancelled, checkpoint, cluster, produce, running
+from tests.support.scanner.worker_harness import free_port
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
 
 
-async def test_events_reach_the_trail_and_a_stop_ends_everything_soon(
+async def test_process_audits_events_and_closes_its_connections_on_stop(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     stop = asyncio.Event()
@@ -37,11 +41,12 @@ async def test_events_reach_the_trail_and_a_stop_ends_everything_soon(
     assert await audited(pool) == [1, 2, 3]
     assert not await pool.fetchval(
         "SELECT count(*) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND application_name IN ('runlane-relay', 'runlane-audit')"
+        " WHERE datname = current_database() AND application_name IN ('runlane-relay', 'runlane-audit',"
+        " 'runlane-tasks')"
     )
 
 
-async def test_a_cluster_ends_the_process_with_the_reason(settings: Settings, tmp_path: Path) -> None:
+async def test_redis_cluster_is_a_fatal_error(settings: Settings, tmp_path: Path) -> None:
     stop = asyncio.Event()
     with cluster(tmp_path) as url, structlog.testing.capture_logs():
         on_cluster = settings.model_copy(update={"redis_url": url})
@@ -53,11 +58,11 @@ async def test_a_cluster_ends_the_process_with_the_reason(settings: Settings, tm
     assert stop.is_set()
 
 
-async def test_a_part_that_fails_is_started_again_until_the_stop() -> None:
+async def test_failing_task_is_restarted_until_stopped() -> None:
     starts = 0
     stop = asyncio.Event()
 
-    async def part(stop: asyncio.Event) -> None:
+    async def run(stop: asyncio.Event) -> None:
         nonlocal starts
         starts += 1
         if starts == 1:
@@ -67,29 +72,51 @@ async def test_a_part_that_fails_is_started_again_until_the_stop() -> None:
         stop.set()
 
     with structlog.testing.capture_logs() as lines:
-        await supervise("thing", part, stop)
+        await supervise("thing", run, stop)
 
     assert starts == 3
     assert [(line["event"], line["log_level"]) for line in lines] == [
-        ("part_interrupted", "warning"),
-        ("part_failed", "error"),
+        ("task_interrupted", "warning"),
+        ("task_failed", "error"),
     ]
 
 
 async def test_a_cancellation_is_not_lost_when_the_clean_up_fails() -> None:
     begun = asyncio.Event()
 
-    async def part(_: asyncio.Event) -> None:
+    async def run(_: asyncio.Event) -> None:
         try:
             begun.set()
             await asyncio.Event().wait()
         finally:
             raise ConnectionError("rollback on a dead connection")
 
-    task = asyncio.create_task(supervise("thing", part, asyncio.Event()))
+    task = asyncio.create_task(supervise("thing", run, asyncio.Event()))
     await begun.wait()
     task.cancel()
 
     async with asyncio.timeout(WAIT_S):
         with pytest.raises(asyncio.CancelledError):
             await task
+
+
+async def test_metrics_port_disconnects_a_client_that_trickles_its_request(
+    pool: Pool, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metrics, "REQUEST_TIMEOUT_S", 1.0)
+    port = free_port()
+    server = partial(metrics.serve_metrics, settings.model_copy(update={"lanes_metrics_port": port}), pool)
+
+    with structlog.testing.capture_logs() as lines:
+        async with running(server):
+            await until(lambda: any(line["event"] == "metrics_server_started" for line in lines))
+            with socket.create_connection(("127.0.0.1", port)) as client:
+
+                def is_next_byte_rejected() -> bool:
+                    try:
+                        client.send(b"G")
+                    except ConnectionError:
+                        return True
+                    return False
+
+                await until(is_next_byte_rejected)

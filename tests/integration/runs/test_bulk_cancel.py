@@ -110,7 +110,7 @@ async def test_operation_goes_on_in_the_lanes_as_soon_as_it_is_written(
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     stop = asyncio.Event()
-    lane = asyncio.create_task(run_operations(settings, stop))
+    lane = asyncio.create_task(run_operations(pool, stop))
     await until(lambda: pool.fetchval(_LISTENS))
     run_id = await run_of(pool, workspace_id, 7)
 

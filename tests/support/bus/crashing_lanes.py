@@ -1,6 +1,6 @@
-"""Lanes that are killed between their commit and their acknowledgement, each in a process of its own.
+"""Lane processes that kill themselves between commit and acknowledgement.
 
-As a program: `python -m tests.support.bus.crashing_lanes DATABASE REDIS`. It ends well when all were killed.
+Usage: `python -m tests.support.bus.crashing_lanes DATABASE REDIS`. Exits with 0 once every lane was killed.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ SINKS: tuple[Sink, ...] = (AuditSink(), NotificationSink(), IntegrationsSink())
 
 
 async def handle_and_die(settings: Settings) -> None:
-    """Returns when the lane of each of `SINKS` has committed a turn with entries and was killed."""
+    """Run the lane of each sink until it has committed one batch and been killed."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", __name__, settings.database_system_url, settings.redis_url),
         start_new_session=True,
@@ -38,7 +38,7 @@ async def handle_and_die(settings: Settings) -> None:
 
 
 def _main(database_url: str, redis_url: str) -> None:
-    LaneReader.acknowledge = _die  # type: ignore[method-assign]  # no signal from outside hits this moment
+    LaneReader.acknowledge = _die  # type: ignore[method-assign]  # An external signal would miss this.
     for sink in SINKS:
         if not os.fork():
             asyncio.run(run_lane(sink, LaneConfig(database_url, redis_url), asyncio.Event()))

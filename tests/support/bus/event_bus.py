@@ -1,4 +1,4 @@
-"""What the tests of the bus share: producing events, running its parts, reading what became of them."""
+"""Helpers for producing events, running relays and lanes, and inspecting the results."""
 
 import asyncio
 import signal
@@ -43,10 +43,7 @@ def quick_lanes(
     *,
     idle: timedelta | None = None,
 ) -> Iterator[None]:
-    """Lanes that look around so often and go on soon after a failure; what they log is kept.
-
-    `idle`: how long what a lane without order has set aside rests.
-    """
+    """Shorten the lanes' delays and capture their logs. `idle` is the retry delay of unordered lanes."""
     monkeypatch.setattr(outages, "FIRST_PAUSE", timedelta(milliseconds=5))
     monkeypatch.setattr(base, "BLOCK", block)
     monkeypatch.setattr(base, "STANDBY", timedelta(milliseconds=20))
@@ -59,7 +56,7 @@ def quick_lanes(
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[str]:
-    """A server in cluster mode, by its URL; it may still be starting."""
+    """Start a Redis server in cluster mode and yield its URL, without waiting until it is ready."""
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
         port, bus_port = one.getsockname()[1], two.getsockname()[1]
     argv = [str(binaries.valkey_server()), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
@@ -72,7 +69,7 @@ def cluster(folder: Path) -> Iterator[str]:
 
 
 def created(workspace_id: UUID, job_id: UUID | None = None) -> Envelope:
-    """An event that the audit trail does not keep."""
+    """Build a `job.created` event, which is not audited."""
     job = job_id or uuid4()
     payload = scanning.JobCreated(
         job_id=job, run_id=job, step_id="ports", tool_id="portprobe", attempt=0,
@@ -83,7 +80,7 @@ def created(workspace_id: UUID, job_id: UUID | None = None) -> Envelope:
 
 
 def cancelled(workspace_id: UUID, job_id: UUID | None = None, reason: str | None = None) -> Envelope:
-    """An event that the audit trail keeps."""
+    """Build a `job.cancelled` event, which is audited."""
     job = job_id or uuid4()
     payload = scanning.JobCancelled(
         job_id=job, run_id=job, step_id="ports", tool_id="portprobe", attempt=0, reason=reason
@@ -93,37 +90,34 @@ def cancelled(workspace_id: UUID, job_id: UUID | None = None, reason: str | None
 
 
 async def produce(pool: Pool, events: Sequence[Envelope]) -> None:
-    """Writes events in one transaction."""
+    """Insert events into the outbox in one transaction."""
     async with pool.acquire() as conn, conn.transaction():
         await outbox.insert(conn, events)
 
 
 @dataclass(slots=True)
 class Running:
-    """A part of the bus under supervision."""
-
     part: Part
     stop: asyncio.Event
     task: asyncio.Task[None]
 
     async def kill(self) -> None:
-        """Ends it in the middle of whatever it does."""
+        """Cancel the task and wait for it to end."""
         while not self.task.done():
-            # more than once: `asyncio.wait_for` of Python 3.11 may swallow a cancellation
+            # Cancel repeatedly, because `asyncio.wait_for` can swallow a cancellation in Python 3.11.
             self.task.cancel()
             await asyncio.wait([self.task], timeout=1)
 
     async def restart(self) -> None:
-        """Ends it and starts it again."""
         await self.kill()
-        self.task = asyncio.create_task(supervise("part", self.part, self.stop))
+        self.task = asyncio.create_task(supervise("test", self.part, self.stop))
 
 
 @asynccontextmanager
 async def running(part: Part) -> AsyncIterator[Running]:
-    """Runs a part for the length of the block, then stops it as the process would."""
+    """Run a supervised task during the block, then stop it gracefully."""
     stop = asyncio.Event()
-    run = Running(part, stop, asyncio.create_task(supervise("part", part, stop)))
+    run = Running(part, stop, asyncio.create_task(supervise("test", part, stop)))
     try:
         yield run
     finally:
@@ -133,61 +127,58 @@ async def running(part: Part) -> AsyncIterator[Running]:
 
 
 def relay(settings: Settings, cap: int = CAP) -> Part:
-    """The relay on the test's servers."""
     config = RelayConfig(settings.database_system_url, settings.redis_url, cap=cap)
     return lambda stop: run_relay(config, stop)
 
 
 def lane(settings: Settings, sink: Sink | None = None) -> Part:
-    """A lane on the test's servers, the audit lane by default."""
+    """Build the task of a lane, by default the audit lane."""
     config = LaneConfig(settings.database_system_url, settings.redis_url)
     return lambda stop: run_lane(sink or AuditSink(), config, stop)
 
 
 async def entries(redis: Redis, key: str = names.EVENT_STREAM) -> list[dict[bytes, bytes]]:
-    """Fields of each entry of a stream, in its order."""
+    """Return the fields of each stream entry, oldest first."""
     pairs = await redis.xrange(key)
     return [fields for _, fields in cast("list[tuple[bytes, dict[bytes, bytes]]]", pairs)]  # protocol 2
 
 
 async def entry_ids(redis: Redis) -> list[bytes]:
-    """Id of each entry of the bus, in its order."""
     return [
         entry_id for entry_id, _ in cast("list[tuple[bytes, object]]", await redis.xrange(names.EVENT_STREAM))
     ]
 
 
 async def sequences(redis: Redis) -> list[int]:
-    """Sequence of each entry of the bus, in its order."""
     return [int(fields[b"sequence"]) for fields in await entries(redis)]
 
 
 async def are_published(pool: Pool) -> bool:
-    """Whether nothing waits in the outbox."""
+    """Return whether every event in the outbox has been published."""
     async with pool.acquire() as conn:
         return await count_unpublished(conn) == 0
 
 
 async def checkpoint(pool: Pool) -> int:
-    """How far the audit lane came; 0 when it never ran."""
+    """Return the audit lane's checkpoint, or 0 if it has never run."""
     return await pool.fetchval("SELECT last_seq FROM lane_checkpoints WHERE lane = 'audit'") or 0
 
 
 async def audited(pool: Pool) -> list[int]:
-    """Places on the bus of the audit rows, in the order in which they were written."""
+    """Return the sequence numbers in the audit log, in insertion order."""
     rows = await pool.fetch("SELECT bus_seq FROM audit_events ORDER BY audit_id")
     return [row["bus_seq"] for row in rows]
 
 
 async def publish(pool: Pool, settings: Settings, events: Sequence[Envelope]) -> None:
-    """Writes events and returns when all of the outbox is on the stream."""
+    """Insert events and run a relay until all of them are published."""
     await produce(pool, events)
     async with running(relay(settings)):
         await until(lambda: are_published(pool))
 
 
 async def reaches(pool: Pool, sequence: int) -> None:
-    """Waits until the audit lane has come to a place on the bus."""
+    """Wait until the audit lane's checkpoint reaches a sequence number."""
 
     async def is_there() -> bool:
         return await checkpoint(pool) >= sequence

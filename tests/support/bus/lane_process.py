@@ -1,8 +1,7 @@
-"""A lane in a process of its own, which a test may kill or freeze in the middle of an event.
+"""An audit lane in a separate process, which crashes or blocks on a chosen event.
 
-As a program: `python -m tests.support.bus.lane_process DATABASE REDIS KIND DEED SEQUENCE`. The sink writes
-the audit trail; at the event of that sequence it says so on its output, and waits for a line on its input, or
-ends its process: then another one follows. Turns that stand still are taken away soon.
+Usage: `python -m tests.support.bus.lane_process DATABASE REDIS KIND FAULT SEQUENCE`. At that event the sink
+prints a marker. It then either waits for a line on stdin, or exits and is replaced by a new process.
 """
 
 import asyncio
@@ -30,15 +29,11 @@ PAUSED = timedelta(milliseconds=500)
 
 
 class Deed(StrEnum):
-    """What the sink does at its event."""
-
-    END = "end"
+    END = "crash"
     WAIT = "wait"
 
 
 class Planted(AuditSink):
-    """An audit sink that ends its process or waits in the middle of an event."""
-
     def __init__(self, deed: Deed, sequence: int, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
         self._deed = deed
@@ -58,7 +53,7 @@ class Planted(AuditSink):
 async def lane_process(
     settings: Settings, deed: Deed, sequence: int, *, is_ordered: bool = True
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Runs one for the length of the block, then kills it."""
+    """Run the process during the block, then kill it."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-m", "tests.support.bus.lane_process", settings.database_system_url, settings.redis_url),
@@ -76,12 +71,12 @@ async def lane_process(
 
 
 def _main(database_url: str, redis_url: str, kind: str, deed: str, sequence: str) -> None:
-    base.PAUSED = PAUSED  # type: ignore[misc]  # sooner than in life
-    outages.FIRST_PAUSE = timedelta(milliseconds=5)  # type: ignore[misc]  # likewise
-    base.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]  # likewise
-    base.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]  # likewise
-    unordered.IDLE = timedelta(milliseconds=100)  # type: ignore[misc]  # likewise
-    unordered.LOOK = timedelta(0)  # type: ignore[misc]  # likewise
+    base.PAUSED = PAUSED  # type: ignore[misc]
+    outages.FIRST_PAUSE = timedelta(milliseconds=5)  # type: ignore[misc]
+    base.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]
+    base.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]
+    unordered.IDLE = timedelta(milliseconds=100)  # type: ignore[misc]
+    unordered.LOOK = timedelta(0)  # type: ignore[misc]
     sink = Planted(Deed(deed), int(sequence), is_ordered=kind == "ordered")
     config = LaneConfig(database_url, redis_url)
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))

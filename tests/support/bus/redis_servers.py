@@ -1,4 +1,4 @@
-"""Servers beside the stack's own that speak the protocol of Redis, for the tests of the bus."""
+"""Additional Redis-compatible servers for the event bus tests."""
 
 import asyncio
 import shutil
@@ -14,11 +14,11 @@ from tests.support.waiting import until
 
 EMBEDDED = "embedded"
 INSTALLED = "redis-server"
-"""The server of the system, as Debian 12 has it in version 7.0."""
+"""The system's server, which is version 7.0 on Debian 12."""
 
 
 class Server:
-    """One that nobody keeps alive: once killed it is away until it is started again, at the same `url`."""
+    """An unsupervised server. Once killed, it stays down until it is restarted at the same URL."""
 
     def __init__(self, program: str, folder: Path, *options: str) -> None:
         with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -29,7 +29,7 @@ class Server:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        """Returns when it answers."""
+        """Start the server and wait until it responds."""
         self._process = await asyncio.create_subprocess_exec(
             *self._argv, stdout=asyncio.subprocess.DEVNULL, start_new_session=True
         )
@@ -43,20 +43,19 @@ class Server:
             return False
 
     async def kill(self) -> None:
-        """Ends it as a crash would; returns when it is gone."""
+        """Kill the server and wait for it to exit."""
         if self._process and self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
 
 
 def installed_server() -> str | None:
-    """Path of the system's server, None if there is none."""
+    """Return the path of the system's Redis server, if there is one."""
     return shutil.which(INSTALLED)
 
 
 @asynccontextmanager
 async def run_server(program: str, folder: Path, *options: str) -> AsyncIterator[Server]:
-    """Runs one for the length of the block."""
     server = Server(program, folder, *options)
     try:
         await server.start()

@@ -1,4 +1,4 @@
-"""The bound of the relay's looks never passes an event without a number, whoever commits when."""
+"""The relay's watermark never passes an unsequenced event, for any interleaving of transactions."""
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -16,40 +16,51 @@ WORKSPACES = 3
 
 ACTS = st.lists(
     st.tuples(
-        st.sampled_from(["begin", "draw", "draw", "commit", "abort", "turn", "turn of a gap", "look"]),
+        st.sampled_from(
+            [
+                "begin",
+                "draw",
+                "draw",
+                "commit",
+                "abort",
+                "relay",
+                "relay with a concurrent commit",
+                "snapshot",
+            ]
+        ),
         st.integers(0, 3),
     ),
     min_size=20,
     max_size=40,
 )
-"""What happens, and to which of those that run."""
+"""Pairs of an action and the index of the open transaction that it applies to."""
 
 
 @dataclass
 class World:
-    """Transactions that draw ids, and a relay that numbers what is committed."""
+    """A model of producer transactions and of the relay that sequences their committed events."""
 
     bound: Bound = field(default_factory=Bound)
     next_id: int = 1
     next_transaction: int = 1
     drawn: dict[int, list[int]] = field(default_factory=dict)
-    """Ids of each transaction that runs."""
+    """The outbox ids drawn by each open transaction."""
     waiting: set[int] = field(default_factory=set)
-    """Committed, without a number."""
+    """Ids that are committed but not yet sequenced."""
 
     def run(self, act: str, which: int, limit: int) -> None:
         running = sorted(self.drawn)
         if act == "begin":
             self.drawn[self.next_transaction] = []
             self.next_transaction += 1
-        elif act == "turn":
+        elif act == "relay":
             self.look()
             self.number(limit)
-        elif act == "turn of a gap":
+        elif act == "relay with a concurrent commit":
             self.look()
             self.end(which, is_committed=True)
             self.number(limit)
-        elif act == "look":
+        elif act == "snapshot":
             self.look()
         elif running and act == "draw":
             self.drawn[running[which % len(running)]].append(self.next_id)
@@ -77,7 +88,7 @@ class World:
 
 
 def in_turn(waiting: list[int], limit: int) -> tuple[list[int], set[int]]:
-    """The oldest ids, and those that get a number: of them, and of each workspace behind them, in turn."""
+    """Return the oldest ids, and the ids that round-robin selection would sequence."""
     window = waiting[:limit]
     turns: dict[int, int] = {}
     seen: list[tuple[int, int]] = []
@@ -92,9 +103,7 @@ def one_of_each(ids: list[int]) -> list[int]:
 
 
 @given(acts=ACTS, limit=st.integers(1, 4))
-def test_every_event_that_has_or_may_get_no_number_is_behind_the_bound(
-    acts: list[tuple[str, int]], limit: int
-) -> None:
+def test_unsequenced_events_stay_above_the_watermark(acts: list[tuple[str, int]], limit: int) -> None:
     world = World()
     for act, which in acts:
         world.run(act, which, limit)
@@ -104,7 +113,7 @@ def test_every_event_that_has_or_may_get_no_number_is_behind_the_bound(
 
 
 @given(acts=ACTS, limit=st.integers(1, 4))
-def test_bound_follows_once_everybody_has_ended(acts: list[tuple[str, int]], limit: int) -> None:
+def test_watermark_catches_up_once_all_transactions_end(acts: list[tuple[str, int]], limit: int) -> None:
     world = World()
     for act, which in acts:
         world.run(act, which, limit)
@@ -113,7 +122,7 @@ def test_bound_follows_once_everybody_has_ended(acts: list[tuple[str, int]], lim
     newest = max(world.waiting, default=0)
 
     for _ in range(len(world.waiting) + 3):
-        world.run("turn", 0, limit)
+        world.run("relay", 0, limit)
 
     assert not world.waiting
     assert world.bound.last_id >= newest

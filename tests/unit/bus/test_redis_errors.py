@@ -1,19 +1,19 @@
-"""Faults at rest: what other processes are still mending is waited for, what stays wrong is told."""
+"""The end-of-test check waits out temporary violations and reports persistent ones."""
 
 from tests.e2e.installation import lasting
 
 
-async def test_event_that_comes_at_rest_is_no_fault_once_it_is_published() -> None:
-    looks = iter([["1 unpublished events"], ["1 unpublished events"], []])
+async def test_temporary_violation_is_not_reported() -> None:
+    results = iter([["1 unpublished events"], ["1 unpublished events"], []])
 
-    async def look() -> list[str]:
-        return next(looks)
+    async def check() -> list[str]:
+        return next(results)
 
-    assert await lasting(look, 60) == []
+    assert await lasting(check, 60) == []
 
 
-async def test_fault_that_stays_is_told() -> None:
-    async def look() -> list[str]:
+async def test_persistent_violation_is_reported() -> None:
+    async def check() -> list[str]:
         return ["1 staged results"]
 
-    assert await lasting(look, 0) == ["1 staged results"]
+    assert await lasting(check, 0) == ["1 staged results"]

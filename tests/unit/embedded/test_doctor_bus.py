@@ -13,7 +13,7 @@ LANE = LaneStatus(
     pause_reason=None, health="lagging",
 )  # fmt: skip
 BUS = BusStatus([LANE], last_seq=90_010, published_seq=90_010, epoch=1, unpublished=0,
-                oldest_unpublished_s=0, commands_aside=0)  # fmt: skip
+                oldest_unpublished_s=0, commands_parked=0)  # fmt: skip
 
 
 def test_lagging_lane_is_reported_with_its_lag() -> None:

@@ -31,21 +31,19 @@ TOKEN = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2Vj"
         (["m", "{no json"], ["m", "{no json"]),
     ],
 )
-def test_credentials_of_an_argument_list_are_masked_wherever_they_stand(
-    argv: list[str], kept: list[str]
-) -> None:
+def test_credentials_are_masked_in_any_argument_position(argv: list[str], kept: list[str]) -> None:
     assert scrub_argv(argv) == kept
     assert scrub_argv(kept) == kept
 
 
 @pytest.mark.parametrize("word", CREDENTIAL_WORDS)
-def test_every_name_of_a_credential_is_masked(word: str) -> None:
-    name = re.sub(r"\[.*?\]\?", "_", word)  # one of the texts that the pattern matches
+def test_every_credential_flag_is_masked(word: str) -> None:
+    name = re.sub(r"\[.*?\]\?", "_", word)  # One spelling that the pattern matches.
 
     assert scrub_argv([f"--{name.upper()}=x", "v"]) == [f"--{name.upper()}=***", "v"]
 
 
-def test_long_option_of_a_probe_is_told_by_its_size() -> None:
+def test_long_probe_option_is_replaced_by_its_size() -> None:
     options = {"ports": "80", "wordlist": ["word"] * 1_000}
 
     module, line = ProbeArgv("dnsprobe", options).build(ClaimedJob("j", 2, {"host": "lab.test"}))

@@ -1,4 +1,4 @@
-"""The catalog: closed, complete, and a type error when it is misspelt."""
+"""Completeness, immutability and static typing of the event catalog."""
 
 import importlib.util
 import subprocess
@@ -23,8 +23,8 @@ from runlane.events import (
     is_subscribed,
     require_publishable,
 )
-from runlane.events.catalog import NAME, RESERVED, Leaf
 from runlane.events.docs import render_events
+from runlane.events.leaf import NAME, RESERVED, Leaf
 from runlane.events.payloads import base, scanning
 from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
 from runlane.events.redaction.scrub import is_credential_name
@@ -36,7 +36,7 @@ DOMAINS = {
 }  # fmt: skip
 
 NO_LOOP = ("integration.delivery.", "integration.endpoint.", "notification.", "dead_letter.")
-"""What tells of a delivery must not be delivered where that failed."""
+"""Events about deliveries, which would cause a feedback loop if they were delivered."""
 
 
 def test_the_path_of_a_leaf_is_its_name() -> None:
@@ -50,7 +50,7 @@ def test_names_follow_the_grammar_and_have_a_policy() -> None:
     assert EVENT_POLICY.keys() == LEAVES.keys()
 
 
-def test_what_is_audited_and_what_is_on_the_bus_are_the_same_list() -> None:
+def test_persisted_events_equal_the_audit_actions() -> None:
     persisted = {name for name, policy in EVENT_POLICY.items() if policy.persist}
 
     assert len(AUDIT_ACTIONS) == 45
@@ -59,19 +59,19 @@ def test_what_is_audited_and_what_is_on_the_bus_are_the_same_list() -> None:
     assert persisted - AUDIT_ACTIONS == OWN_AUDIT_ACTIONS
 
 
-def test_catalog_that_audits_another_list_is_not_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catalog_is_rejected_if_it_differs_from_the_audit_actions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "OWN_AUDIT_ACTIONS", OWN_AUDIT_ACTIONS | {"job.created"})
 
     with pytest.raises(UnknownEvent, match=r"job\.created"):
         catalog.leaves_of(EVENT_CATALOG)
 
 
-def test_every_domain_of_the_document_has_its_leaves() -> None:
+def test_every_specified_domain_has_events() -> None:
     assert {name.partition(".")[0] for name in LEAVES} >= DOMAINS
     assert len(LEAVES) >= 110
 
 
-def test_what_leaves_the_platform_may_notify_and_never_tells_of_a_delivery() -> None:
+def test_outbound_events_have_a_severity_and_cannot_loop() -> None:
     outbound = {name for name, leaf in LEAVES.items() if leaf.is_outbound}
 
     assert [name for name in outbound if EVENT_POLICY[name].severity is Severity.NONE] == []
@@ -80,9 +80,9 @@ def test_what_leaves_the_platform_may_notify_and_never_tells_of_a_delivery() -> 
 
 def test_the_tree_cannot_be_changed() -> None:
     with pytest.raises(AttributeError):
-        EVENT_CATALOG.job.created = None  # type: ignore[misc, assignment]  # the point of the test
+        EVENT_CATALOG.job.created = None  # type: ignore[misc, assignment]
     with pytest.raises(AttributeError):
-        EVENT_CATALOG.jobs = None  # type: ignore[attr-defined]  # the point of the test
+        EVENT_CATALOG.jobs = None  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("name", ["job.abolished", "job", ""])
@@ -100,13 +100,13 @@ def test_a_reserved_event_may_not_be_published(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
-def test_no_field_of_a_payload_would_be_dropped_by_the_scrub(leaf: Leaf[base.Payload]) -> None:
+def test_no_payload_field_has_a_credential_name(leaf: Leaf[base.Payload]) -> None:
     assert [field for field in leaf.payload.model_fields if is_credential_name(field)] == []
     assert leaf.payload.__doc__
 
 
 @pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
-def test_the_producer_of_a_leaf_exists_and_names_its_branch(leaf: Leaf[base.Payload]) -> None:
+def test_declared_producer_references_its_leaf(leaf: Leaf[base.Payload]) -> None:
     if leaf.is_reserved:
         return
     spec = importlib.util.find_spec(leaf.producer)
@@ -125,23 +125,24 @@ def test_every_lane_is_subscribed_to_something() -> None:
 
 MISSPELT = """
 from uuid import uuid4
-from runlane.events import EVENT_CATALOG, Severity, envelope; from runlane.events.payloads import scanning as payloads
+from runlane.events import EVENT_CATALOG, Severity, envelope
 from runlane.events.leaf import Leaf, audited
+from runlane.events.payloads.scanning import JobStarted, WorkerLeft
 
 EVENT_CATALOG.job.craeted
 EVENT_CATALOG.jobs.created
 envelope("job.created", None, workspace_id=uuid4(), subject="job/1")
-payload = payloads.ApiKeyRevoked(key_id=uuid4(), name="x")
+payload = WorkerLeft(worker_id=uuid4(), name="x")
 envelope(EVENT_CATALOG.job.created, payload, workspace_id=uuid4(), subject="job/1")
-payloads.JobStarted(job_id=uuid4())
-Leaf("job.abolished", payloads.JobStarted, producer="")
-audited("job.abolished", payloads.JobStarted)
+JobStarted(job_id=uuid4())
+Leaf("job.abolished", JobStarted, producer="")
+audited("job.abolished", JobStarted)
 audited("job.abolished", severity=Severity.NONE)
 """
 
 
 @pytest.mark.slow
-def test_a_misspelt_leaf_a_wrong_payload_or_none_and_no_policy_are_type_errors(tmp_path: Path) -> None:
+def test_catalog_misuse_fails_type_checking(tmp_path: Path) -> None:
     program = tmp_path / "misspelt.py"
     program.write_text(MISSPELT)
 
@@ -155,10 +156,10 @@ def test_a_misspelt_leaf_a_wrong_payload_or_none_and_no_policy_are_type_errors(t
 
     lines = [int(line.split(":")[1]) for line in answer.stdout.splitlines() if ": error:" in line]
     assert answer.returncode == 1
-    assert set(lines) == {6, 7, 8, 10, 11, 12, 13, 14}, answer.stdout
+    assert set(lines) == {7, 8, 9, 11, 12, 13, 14, 15}, answer.stdout
 
 
-def test_the_page_of_the_events_is_up_to_date() -> None:
+def test_generated_events_page_is_up_to_date() -> None:
     assert (ROOT / "docs/generated/events.md").read_text() == render_events()
 
 
@@ -169,7 +170,7 @@ def test_the_page_names_every_event_and_payload() -> None:
     assert all(f"### {leaf.payload.__name__}" in page for leaf in LEAVES.values())
 
 
-def test_a_field_that_may_be_null_must_still_be_given() -> None:
+def test_nullable_field_is_still_required() -> None:
     with pytest.raises(ValueError, match="asset_id"):
         scanning.JobCreated.model_validate(
             {
@@ -179,7 +180,7 @@ def test_a_field_that_may_be_null_must_still_be_given() -> None:
         )  # fmt: skip
 
 
-def test_acts_on_rules_and_things_have_names_of_their_own_and_those_on_runs_do_not() -> None:
+def test_audit_actions_map_to_their_event_types() -> None:
     workspace = uuid4()
     names_of = {
         action: build_audit_event(AuditContext(), AuditEntry(action, workspace, f"thing/{uuid4()}")).type

@@ -1,4 +1,4 @@
-"""Envelopes: deterministic ids, scrubbed data, and what is refused."""
+"""Construction, validation and stream encoding of envelopes."""
 
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -24,7 +24,7 @@ def failed(error: str | None, reason: str = "budget") -> scanning.JobFailed:
     )  # fmt: skip
 
 
-def test_the_same_occurrence_has_the_same_id_and_another_one_has_another() -> None:
+def test_event_id_depends_on_the_ordinal_but_not_the_payload() -> None:
     leaf = EVENT_CATALOG.job.failed
     first = envelope(leaf, failed(None), workspace_id=WORKSPACE, subject=SUBJECT, ordinal=4)
     again = envelope(leaf, failed("text"), workspace_id=WORKSPACE, subject=SUBJECT, ordinal=4)
@@ -74,7 +74,7 @@ def test_hops_and_trace_context_become_attributes_when_there_are_any() -> None:
     assert to_fields(BusEvent(made, 1, MOMENT))["schemaversion"] == "1"
 
 
-def test_a_credential_in_an_error_is_masked_before_the_error_is_cut() -> None:
+def test_error_is_redacted_before_truncation() -> None:
     token = "T" * 60
     text = "x" * (base.MAX_ERROR - 30) + " " + token
 
@@ -84,7 +84,7 @@ def test_a_credential_in_an_error_is_masked_before_the_error_is_cut() -> None:
     assert str(made.data["error"]).endswith("***")
 
 
-def test_hostile_text_becomes_storable_and_is_cut() -> None:
+def test_untrusted_text_is_sanitized_and_truncated() -> None:
     payload = failed("a\x00b\ud800c", reason="r" * 10_000)
 
     assert payload.error == "a\ufffdb\ufffdc"
@@ -92,14 +92,14 @@ def test_hostile_text_becomes_storable_and_is_cut() -> None:
 
 
 @pytest.mark.parametrize("subject", ["", "job 1", "job/\n", "jöb/1", "x" * 300])
-def test_a_subject_that_is_no_plain_name_is_a_defect(subject: str) -> None:
+def test_invalid_subject_is_rejected(subject: str) -> None:
     with pytest.raises(Defect, match="subject"):
         envelope(EVENT_CATALOG.job.failed, failed(None), workspace_id=WORKSPACE, subject=subject)
 
 
-def test_the_payload_of_another_leaf_is_a_defect() -> None:
+def test_wrong_payload_type_is_rejected() -> None:
     with pytest.raises(Defect, match="JobStarted"):
-        envelope(  # type: ignore[misc]  # what a type checker refuses too
+        envelope(  # type: ignore[misc]
             EVENT_CATALOG.job.started,
             failed(None),
             workspace_id=WORKSPACE,
@@ -131,7 +131,7 @@ def test_an_entry_has_a_field_for_each_attribute() -> None:
     }
 
 
-def test_an_event_of_a_later_version_with_further_fields_is_read_like_any_other() -> None:
+def test_newer_schema_version_with_extra_fields_is_decoded() -> None:
     fields = {name.encode(): text.encode() for name, text in to_fields(bus_event()).items()}
     later = fields | {b"schemaversion": b"2", b"data": fields[b"data"].replace(b"{", b'{"more":[1],', 1)}
 
@@ -153,7 +153,7 @@ def test_an_event_of_a_later_version_with_further_fields_is_read_like_any_other(
         ("sequence", "1"),
     ],
 )
-def test_an_attribute_that_cloudevents_forbids_is_found(name: str, value: str) -> None:
+def test_invalid_attribute_is_rejected(name: str, value: str) -> None:
     event = bus_event()
     odd = replace(event, envelope=replace(event.envelope, attributes={name: value}))
 
@@ -161,15 +161,15 @@ def test_an_attribute_that_cloudevents_forbids_is_found(name: str, value: str) -
         validate(odd, to_fields(odd))
 
 
-def test_a_time_without_zone_is_found() -> None:
-    event = replace(bus_event(), time=datetime(2026, 11, 30))  # noqa: DTZ001  # the point of the test
+def test_naive_timestamp_is_rejected() -> None:
+    event = replace(bus_event(), time=datetime(2026, 11, 30))  # noqa: DTZ001
 
     with pytest.raises(Defect, match="time"):
         validate(event, to_fields(event))
 
 
 @pytest.mark.parametrize("missing", ["id", "type", "time", "subject", "workspaceid", "sequence", "data"])
-def test_an_entry_without_one_of_these_is_malformed(missing: str) -> None:
+def test_entry_without_a_required_field_is_rejected(missing: str) -> None:
     fields = {
         name.encode(): text.encode() for name, text in to_fields(bus_event()).items() if name != missing
     }
@@ -179,5 +179,5 @@ def test_an_entry_without_one_of_these_is_malformed(missing: str) -> None:
 
 
 @pytest.mark.parametrize("digits", [b"", b"-1", b"1.5", b"x", "²".encode(), b"1" * 21])
-def test_a_sequence_that_is_no_number_is_none(digits: bytes) -> None:
+def test_malformed_sequence_parses_as_none(digits: bytes) -> None:
     assert sequence_of({b"sequence": digits}) is None

@@ -1,4 +1,4 @@
-"""Events that mirror a request fit onto the bus, whatever the request says."""
+"""The audit event of an API request always fits the size limit."""
 
 from uuid import UUID
 
@@ -19,7 +19,7 @@ FIELDS = st.dictionaries(st.text(max_size=40), JSON, max_size=40)
 
 
 @given(changes=FIELDS, metadata=FIELDS)
-def test_a_request_of_any_size_is_told_within_the_limit_and_the_same_way_each_time(
+def test_any_request_is_truncated_deterministically_to_the_limit(
     changes: dict[str, object], metadata: dict[str, object]
 ) -> None:
     limit = sizes._NOTES + 1_000
@@ -28,9 +28,9 @@ def test_a_request_of_any_size_is_told_within_the_limit_and_the_same_way_each_ti
     )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sizes, "MAX_DATA", limit)
-        told = sizes.fit(payload)
+        fitted = sizes.fit(payload)
         again = sizes.fit(payload)
 
-        text = orjson.dumps(scrub_data(told.model_dump(mode="json")))
+        text = orjson.dumps(scrub_data(fitted.model_dump(mode="json")))
         assert len(text) <= limit
-        assert (told == again, told.truncated) == (True, told != payload)
+        assert (fitted == again, fitted.truncated) == (True, fitted != payload)

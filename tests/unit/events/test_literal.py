@@ -1,4 +1,4 @@
-"""The document's literal rule, which strict mode applies besides the precise one."""
+"""Strict mode, which adds the specification's literal redaction rule to the precise one."""
 
 from collections.abc import Iterator
 
@@ -24,7 +24,7 @@ def _strict() -> Iterator[None]:
         "bearer", "passphrase", "cert", "ssh-key", "certificate", "tokenizer", "concerts", "apiKeyId",
     ],
 )  # fmt: skip
-def test_a_name_with_a_word_of_the_document_in_it_is_dropped(name: str) -> None:
+def test_name_containing_a_credential_word_is_dropped(name: str) -> None:
     assert scrub({name: "x", "kept": {name: 1, "n": 2}}) == {"kept": {"n": 2}}
 
 
@@ -37,7 +37,7 @@ def test_every_long_text_without_a_delimiter_is_masked_under_any_name(value: str
     assert "***" in scrub_text(f"digest: {value}")
 
 
-@pytest.mark.parametrize("value", [RUN, f"run/{RUN}/ports/3", "a" * 39, "a sentence", "task-risk-desk"])
+@pytest.mark.parametrize("value", [RUN, f"run/{RUN}/ports/3", "a" * 39, "a sentence", "task-risk-disk"])
 def test_own_ids_and_ordinary_text_survive(value: str) -> None:
     assert scrub({"v": value}) == {"v": value}
     assert scrub_text(value) == value

@@ -1,4 +1,4 @@
-"""Log lines: one chain for ours and others', scrubbed last, nothing that a terminal would obey."""
+"""Formatting and redaction of log lines, including those of third-party libraries."""
 
 import json
 import logging
@@ -81,7 +81,7 @@ def test_each_error_of_a_group_is_shown(capsys: pytest.CaptureFixture[str]) -> N
     assert "with builtins.OSError: two" in text
 
 
-def test_lines_of_other_libraries_pass_the_same_chain(capsys: pytest.CaptureFixture[str]) -> None:
+def test_library_logs_are_redacted(capsys: pytest.CaptureFixture[str]) -> None:
     configure("json", "info")
 
     logging.getLogger("somebody").warning("sent %s", TOKEN, extra={"secret": 1, "n": 2})

@@ -1,4 +1,4 @@
-"""Every door by which text leaves a process: a secret that an error quotes goes through none."""
+"""A secret quoted in an error is redacted on every path by which text leaves a process."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ from runlane.settings import Settings
 ID = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
 SECRETS = ["hunter2", "ghp_16C7e42F292c6912E7710c838347Ae178B4a", "q8Zt" * 12]
 SAID = (
-    "no answer of postgres://runlane:hunter2@db/x with ghp_16C7e42F292c6912E7710c838347Ae178B4a "
+    "cannot reach postgres://runlane:hunter2@db/x with ghp_16C7e42F292c6912E7710c838347Ae178B4a "
     + "q8Zt" * 12
 )
 
@@ -48,7 +48,7 @@ def _logging_as_before() -> Iterator[None]:
 
 
 def is_clean(text: str) -> bool:
-    return "no answer of postgres://runlane:***@db/x" in text and not any(
+    return "cannot reach postgres://runlane:***@db/x" in text and not any(
         secret in text for secret in SECRETS
     )
 
@@ -59,7 +59,7 @@ def an_error() -> Exception:
     return error
 
 
-def test_a_failure_of_an_activity_is_clean_with_its_causes() -> None:
+def test_activity_failure_and_its_causes_are_redacted() -> None:
     failure = Failure()
 
     SafeFailureConverter().to_failure(an_error(), DefaultPayloadConverter(), failure)
@@ -69,7 +69,7 @@ def test_a_failure_of_an_activity_is_clean_with_its_causes() -> None:
     assert not any(secret in str(failure) for secret in SECRETS)
 
 
-def test_what_a_scan_host_answers_is_clean() -> None:
+def test_scan_worker_responses_are_redacted() -> None:
     said = orjson.dumps({"error": SAID.rpartition(" ")[0], "password": "hunter2", "done": 3})
     payload = Payload(metadata={"encoding": b"json/plain"}, data=said)
 
@@ -88,7 +88,7 @@ def test_what_a_scan_host_answers_is_clean() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"no json", b'{"done": 3}', b"null"])
-def test_what_a_scan_host_answers_without_a_secret_can_be_read_as_before(payload: bytes) -> None:
+def test_scan_worker_response_without_secrets_is_preserved(payload: bytes) -> None:
     said = Payload(metadata={"encoding": b"json/plain"}, data=payload)
 
     (answer,) = activity_results.sanitize_result(Payloads(payloads=[said])).payloads
@@ -97,7 +97,7 @@ def test_what_a_scan_host_answers_without_a_secret_can_be_read_as_before(payload
 
 
 @pytest.mark.parametrize("kind", [Unavailable, Invalid])
-def test_a_problem_of_the_api_is_clean(kind: type[Unavailable | Invalid]) -> None:
+def test_api_error_is_redacted(kind: type[Unavailable | Invalid]) -> None:
     app = FastAPI()
     problems.install(app)
 
@@ -112,7 +112,7 @@ def test_a_problem_of_the_api_is_clean(kind: type[Unavailable | Invalid]) -> Non
     assert is_clean(answer["fields"]["options.password"])
 
 
-def test_an_event_is_clean() -> None:
+def test_event_is_redacted() -> None:
     event = envelope(
         EVENT_CATALOG.target.created,
         inventory.TargetCreated(target_id=ID, kind="domain", value=SAID.rpartition(" ")[0], network_id=None),
@@ -124,17 +124,17 @@ def test_an_event_is_clean() -> None:
     assert not any(secret in f"{event.data} {event.attributes}" for secret in SECRETS)
 
 
-def test_the_error_of_a_dead_letter_is_clean() -> None:
+def test_dead_letter_error_is_redacted() -> None:
     assert is_clean(describe(OSError(SAID)))
 
 
-def test_an_error_of_the_command_line_is_clean(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_error_is_redacted(capsys: pytest.CaptureFixture[str]) -> None:
     print_error(CommandError(SAID, ExitCode.UNREACHABLE))
 
     assert is_clean(capsys.readouterr().err)
 
 
-def test_a_log_line_is_clean_with_its_exception(capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_line_and_its_exception_are_redacted(capsys: pytest.CaptureFixture[str]) -> None:
     configure("json", "info")
 
     logging.getLogger("some.library").error("%s", SAID, exc_info=an_error(), extra={"token": "hunter2"})
@@ -145,7 +145,7 @@ def test_a_log_line_is_clean_with_its_exception(capsys: pytest.CaptureFixture[st
     assert not any(secret in json.dumps(line) for secret in SECRETS)
 
 
-def test_a_process_that_dies_says_why_in_a_log_line(
+def test_fatal_process_error_is_logged_redacted(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def die(_settings: Settings, _stop: asyncio.Event) -> None:
@@ -163,7 +163,7 @@ def test_a_process_that_dies_says_why_in_a_log_line(
     assert is_clean(line["exception"])
 
 
-def test_the_setting_makes_a_process_strict(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_enables_strict_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNLANE_REDACTION", "strict")
     try:
         processes._load()
@@ -173,7 +173,7 @@ def test_the_setting_makes_a_process_strict(monkeypatch: pytest.MonkeyPatch) -> 
         use_redaction(Redaction.PRECISE)
 
 
-def test_an_argument_list_is_clean() -> None:
+def test_argument_list_is_redacted() -> None:
     argv = ["scan", "--header", f"X-Note: {SECRETS[1]}", SAID, f"https://h.test/?sig={SECRETS[0]}"]
 
     assert not any(secret in " ".join(scrub_argv(argv)) for secret in SECRETS)

@@ -1,4 +1,4 @@
-"""Schemas of events: complete, without a loose end, and never broken unawares."""
+"""The generated event schemas and the detection of breaking changes."""
 
 import json
 from collections.abc import Iterator
@@ -10,8 +10,9 @@ import pytest
 from pydantic import JsonValue, create_model
 
 from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
-from runlane.events.catalog import EVENT_CATALOG, RESERVED, Leaf
+from runlane.events.catalog import EVENT_CATALOG
 from runlane.events.compatibility import breaking_changes, shapes_of
+from runlane.events.leaf import RESERVED, Leaf
 from runlane.events.payloads import base, scanning
 from runlane.events.payloads.administration import NetworkPayload
 from runlane.events.schemas import ATTRIBUTES, OPTIONAL, asyncapi_document, event_schemas
@@ -23,7 +24,6 @@ WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
 
 
 def refs_in(node: JsonValue) -> Iterator[str]:
-    """Every `$ref` below a node."""
     if isinstance(node, dict):
         for name, value in node.items():
             if name == "$ref" and isinstance(value, str):
@@ -36,7 +36,6 @@ def refs_in(node: JsonValue) -> Iterator[str]:
 
 
 def find(document: JsonValue, ref: str) -> JsonValue:
-    """What a `$ref` names."""
     node = document
     for word in ref.removeprefix("#/").split("/"):
         assert isinstance(node, dict), ref
@@ -45,7 +44,7 @@ def find(document: JsonValue, ref: str) -> JsonValue:
 
 
 @pytest.mark.parametrize("text", [event_schemas(), asyncapi_document()], ids=["schemas", "asyncapi"])
-def test_every_reference_of_a_document_leads_somewhere(text: str) -> None:
+def test_every_reference_resolves(text: str) -> None:
     document = json.loads(text)
     refs = set(refs_in(document))
 
@@ -53,7 +52,7 @@ def test_every_reference_of_a_document_leads_somewhere(text: str) -> None:
     assert [ref for ref in refs if not find(document, ref)] == []
 
 
-def test_the_schemas_say_which_data_goes_with_which_type() -> None:
+def test_schema_pairs_each_type_with_its_payload() -> None:
     document = json.loads(event_schemas())
     cases = {case["properties"]["type"]["const"]: case["properties"]["data"] for case in document["oneOf"]}
 
@@ -64,7 +63,7 @@ def test_the_schemas_say_which_data_goes_with_which_type() -> None:
     assert set(created["required"]) == set(scanning.JobCreated.model_fields)
 
 
-def test_the_asyncapi_document_has_what_the_specification_asks_for() -> None:
+def test_asyncapi_document_has_the_required_structure() -> None:
     document = json.loads(asyncapi_document())
 
     assert document["asyncapi"] == "3.0.0"
@@ -81,7 +80,7 @@ def test_the_asyncapi_document_has_what_the_specification_asks_for() -> None:
         assert all(each["$ref"].startswith("#/channels/bus/messages/") for each in operation["messages"])
 
 
-def test_what_an_entry_carries_is_what_the_documents_name() -> None:
+def test_entry_fields_match_the_documented_attributes() -> None:
     sent = envelope(
         EVENT_CATALOG.network.created,
         NetworkPayload(action="network.create", resource_id=WORKSPACE, value=None, jobs=None, reason=None),
@@ -97,9 +96,9 @@ def test_what_an_entry_carries_is_what_the_documents_name() -> None:
 
 
 def like(leaf: Leaf[base.Payload], **fields: object) -> Leaf[base.Payload]:
-    """A leaf whose payload has these fields."""
-    made = create_model("Like", __base__=base.Payload, **fields)  # type: ignore[call-overload]  # by name
-    return replace(leaf, payload=made)
+    """Return a copy of the leaf whose payload has the given fields."""
+    model = create_model("Like", __base__=base.Payload, **fields)  # type: ignore[call-overload]
+    return replace(leaf, payload=model)
 
 
 LEAF = LEAVES["job.result.cleaned"]
@@ -111,10 +110,10 @@ BEFORE = shapes_of([like(LEAF, ref=(str, ...), size=(int | None, None))])
     [
         ({"ref": (str, ...), "size": (int | None, None)}, []),
         ({"ref": (str, ...), "size": (int | None, None), "more": (str | None, None)}, []),
-        ({"ref": (str, ...)}, ["job.result.cleaned: size is gone"]),
-        ({"ref": (int, ...), "size": (int | None, None)}, ["job.result.cleaned: ref has another type"]),
-        ({"ref": (str, ...), "size": (int, None)}, ["job.result.cleaned: size has another type"]),
-        ({"ref": (str, ...), "size": (int | None, ...)}, ["job.result.cleaned: size is required now"]),
+        ({"ref": (str, ...)}, ["job.result.cleaned: size was removed"]),
+        ({"ref": (int, ...), "size": (int | None, None)}, ["job.result.cleaned: ref changed type"]),
+        ({"ref": (str, ...), "size": (int, None)}, ["job.result.cleaned: size changed type"]),
+        ({"ref": (str, ...), "size": (int | None, ...)}, ["job.result.cleaned: size became required"]),
         (
             {"ref": (str, ...), "size": (int | None, None), "more": (str, ...)},
             ["job.result.cleaned: more is new and required"],
@@ -122,17 +121,15 @@ BEFORE = shapes_of([like(LEAF, ref=(str, ...), size=(int | None, None))])
     ],
     ids=["same", "optional", "removed", "retyped", "narrowed", "required", "new"],
 )
-def test_what_breaks_a_consumer_is_told_from_what_does_not(
-    fields: dict[str, object], broken: list[str]
-) -> None:
+def test_only_incompatible_field_changes_are_reported(fields: dict[str, object], broken: list[str]) -> None:
     assert breaking_changes(BEFORE, shapes_of([like(LEAF, **fields)])) == broken
 
 
-def test_an_event_that_is_gone_breaks_its_consumers_and_a_new_one_nobody() -> None:
+def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
     everything = shapes_of(LEAVES.values())
     fewer = {name: fields for name, fields in everything.items() if name != "job.created"}
 
-    assert breaking_changes(everything, fewer) == ["job.created is gone"]
+    assert breaking_changes(everything, fewer) == ["job.created was removed"]
     assert breaking_changes(fewer, everything) == []
 
 
@@ -140,8 +137,8 @@ def test_a_reserved_event_has_no_consumer_to_break() -> None:
     assert shapes_of([replace(LEAVES["job.created"], producer=RESERVED)]) == {}
 
 
-def test_no_payload_is_broken_without_another_version() -> None:
-    """A field was removed, retyped or newly required: bump `EVENT_SCHEMA_VERSION`, or do otherwise."""
+def test_payloads_are_compatible_with_the_recorded_baseline() -> None:
+    """If this fails, make the change compatible or increase `EVENT_SCHEMA_VERSION`."""
     assert BASELINE.name == f"events-v{EVENT_SCHEMA_VERSION}.json"
     assert breaking_changes(recorded(), shapes_of(LEAVES.values())) == []
 
@@ -151,5 +148,5 @@ def test_no_payload_is_broken_without_another_version() -> None:
     [("events.schema.json", event_schemas()), ("asyncapi.json", asyncapi_document())],
     ids=["schemas", "asyncapi"],
 )
-def test_the_documents_of_the_events_are_up_to_date(name: str, text: str) -> None:
+def test_generated_schemas_are_up_to_date(name: str, text: str) -> None:
     assert (ROOT / "docs/generated" / name).read_text() == text

@@ -32,7 +32,7 @@ SRI = "sha384-oqVuAfXRKap7fdgcCY5uykM6+R9GqQ8K/uxy9rx7HNQlGYl1kPzQho1wx4JwY8wC"
         "ｐａｓｓｗｏｒｄ", "pass\u200bword", "pаsswоrd", "ΤΟΚΕΝ", "pássword",
     ],
 )  # fmt: skip
-def test_a_field_with_the_name_of_a_credential_is_dropped(name: str) -> None:
+def test_field_with_a_credential_name_is_dropped(name: str) -> None:
     assert scrub({name: "x", "kept": [{name: {"deep": 1}, "also": 2}]}) == {"kept": [{"also": 2}]}
 
 
@@ -44,7 +44,7 @@ def test_a_field_with_the_name_of_a_credential_is_dropped(name: str) -> None:
         "apiKeyId", "accessKeyId", "passwordChangedAt", "tokenCount", "tokenType", "token_endpoint",
     ],
 )  # fmt: skip
-def test_a_field_with_another_name_is_kept(name: str) -> None:
+def test_field_with_a_harmless_name_is_kept(name: str) -> None:
     assert scrub({name: {"subject": "x"}}) == {name: {"subject": "x"}}
 
 
@@ -74,7 +74,7 @@ def test_a_value_that_looks_like_a_credential_is_masked(value: str) -> None:
         "a" * 39,
         "0" * 45,
         SRI,
-        "task-risk-desk",
+        "task-risk-disk",
         "SK-2024-REPORT-Q3",
         "internet-facing-load-balancer-production-eu-west-one",
         "checkout-service-production-7d4b9c6f5-x2x9p",
@@ -105,7 +105,7 @@ def test_ids_names_addresses_and_ordinary_text_survive(value: str) -> None:
 @pytest.mark.parametrize(
     "name", ["sha256", "fingerprint_sha256", "jarm", "commit", "bodyHash", "serial", "md5", "etag"]
 )
-def test_a_hash_survives_under_the_name_of_one(name: str) -> None:
+def test_hex_value_is_kept_under_a_hash_name(name: str) -> None:
     for value in ({name: HEX}, {name: [HEX]}, {name: {"body": HEX}}):
         assert scrub(value) == value
 
@@ -148,7 +148,7 @@ def test_a_hash_survives_under_the_name_of_one(name: str) -> None:
         ("db:\r\n  - api_key: abc # of bob\r\n", "db:\r\n  - api_key: *** # of bob\r\n"),
     ],
 )
-def test_a_credential_inside_a_text_is_masked_and_its_frame_stays(text: str, masked: str) -> None:
+def test_embedded_credential_is_masked_without_its_context(text: str, masked: str) -> None:
     assert scrub({"v": text}) == {"v": masked}
     assert scrub_text(text) == masked
     assert scrub_text(masked) == masked
@@ -220,14 +220,14 @@ def test_every_type_becomes_json() -> None:
     }
 
 
-def test_a_cycle_ends() -> None:
+def test_cycle_is_replaced_by_a_marker() -> None:
     ring: dict[str, object] = {"n": 1}
     ring["self"] = [ring]
 
     assert scrub(ring) == {"n": 1, "self": ["[cycle]"]}
 
 
-def test_the_same_object_twice_is_no_cycle() -> None:
+def test_shared_object_is_not_a_cycle() -> None:
     twin = {"n": 1}
 
     assert scrub({"a": twin, "b": twin}) == {"a": {"n": 1}, "b": {"n": 1}}
@@ -254,7 +254,7 @@ def test_a_mapping_of_any_kind_is_walked() -> None:
     assert scrub(MappingProxyType({"password": "x", "n": 1})) == {"n": 1}
 
 
-def test_the_end_of_a_very_long_text_is_dropped_with_a_mark() -> None:
+def test_very_long_text_is_truncated_with_a_marker() -> None:
     long = "word " * MAX_SCANNED
 
     for cut in (scrub_text(long), scrub(long)):
@@ -264,7 +264,7 @@ def test_the_end_of_a_very_long_text_is_dropped_with_a_mark() -> None:
         assert scrub(cut) == scrub_text(cut) == cut
 
 
-def test_a_text_that_masks_make_too_long_is_cut_once() -> None:
+def test_text_lengthened_by_masking_is_truncated_idempotently() -> None:
     once = scrub_text("token=a&" * (MAX_SCANNED // 8))
 
     assert once.endswith(CUT_MARK)
@@ -280,9 +280,7 @@ def test_a_text_that_masks_make_too_long_is_cut_once() -> None:
         *("https://hooks.slack.com/", "cookie:", "{", "token={", "token=[", "token=\\", "sha256 ", "Aa1_"),
     ],
 )
-def test_hostile_text_is_read_in_time_linear_in_its_length(
-    rule: Callable[[str], object], pattern: str
-) -> None:
+def test_adversarial_text_is_processed_in_linear_time(rule: Callable[[str], object], pattern: str) -> None:
     def cost(length: int) -> float:
         text = (pattern * length)[:length]
         started = time.process_time()
@@ -292,10 +290,10 @@ def test_hostile_text_is_read_in_time_linear_in_its_length(
     def growth() -> float:
         return cost(MAX_SCANNED) / max(cost(MAX_SCANNED // 8), 0.001)
 
-    # 8 when linear, 64 when quadratic; a busy machine disturbs one measurement, not each of them
+    # Linear growth gives 8 and quadratic growth 64. Repeating the measurement tolerates a busy machine.
     assert any(growth() <= 24 for _ in range(5))
 
 
-def test_names_without_end_are_read_in_time_linear_in_their_length() -> None:
+def test_very_long_field_names_are_handled() -> None:
     for name in ("aA" * 40_000, "key_" * 20_000, "é" * 80_000):
         assert len(scrub({name: 1})) <= 1

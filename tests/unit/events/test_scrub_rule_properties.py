@@ -1,4 +1,4 @@
-"""Laws of the scrub that hold for any value."""
+"""Properties of redaction that hold for any input."""
 
 import base64
 import copy
@@ -23,7 +23,7 @@ def _drawn(seed: int, letters: str, size: int) -> str:
 
 
 def _kinds(seed: int) -> list[str]:
-    """A secret of each kind, drawn from a number: what Hypothesis makes up itself is too plain for one."""
+    """Generate one secret of each format. Hypothesis's own strings do not look random enough."""
     raw = Random(seed).randbytes(45)
     text = _drawn(seed, LETTERS, 60)
     return [
@@ -79,7 +79,7 @@ MODES = st.sampled_from(Redaction)
 
 
 @given(VALUES, MODES)
-def test_it_is_idempotent_and_changes_nothing_in_place(value: object, mode: Redaction) -> None:
+def test_scrub_is_idempotent_without_mutating_its_input(value: object, mode: Redaction) -> None:
     before = copy.deepcopy(value)
 
     once, twice = _scrub_twice(value, mode)
@@ -100,7 +100,7 @@ def _scrub_twice(value: object, mode: Redaction) -> tuple[object, object]:
 @given(TEXTS)
 @example("token=token=a&b")
 @example("https://u:p@https://u:p@h")
-def test_masking_a_text_again_changes_nothing(text: str) -> None:
+def test_text_masking_is_idempotent(text: str) -> None:
     once = scrub_text(text)
 
     assert scrub_text(once) == once
@@ -108,14 +108,14 @@ def test_masking_a_text_again_changes_nothing(text: str) -> None:
 
 
 @given(VALUES)
-def test_what_comes_out_is_json(value: object) -> None:
+def test_output_is_valid_json(value: object) -> None:
     scrubbed = scrub(value)
 
     assert json.loads(json.dumps(scrubbed, allow_nan=False)) == scrubbed
 
 
 @given(VALUES)
-def test_no_key_with_a_credential_name_comes_out(value: object) -> None:
+def test_output_has_no_credential_keys(value: object) -> None:
     assert not any(is_credential_name(key) for key in _keys(scrub(value)))
 
 
@@ -131,7 +131,7 @@ PLACES = st.lists(st.sampled_from(["list", "object", "key", "blanks"]), max_size
 
 
 @given(SECRETS, PLACES)
-def test_a_planted_secret_survives_at_no_depth(secret: str, places: list[str]) -> None:
+def test_secret_is_masked_at_any_depth(secret: str, places: list[str]) -> None:
     value: object = secret
     for place in places:
         match place:
@@ -148,7 +148,7 @@ def test_a_planted_secret_survives_at_no_depth(secret: str, places: list[str]) -
 
 
 @given(CREDENTIAL_NAMES, SHORT_SECRETS, PLACES)
-def test_nothing_under_the_name_of_a_credential_survives(name: str, secret: str, places: list[str]) -> None:
+def test_everything_under_a_credential_name_is_dropped(name: str, secret: str, places: list[str]) -> None:
     value: object = {"kept": 1, name: {"deep": [secret]}}
     for place in places:
         value = [value] if place == "list" else {"note": value, name: secret}
@@ -165,8 +165,8 @@ FRAMES = st.sampled_from(
 
 
 @given(st.text(" \n.;()", max_size=5), SECRETS | SHORT_SECRETS, FRAMES)
-def test_what_stands_where_a_credential_belongs_is_masked(before: str, secret: str, frame: str) -> None:
-    assume(not ("://" in frame and "/" in secret))  # no part of a URL's authority has one
+def test_value_in_a_credential_position_is_masked(before: str, secret: str, frame: str) -> None:
+    assume(not ("://" in frame and "/" in secret))  # A URL's authority cannot contain a slash.
 
     masked = scrub_text(f"said {before} {frame.format(secret)} end")
 
@@ -187,7 +187,7 @@ def _text_of(value: object) -> str:
 
 
 @given(st.uuids(), st.sampled_from(["job", "run", "asset", "worker"]), st.integers(0, 10**6))
-def test_ids_of_the_platform_survive(uuid: object, kind: str, number: int) -> None:
+def test_runlane_ids_are_preserved(uuid: object, kind: str, number: int) -> None:
     for own in (str(uuid), f"{kind}/{uuid}", f"run/{uuid}/a-step/{number}"):
         assert scrub(own) == own
         assert scrub_text(f"[{own}]") == f"[{own}]"
@@ -198,9 +198,7 @@ HEXES = st.binary(min_size=32, max_size=32).map(bytes.hex)
 
 
 @given(HEXES, st.lists(LABELS, min_size=3, max_size=8), st.uuids(), st.integers(0, 2**120))
-def test_what_an_inventory_holds_survives_unchanged(
-    digest: str, labels: list[str], uuid: object, number: int
-) -> None:
+def test_inventory_records_are_preserved(digest: str, labels: list[str], uuid: object, number: int) -> None:
     host = ".".join(labels)
     record = {
         "asset_id": str(uuid),
@@ -227,7 +225,7 @@ def test_what_an_inventory_holds_survives_unchanged(
 
 
 @given(st.dictionaries(CREDENTIAL_NAMES, st.integers(), max_size=4), st.dictionaries(LABELS, st.integers()))
-def test_the_data_of_an_event_names_the_fields_it_lost(lost: dict[str, int], kept: dict[str, int]) -> None:
+def test_event_data_lists_its_dropped_fields(lost: dict[str, int], kept: dict[str, int]) -> None:
     data = {"changes": {**kept, **lost}, "metadata": {"a": 1}}
 
     once = scrub_data(data)

@@ -1,4 +1,4 @@
-"""Our codec and the CloudEvents SDK say the same of every event."""
+"""The stream codec agrees with the CloudEvents SDK on every event."""
 
 import json
 import string
@@ -47,12 +47,12 @@ EVENTS = st.builds(
         attributes=st.dictionaries(NAMES, st.text(string.printable.strip(), min_size=1), max_size=3),
     ),
     st.integers(1, 2**63 - 1),
-    st.datetimes(min_value=datetime(1970, 1, 1), timezones=st.just(UTC)),  # noqa: DTZ001  # hypothesis wants it
+    st.datetimes(min_value=datetime(1970, 1, 1), timezones=st.just(UTC)),  # noqa: DTZ001  # Must be naive.
 )
 
 
 @given(EVENTS)
-def test_an_event_comes_back_from_the_stream_as_it_went(event: BusEvent) -> None:
+def test_encoding_round_trips(event: BusEvent) -> None:
     sent = to_fields(event)
     validate(event, sent)
 
@@ -62,7 +62,7 @@ def test_an_event_comes_back_from_the_stream_as_it_went(event: BusEvent) -> None
 
 
 @given(EVENTS)
-def test_the_sdk_reads_our_entries_as_we_do(event: BusEvent) -> None:
+def test_sdk_decodes_our_entries(event: BusEvent) -> None:
     fields = to_fields(event)
     structured = json.dumps({**fields, "data": json.loads(fields["data"])})
 
@@ -81,7 +81,7 @@ def test_the_sdk_reads_our_entries_as_we_do(event: BusEvent) -> None:
 
 
 @given(EVENTS)
-def test_what_the_sdk_writes_is_read_by_us(event: BusEvent) -> None:
+def test_sdk_output_is_decoded(event: BusEvent) -> None:
     fields = to_fields(event)
     read = JSONFormat().read(None, json.dumps({**fields, "data": json.loads(fields["data"])}))
     written = json.loads(JSONFormat().write(read))

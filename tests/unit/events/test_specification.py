@@ -1,4 +1,4 @@
-"""What the document says of the bus in numbers, lists and examples."""
+"""The event types, subscriptions and limits stated in the event bridge specification."""
 
 from datetime import timedelta
 
@@ -44,25 +44,25 @@ LANES = {
     ),
     Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "asset_group"}),
 }
-"""Which domains the document has each lane read, and the further ones that are ours."""
+"""For each lane, the specified domains and the additional ones that Runlane subscribes to."""
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_every_event_that_the_document_names_is_a_leaf_and_most_have_a_producer(name: str) -> None:
+def test_specified_event_is_in_the_catalog(name: str) -> None:
     leaf = find_leaf(name)
 
     assert leaf is not None
     assert leaf.is_reserved == (name in WITHOUT_A_PRODUCER)
 
 
-def test_what_nothing_publishes_says_why() -> None:
+def test_every_reserved_event_has_a_reason() -> None:
     reserved = {name for name, leaf in LEAVES.items() if leaf.is_reserved}
 
     assert {name for name, leaf in LEAVES.items() if leaf.why_reserved} == reserved
     assert len(reserved) < 32
 
 
-def test_each_lane_reads_the_domains_of_the_document_and_no_more_than_is_said() -> None:
+def test_subscriptions_match_the_specification() -> None:
     for lane, (documented, own) in LANES.items():
         wanted = set().union(*(WORDS[word] for word in documented.split()))
         assert SUBSCRIPTIONS[lane] == frozenset(wanted | own), lane
@@ -70,7 +70,7 @@ def test_each_lane_reads_the_domains_of_the_document_and_no_more_than_is_said() 
     assert LANES.keys() | {Lane.AUDIT} == SUBSCRIPTIONS.keys()
 
 
-def test_limits_are_those_of_the_document_and_the_design() -> None:
+def test_limits_match_the_specification() -> None:
     assert base.MAX_ATTEMPTS == 5
     assert timedelta(seconds=30) == unordered.IDLE
     assert Settings.model_fields["stream_max_length"].default == 100_000

@@ -1,4 +1,4 @@
-"""What lanes promise of themselves: a sink for each, none that knows another, no data read in vain."""
+"""The set of lanes, the independence of their sinks, and lazy decoding."""
 
 import ast
 import sys
@@ -17,20 +17,20 @@ DOCUMENT = {"audit", "projection", "notifications", "integrations", "projects"}
 MODULES = {type(sink).__module__ for sink in SINKS}
 
 
-def test_there_are_the_lanes_of_the_document_each_with_a_sink_and_no_other() -> None:
+def test_each_specified_lane_has_exactly_one_sink() -> None:
     assert [sink.lane for sink in SINKS] == [*dict.fromkeys(sink.lane for sink in SINKS)]
     assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys() == DOCUMENT
 
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
-def test_a_sink_takes_something_of_what_its_lane_reads(sink: Sink) -> None:
+def test_sink_accepts_some_subscribed_event(sink: Sink) -> None:
     taken = {name for name in LEAVES if sink.accepts(name)}
 
     assert {name for name in taken if is_subscribed(sink.lane, name)}
 
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
-def test_no_sink_knows_another(sink: Sink) -> None:
+def test_sinks_do_not_import_each_other(sink: Sink) -> None:
     module = type(sink).__module__
     source = Path(str(sys.modules[module].__file__)).read_text()
     imported = {
@@ -42,7 +42,7 @@ def test_no_sink_knows_another(sink: Sink) -> None:
     assert imported & (MODULES - {module}) == set()
 
 
-def test_data_that_no_sink_wants_is_not_read() -> None:
+def test_data_of_skipped_events_is_not_decoded() -> None:
     workspace = str(uuid4()).encode()
     fields = {b"type": b"job.created", b"sequence": b"7", b"workspaceid": workspace, b"data": b"{no JSON"}
 

@@ -1,4 +1,4 @@
-"""How long lanes are waited for, whatever their speed."""
+"""Relay backpressure for lanes of different speeds."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ from tests.support.metrics import metric_value
 
 CAP = 100_000
 STEP_S = 0.05
-"""A turn of the relay."""
+"""The duration of one relay iteration."""
 
 
 def held_seconds(hold: Hold) -> float:
@@ -29,7 +29,7 @@ def held_seconds(hold: Hold) -> float:
 
 @dataclass
 class Bench:
-    """A relay with a backlog that does not end before one lane of a given speed, on a clock of its own."""
+    """A relay with an endless backlog and one lane of a given speed, on a simulated clock."""
 
     per_s: float
     behind: float = 0
@@ -43,7 +43,7 @@ class Bench:
         self.lane = 0.0
 
     def run(self, seconds: float) -> int:
-        """Events that were published in this time."""
+        """Advance the clock and return the number of events published."""
         before, ends = self.last, self.now + seconds
         while self.now < ends:
             self.last += self.pacer.limit(self.last, self._bus(), self.now)
@@ -65,7 +65,7 @@ class Bench:
 
 
 @pytest.mark.parametrize("per_s", [0, 10, 100, 400])
-def test_lane_that_is_slower_than_what_goes_on_anyhow_is_left_behind_soon(per_s: float) -> None:
+def test_very_slow_lane_is_soon_left_behind(per_s: float) -> None:
     bench = Bench(per_s)
     while bench.last - bench.lane <= FAR:
         bench.run(1)
@@ -75,21 +75,21 @@ def test_lane_that_is_slower_than_what_goes_on_anyhow_is_left_behind_soon(per_s:
 
 
 @pytest.mark.parametrize("per_s", [0, 100, 3_000])
-def test_lane_that_is_near_the_cap_of_the_stream_is_left_behind_in_the_end(per_s: float) -> None:
+def test_brake_times_out_for_a_lane_near_the_stream_cap(per_s: float) -> None:
     bench = Bench(per_s, behind=CAP * 0.79)
 
     with structlog.testing.capture_logs() as logs:
         bench.run(2 * LONGEST_BRAKE.total_seconds())
 
     assert [each["event"] for each in logs if each["event"] != "relay_held"] == [
-        "relay_brakes",
-        "relay_leaves_lane_behind",
+        "relay_braking",
+        "relay_brake_timed_out",
     ]
     assert held_seconds(Hold.BRAKE) <= LONGEST_BRAKE.total_seconds() + STEP_S
     assert bench.run(1) >= READ_LIMIT / STEP_S
 
 
-def test_stream_is_kept_short_before_a_lane_that_keeps_up() -> None:
+def test_stream_backlog_stays_short_for_a_fast_lane() -> None:
     bench = Bench(per_s=3_000)
 
     published = bench.run(60)
@@ -98,13 +98,13 @@ def test_stream_is_kept_short_before_a_lane_that_keeps_up() -> None:
     assert bench.last - bench.lane <= AHEAD + READ_LIMIT
 
 
-def test_lane_that_comes_back_from_out_of_reach_does_not_stop_the_bus() -> None:
+def test_lane_beyond_the_lag_limit_does_not_slow_the_relay() -> None:
     bench = Bench(per_s=2_000, behind=10 * CAP)
 
     assert bench.run(1) >= READ_LIMIT / STEP_S
 
 
-def test_log_says_each_minute_that_a_lane_holds_up_the_others() -> None:
+def test_sustained_backpressure_is_logged_once_a_minute() -> None:
     bench = Bench(per_s=600)
 
     with structlog.testing.capture_logs() as logs:
@@ -112,12 +112,12 @@ def test_log_says_each_minute_that_a_lane_holds_up_the_others() -> None:
 
     told = [each for each in logs if each["event"] == "relay_held"]
     assert 9 <= len(told) <= 10
-    assert all(each["seconds"] > each["of"] / 2 for each in told)
+    assert all(each["seconds"] > each["interval_s"] / 2 for each in told)
     assert held_seconds(Hold.PACE) > 300
     assert held_seconds(Hold.BRAKE) == 0
 
 
-def test_log_says_nothing_of_lanes_that_are_quick() -> None:
+def test_nothing_is_logged_while_lanes_keep_up() -> None:
     bench = Bench(per_s=READ_LIMIT / STEP_S)
 
     with structlog.testing.capture_logs() as logs:
