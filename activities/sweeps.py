@@ -20,7 +20,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
-from runlane.bus.audit_log import ARCHIVE_EVENTS, archive_of
+from runlane.bus.audit_log import MAX_ARCHIVE_EVENTS, build_archive
 from runlane.core import names
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
@@ -280,10 +280,10 @@ class SweepActivities:
     async def _archive_audit(self, _cursor: str) -> SweepPartResult:
         """Archive the oldest audit events, verify the archive, and only then delete the rows."""
         async with self._pool.acquire() as conn:
-            rows = await retention.find_old_audit_events(conn, ARCHIVE_EVENTS, self._periods.audit_days)
+            rows = await retention.find_old_audit_events(conn, MAX_ARCHIVE_EVENTS, self._periods.audit_days)
         if not rows:
             return SweepPartResult()
-        archive = await asyncio.to_thread(archive_of, [dict(row) for row in rows])
+        archive = await asyncio.to_thread(build_archive, [dict(row) for row in rows])
         await self._archive.ensure_bucket()
         for key, body in ((archive.key, archive.body), (archive.manifest_key, archive.manifest)):
             await self._archive.put(key, body)
@@ -291,7 +291,7 @@ class SweepActivities:
         async with self._pool.acquire() as conn, conn.transaction():
             await retention.delete_audit_events(conn, archive, len(rows))
         counts = SweepCounts(len(rows), len(rows))
-        return _to_result(counts, str(archive.last_id) if len(rows) == ARCHIVE_EVENTS else "")
+        return _to_result(counts, str(archive.last_id) if len(rows) == MAX_ARCHIVE_EVENTS else "")
 
     async def _prune_outbox(self, cursor: str) -> SweepPartResult:
         """Drop old outbox partitions and prune the default one. Locked partitions wait for the next sweep."""

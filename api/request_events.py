@@ -10,7 +10,6 @@ Source: Event bridge, Publishing.
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from functools import wraps
 from typing import Final, ParamSpec, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -18,25 +17,23 @@ from uuid import UUID
 from pydantic import BaseModel, JsonValue
 
 from api.dependencies import Access
-from runlane.bus import outbox
 from runlane.bus.audit import RequestAuditEntry, record_audit
 from runlane.core.errors import Defect
-from runlane.events import Leaf, envelope, scrub_text
+from runlane.events import Leaf
 from runlane.events.payloads.administration import RequestPayload
-from runlane.events.sizes import fit
 
 P = ParamSpec("P")
-AnswerT = TypeVar("AnswerT", bound=BaseModel)
+ResponseT = TypeVar("ResponseT", bound=BaseModel)
 RequestT = TypeVar("RequestT", bound=RequestPayload)
 
-MAX_LISTED: Final = 20
+MAX_LIST_LENGTH: Final = 20
 """A longer list is replaced by its length in the event."""
 
 Extractor: TypeAlias = Callable[[Mapping[str, JsonValue], BaseModel], Mapping[str, JsonValue]]
 """Builds event fields from the response and the body fields that the caller set, except `reason`."""
 
 
-def answered(*fields: str) -> Extractor:
+def response_fields(*fields: str) -> Extractor:
     return lambda _body, response: response.model_dump(mode="json", include=set(fields))
 
 
@@ -51,14 +48,14 @@ def emits(
     changes: Extractor = lambda body, _response: body,
     metadata: Extractor = lambda _body, _response: {},
     when: Callable[[BaseModel], bool] = lambda _response: True,
-) -> Callable[[Callable[P, Awaitable[AnswerT]]], Callable[P, Awaitable[AnswerT]]]:
+) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
     """Make a route publish `leaf`. `subject` builds the event's subject from the response's `id`.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.
     """
 
-    def decorate(route: Callable[P, Awaitable[AnswerT]]) -> Callable[P, Awaitable[AnswerT]]:
+    def decorate(route: Callable[P, Awaitable[ResponseT]]) -> Callable[P, Awaitable[ResponseT]]:
         signature = inspect.signature(route)
         fields = getattr(signature.return_annotation, "model_fields", {})
         if "access" not in signature.parameters or not {"id", "version"} <= fields.keys():
@@ -67,7 +64,7 @@ def emits(
             )
 
         @wraps(route)
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> AnswerT:
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> ResponseT:
             response = await route(*args, **kwargs)
             if not when(response):
                 return response
@@ -93,6 +90,6 @@ def emits(
 
 def _summarize_lists(fields: Mapping[str, JsonValue]) -> dict[str, JsonValue]:
     return {
-        name: {"count": len(value)} if isinstance(value, list) and len(value) > MAX_LISTED else value
+        name: {"count": len(value)} if isinstance(value, list) and len(value) > MAX_LIST_LENGTH else value
         for name, value in fields.items()
     }

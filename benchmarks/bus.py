@@ -22,8 +22,8 @@ from redis.asyncio import Redis
 from benchmarks.growth import own_database
 from benchmarks.report import Bound
 from lanes.consumer import ordered
-from lanes.consumer.counters import Tally
-from lanes.consumer.ordered import OrderedLoop
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import supervise
@@ -67,7 +67,7 @@ class NoSink:
         """Everything."""
         return bool(event_type)
 
-    async def fitting(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
+    async def get_batch_limit(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
         return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
@@ -152,7 +152,7 @@ class Bench:
 
     def __init__(self, redis: Redis) -> None:
         self._redis = redis
-        self._publisher = stream.Publisher(redis, cap=CAP)
+        self._publisher = stream.StreamPublisher(redis, cap=CAP)
 
     async def publishing(self) -> tuple[float, float]:
         """CPU of single publishes in multiples of XADDs; speed of batches in multiples of single ones."""
@@ -172,7 +172,7 @@ class Bench:
             await reader.ensure_group()
             _, bare_s = await self._timed(lambda: _read_bare(reader), flush=False)
             await stream.LaneReader(self._redis, LANE).ensure_group()
-            loop = OrderedLoop(NoSink(), conn, self._redis, Tally())
+            loop = OrderedConsumer(NoSink(), conn, self._redis, LaneCounters())
             _, lane_s = await self._timed(lambda: _turn_until(loop, conn, first + EVENTS - 1), flush=False)
         return bare_s / lane_s
 
@@ -228,13 +228,13 @@ async def _lane(conn: Connection) -> AsyncIterator[int]:
 
 
 async def _read_bare(reader: stream.LaneReader) -> None:
-    while entries := await reader.read_new(ordered.BATCH):
+    while entries := await reader.read_new(ordered.BATCH_SIZE):
         await reader.acknowledge([entry.id for entry in entries])
 
 
-async def _turn_until(loop: OrderedLoop, conn: Connection, last: int) -> None:
-    for _ in range(0, EVENTS, ordered.BATCH):
-        await loop.turn()
+async def _turn_until(loop: OrderedConsumer, conn: Connection, last: int) -> None:
+    for _ in range(0, EVENTS, ordered.BATCH_SIZE):
+        await loop.run_once()
     reached = await _checkpoint(conn)
     if reached != last:
         raise RuntimeError(f"the lane is at {reached}, not {last}")

@@ -17,7 +17,7 @@ from uuid import UUID, uuid4
 from benchmarks.report import Bound
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
-from runlane.bus.checkpoints import read_bus
+from runlane.bus.checkpoints import get_bus_status
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -192,12 +192,12 @@ async def catch_up(pool: Pool) -> list[Lag]:
     began = time.monotonic()
     async with asyncio.timeout(LONGEST_S), pool.acquire() as conn:
         unnumbered: int = await conn.fetchval("SELECT count(*) FROM outbox WHERE bus_seq IS NULL")
-        bus = await read_bus(conn)
+        bus = await get_bus_status(conn)
         end = bus.last_seq + unnumbered
         behind = {each.lane: end - each.last_seq for each in bus.lanes}
         came: dict[str, float] = {}
         while len(came) < len(behind):
-            for each in (await read_bus(conn)).lanes:
+            for each in (await get_bus_status(conn)).lanes:
                 if each.last_seq >= end:
                     came.setdefault(each.lane, time.monotonic() - began)
             await asyncio.sleep(LOOK_S)

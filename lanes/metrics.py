@@ -17,8 +17,7 @@ from redis.exceptions import RedisError
 
 from runlane.bus import checkpoints, stream
 from runlane.bus.metrics import bus_metrics, render_metrics
-from runlane.bus.stream import Overlook
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Pool
 from runlane.settings import Settings
 
 log = structlog.get_logger(__name__)
@@ -79,7 +78,7 @@ async def _scrape(pool: Pool, redis: Redis, lock: asyncio.Lock) -> tuple[str, by
     retention_s = None
     try:
         async with asyncio.timeout(SCRAPE_TIMEOUT_S), lock, pool.acquire() as conn:
-            bus = await checkpoints.read_bus(conn)
+            bus = await checkpoints.get_bus_status(conn)
             with suppress(RedisError, OSError):
                 retention_s = await stream.get_oldest_entry_age_s(redis)
     except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:

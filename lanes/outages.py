@@ -8,12 +8,12 @@ from redis.exceptions import RedisError
 from runlane.core.backoff import Backoff
 from runlane.db import errors
 
-FIRST_PAUSE: Final = timedelta(milliseconds=250)
-MOST_PAUSE: Final = timedelta(seconds=5)
+INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=250)
+MAX_RETRY_DELAY: Final = timedelta(seconds=5)
 
 
 def new_backoff() -> Backoff:
-    return Backoff(FIRST_PAUSE, MOST_PAUSE)
+    return Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
 
 
 def is_transient(error: BaseException) -> bool:
@@ -26,6 +26,6 @@ def is_outage(error: BaseException) -> bool:
     return is_transient(error) and not errors.is_overlong(error)
 
 
-def is_turn_lost(error: BaseException) -> bool:
+def is_lock_lost(error: BaseException) -> bool:
     """Return whether a database outage has ended the transaction, and with it the lane's lock."""
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

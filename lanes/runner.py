@@ -7,7 +7,6 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer.counters import Tallies
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import serve_metrics
@@ -20,14 +19,12 @@ from lanes.sinks.notifications import NotificationSink
 from lanes.sinks.projection import ProjectionSink
 from lanes.sinks.projects import ProjectsSink
 from lanes.tasks import backlogs
-from lanes.tasks.backlogs import run_blackouts, run_evaluations, run_operations, run_target_scans
 from lanes.tasks.lane_reports import run_reports
-from lanes.tasks.outage_monitor import run_watch
+from lanes.tasks.outage_monitor import run_outage_monitor
 from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
-from runlane.core.backoff import pause
 from runlane.core.errors import Refused
-from runlane.core.tasks import keep_going, poll
+from runlane.core.tasks import poll, run_supervised
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
 
@@ -41,7 +38,7 @@ SINKS: Final[tuple[Sink, ...]] = (
     ProjectsSink(),
 )
 
-Part = Callable[[asyncio.Event], Awaitable[None]]
+BackgroundTask = Callable[[asyncio.Event], Awaitable[None]]
 """A loop that runs until the event is set and raises if it cannot continue."""
 
 TASK_POOL_SIZE: Final = 9
@@ -60,16 +57,16 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     database_url, redis_url = settings.database_system_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)
     pool = await open_pool(database_url, size=TASK_POOL_SIZE, name="runlane-tasks", at_once=0)
-    tasks: dict[str, Part] = {
+    tasks: dict[str, BackgroundTask] = {
         "relay": partial(run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length)),
         "commands": partial(run_command_relay, settings),
-        "outage_monitor": partial(run_watch, settings),
+        "outage_monitor": partial(run_outage_monitor, settings),
         **{f"lane_{sink.lane}": partial(run_lane, sink, config) for sink in SINKS},
         "triggers": partial(run_triggers, pool),
         "operations": partial(backlogs.run_operations, pool),
         "blackouts": partial(backlogs.run_blackouts, pool),
-        "project_membership": partial(poll, partial(backlogs.evaluate, pool)),
-        "scan_events": partial(poll, partial(backlogs.tell, pool)),
+        "project_membership": partial(poll, partial(backlogs.evaluate_projects, pool)),
+        "scan_events": partial(poll, partial(backlogs.emit_scan_events, pool)),
         "summaries": partial(run_summaries, pool),
         "reports": partial(run_reports, pool, config),
         "metrics": partial(serve_metrics, settings, pool),
@@ -80,7 +77,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
             group.create_task(supervise(name, task, stop), name=name).add_done_callback(lambda _: stop.set())
 
 
-async def supervise(name: str, task: Part, stop: asyncio.Event) -> None:
+async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event) -> None:
     """Run a task with the restart policy of this process: only `Refused` is fatal."""
     run = partial(task, stop)
-    await keep_going(name, run, stop, backoff=new_backoff(), is_transient=is_transient, fatal=(Refused,))
+    await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, fatal=(Refused,))

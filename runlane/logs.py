@@ -15,7 +15,7 @@ import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
 from runlane.events import scrub_text
-from runlane.events.redaction.event_data import Door, note_redacted
+from runlane.events.redaction.event_data import RedactionStage, count_redactions
 from runlane.events.redaction.scrub import scrub_with_paths
 
 MAX_FRAMES: Final = 40
@@ -100,7 +100,7 @@ def scrub_event(_logger: WrappedLogger, _method: str, event: EventDict) -> Event
     kept = found.value if isinstance(found.value, dict) else {}
     scrubbed = {name: scrub_text(value) if isinstance(value, str) else value for name, value in kept.items()}
     masked = found.masked + sum(text != kept[name] for name, text in scrubbed.items())
-    note_redacted(Door.LOG, dropped=len(found.dropped), masked=masked)
+    count_redactions(RedactionStage.LOG, dropped=len(found.dropped), masked=masked)
     return dict(scrubbed)
 
 

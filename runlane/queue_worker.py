@@ -14,7 +14,7 @@ from temporalio.worker import Worker
 from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.errors import Unavailable
-from runlane.core.tasks import keep_going
+from runlane.core.tasks import run_supervised
 from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.kinds import ClaimLane
@@ -71,7 +71,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
             async with worker:
                 log.info("worker_started", worker="work", slots=slots.total, kinds=len(registry.leases))
                 watch_tasks = [
-                    asyncio.create_task(keep_going(f"watch_{lane}", partial(watcher.run, lane)))
+                    asyncio.create_task(run_supervised(f"watch_{lane}", partial(watcher.run, lane)))
                     for lane in ClaimLane
                 ]
                 await stop.wait()

@@ -8,16 +8,16 @@ from fastapi import APIRouter, Path, Query
 from api.dependencies import ForPlatform, ReadEvents, WriteEvents
 from api.events.schemas import (
     BusStatus,
-    ChosenLetters,
     DeadLetter,
-    DeadLetterHead,
+    DeadLetterCount,
+    DeadLetterSelection,
+    DeadLettersQuery,
+    DeadLetterSummary,
     Event,
     EventPage,
     EventsQuery,
     LaneChanged,
     LaneName,
-    LettersQuery,
-    LettersTouched,
     PlatformEventsQuery,
     UnroutableEntry,
 )
@@ -30,18 +30,18 @@ from runlane.db.pagination import MAX_LIMIT
 
 router = APIRouter(tags=["events"])
 
-Sequence = Annotated[int, Path(ge=1, lt=2**62, description="Sequence number of the event.")]
+SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence number of the event.")]
 
 
 @router.get("/events")
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
     """List events, newest first. All events are kept for 7 days, and audited events for longer."""
-    found = await bus_queries.list_events(access.conn, access.workspace_id, query.events, query.page)
-    return EventPage.model_validate(found)
+    page = await bus_queries.list_events(access.conn, access.workspace_id, query.filters, query.page)
+    return EventPage.model_validate(page)
 
 
 @router.get("/events/{sequence}", responses=problems(NotFound))
-async def get_event(access: ReadEvents, sequence: Sequence) -> Event:
+async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
     """Get an event by its sequence number."""
     return Event.model_validate(await bus_queries.get_event(access.conn, access.workspace_id, sequence))
 
@@ -51,14 +51,14 @@ async def list_platform_events(
     access: ForPlatform, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """List events across workspaces. Requires a platform key."""
-    found = await bus_queries.list_events(access.conn, query.workspace, query.events, query.page)
-    return EventPage.model_validate(found)
+    page = await bus_queries.list_events(access.conn, query.workspace, query.filters, query.page)
+    return EventPage.model_validate(page)
 
 
 @router.get("/platform/lanes")
 async def list_lanes(access: ForPlatform) -> BusStatus:
     """Get the health and lag of each lane. Requires a platform key."""
-    return BusStatus.model_validate(await checkpoints.read_bus(access.conn))
+    return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
@@ -79,50 +79,50 @@ async def resume_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest |
     return LaneChanged(lane=lane, changed=changed)
 
 
-LetterId = Annotated[UUID, Path(description="ID of the dead letter.")]
+DeadLetterId = Annotated[UUID, Path(description="ID of the dead letter.")]
 
 
 @router.get("/dead-letters")
 async def list_dead_letters(
-    access: ReadEvents, query: Annotated[LettersQuery, Query()]
-) -> PageOf[DeadLetterHead]:
+    access: ReadEvents, query: Annotated[DeadLettersQuery, Query()]
+) -> PageOf[DeadLetterSummary]:
     """List events that a lane failed to handle. Sortable by `created_at`."""
-    page = await dead_letters.list_letters(access.conn, access.workspace_id, query.letters, query.page)
-    return PageOf[DeadLetterHead].model_validate(page)
+    page = await dead_letters.list_dead_letters(access.conn, access.workspace_id, query.filters, query.page)
+    return PageOf[DeadLetterSummary].model_validate(page)
 
 
 @router.get("/dead-letters/{letter_id}", responses=problems(NotFound))
-async def get_dead_letter(access: ReadEvents, letter_id: LetterId) -> DeadLetter:
+async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLetter:
     """Get a dead letter, including the full event."""
-    found = await dead_letters.get_letter(access.conn, access.workspace_id, letter_id)
-    return DeadLetter.model_validate(found)
+    row = await dead_letters.get_dead_letter(access.conn, access.workspace_id, letter_id)
+    return DeadLetter.model_validate(row)
 
 
 @router.post("/dead-letters/redrive", status_code=202)
-async def redrive_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
+async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
     """Retry open dead letters in the lane where they failed. The outcome is recorded on each dead letter."""
     audit = access.act(body.reason)
-    done = await dead_letters.redrive(access.conn, access.workspace_id, body.letters, audit)
-    return LettersTouched(letters=done)
+    count = await dead_letters.redrive(access.conn, access.workspace_id, body.filters, audit)
+    return DeadLetterCount(letters=count)
 
 
 @router.post("/dead-letters/purge")
-async def purge_dead_letters(access: WriteEvents, body: ChosenLetters) -> LettersTouched:
+async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
     """Delete dead letters and their copies in Redis."""
     audit = access.act(body.reason)
-    done = await dead_letters.purge(access.conn, access.workspace_id, body.letters, audit)
-    return LettersTouched(letters=done)
+    count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
+    return DeadLetterCount(letters=count)
 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: ForPlatform) -> Items[UnroutableEntry]:
     """List the newest stream entries that have no workspace or known event type. Requires a platform key."""
-    found = await dead_letters.list_entries(access.conn, MAX_LIMIT)
-    return Items(items=[UnroutableEntry.model_validate(each) for each in found])
+    rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
+    return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
 
 
 @router.post("/platform/dead-letters/purge")
-async def purge_unroutable_entries(access: ForPlatform, body: ChosenLetters) -> LettersTouched:
+async def purge_unroutable_entries(access: ForPlatform, body: DeadLetterSelection) -> DeadLetterCount:
     """Delete unroutable entries and their copies in Redis. Requires a platform key."""
     audit = access.act(body.reason)
-    return LettersTouched(letters=await dead_letters.purge(access.conn, None, body.letters, audit))
+    return DeadLetterCount(letters=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -8,47 +8,49 @@ from pydantic import Field
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, Moment, ReasonRequest
-from runlane.bus.dead_letters import CHUNK, Letters, LetterStatus
-from runlane.bus.queries import Events
+from runlane.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
+from runlane.bus.queries import EventFilter
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]
 Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
 
 
-class LettersQuery(PageQuery):
+class DeadLettersQuery(PageQuery):
     """Filters and pagination for dead letters."""
 
     lane: LaneName | None = Field(None, description="Filter by lane.")
     type: EventType | None = Field(None, description="Filter by event type.")
-    status: LetterStatus | None = Field(None, description="`open`, `asked` (awaiting redrive) or `redriven`.")
+    status: DeadLetterStatus | None = Field(
+        None, description="`open`, `asked` (awaiting redrive) or `redriven`."
+    )
     since: Moment | None = Field(None, description="Only dead letters created at or after this time.")
     until: Moment | None = Field(None, description="Only dead letters created before this time.")
 
     @property
-    def letters(self) -> Letters:
-        return Letters(None, self.lane, self.type, self.status, self.since, self.until)
+    def filters(self) -> DeadLetterFilter:
+        return DeadLetterFilter(None, self.lane, self.type, self.status, self.since, self.until)
 
 
-class ChosenLetters(ReasonRequest):
+class DeadLetterSelection(ReasonRequest):
     """A selection of the oldest 500 matching dead letters. At least one filter is required."""
 
-    ids: Annotated[list[UUID], Field(max_length=CHUNK)] | None = None
+    ids: Annotated[list[UUID], Field(max_length=MAX_BATCH_SIZE)] | None = None
     lane: LaneName | None = None
     type: EventType | None = None
 
     @property
-    def letters(self) -> Letters:
-        return Letters(self.ids, self.lane, self.type)
+    def filters(self) -> DeadLetterFilter:
+        return DeadLetterFilter(self.ids, self.lane, self.type)
 
 
-class LettersTouched(Answer):
+class DeadLetterCount(Answer):
     """The number of affected dead letters."""
 
     letters: int
 
 
-class DeadLetterHead(Answer):
+class DeadLetterSummary(Answer):
     """An event that a lane failed to handle."""
 
     id: UUID
@@ -60,7 +62,7 @@ class DeadLetterHead(Answer):
     entry_id: str | None = Field(description="Stream entry ID; null if the event was read from the outbox.")
     attempts: int
     error: str
-    status: LetterStatus
+    status: DeadLetterStatus
     first_failed_at: datetime
     created_at: datetime = Field(description="When the last attempt failed.")
     requested_at: datetime | None
@@ -69,7 +71,7 @@ class DeadLetterHead(Answer):
     redrive_error: str | None = Field(description="Error of the latest redrive.")
 
 
-class DeadLetter(DeadLetterHead):
+class DeadLetter(DeadLetterSummary):
     """A dead letter, including the full event."""
 
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
@@ -96,8 +98,8 @@ class EventsQuery(PageQuery):
     until: Moment | None = Field(None, description="Only events recorded before this time.")
 
     @property
-    def events(self) -> Events:
-        return Events(self.type, self.subject, self.since, self.until)
+    def filters(self) -> EventFilter:
+        return EventFilter(self.type, self.subject, self.since, self.until)
 
 
 class PlatformEventsQuery(EventsQuery):

@@ -49,6 +49,6 @@ metrics_router = APIRouter(tags=["health"])
 @metrics_router.get("/platform/metrics", response_class=Response)
 async def get_metrics(access: ForPlatform) -> Response:
     """Answers figures in the text format of Prometheus; needs a platform key."""
-    bus = await checkpoints.read_bus(access.conn)
+    bus = await checkpoints.get_bus_status(access.conn)
     text = render_metrics([*bus_metrics(bus), *await work_metrics(access.conn)])
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)

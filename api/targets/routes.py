@@ -8,7 +8,7 @@ from fastapi import APIRouter, Path, Query, Response
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, etag, version_in
 from api.problems import problems
-from api.request_events import answered, emits, has_changed
+from api.request_events import emits, has_changed, response_fields
 from api.schemas import (
     PageOf,
     ReasonQuery,
@@ -97,7 +97,7 @@ async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTarge
     )
 
 
-GROUP_METADATA: Final = answered("name", "members", "targets", "changed")
+GROUP_METADATA: Final = response_fields("name", "members", "targets", "changed")
 """What an event says of a group, beside what was asked for."""
 
 GroupId = Annotated[UUID, Path(description="id of a group")]

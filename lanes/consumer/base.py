@@ -19,16 +19,16 @@ import structlog
 from prometheus_client import Histogram
 from redis.asyncio import Redis
 
-from lanes.consumer.counters import Tally
-from lanes.consumer.dead_letters import Letters, describe
-from lanes.consumer.entries import Arrival, arrive, unbroken, without_place
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.dead_letters import DeadLetterWriter, describe_error
+from lanes.consumer.entries import LaneMessage, classify_entry, consecutive_prefix, reject_sequence
 from lanes.consumer.redrive import Redriver
 from lanes.consumer.sink import Sink
-from lanes.outages import is_outage, is_transient, is_turn_lost, new_backoff
+from lanes.outages import is_lock_lost, is_outage, is_transient, new_backoff
 from runlane.bus import checkpoints, outbox, stream
-from runlane.bus.checkpoints import Position
-from runlane.bus.retries import Attempts
-from runlane.bus.stream import Entry
+from runlane.bus.checkpoints import LanePosition
+from runlane.bus.retries import FailureTracker
+from runlane.bus.stream import StreamEntry
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, is_subscribed
@@ -38,233 +38,239 @@ log = structlog.get_logger(__name__)
 MAX_ATTEMPTS: Final = 5
 """Failed or crashed attempts until an event is dead-lettered. Source: Event bridge, Delivery guarantees."""
 
-BATCH: Final = 200
+BATCH_SIZE: Final = 200
 """Entries per iteration of an unordered lane."""
 
-HEAL_BATCH: Final = 500
+BACKFILL_BATCH_SIZE: Final = 500
 
-BLOCK: Final = timedelta(seconds=2)
+IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
 
-STANDBY: Final = timedelta(seconds=1)
+STANDBY_INTERVAL: Final = timedelta(seconds=1)
 """Poll interval while the lane is paused or another instance holds its lock."""
 
-PAUSED: Final = timedelta(seconds=30)
+STALL_TIMEOUT: Final = timedelta(seconds=30)
 """An instance that stalls in a transaction for this long loses the lane's lock. Its host may be frozen."""
 
 _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handler calls.", ["lane"])
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
+class SinkCall:
     """The events passed to the sink, and the last sequence number of the batch that they came from."""
 
     events: Sequence[BusEvent] = ()
     last: int = 0
-    since: float = field(default_factory=perf_counter)
+    started_at: float = field(default_factory=perf_counter)
 
 
 @dataclass(slots=True)
-class Done:
+class HandledBatch:
     """The messages to acknowledge and the failure counts to clear after the commit."""
 
-    arrivals: list[Arrival] = field(default_factory=list)
+    messages: list[LaneMessage] = field(default_factory=list)
     attempted: list[int] = field(default_factory=list)
 
 
-class LaneLoop(ABC):
+class LaneConsumer(ABC):
     """One instance of a lane, with dedicated PostgreSQL and Redis connections."""
 
-    def __init__(self, sink: Sink, conn: Connection, redis: Redis, tally: Tally) -> None:
+    def __init__(self, sink: Sink, conn: Connection, redis: Redis, counters: LaneCounters) -> None:
         self._sink = sink
         self._conn = conn
         self._reader = stream.LaneReader(redis, sink.lane)
-        self._attempts = Attempts(redis, sink.lane)
+        self._failures = FailureTracker(redis, sink.lane)
         self._lane: str = sink.lane
-        self._tally = tally
+        self._counters = counters
         self._handler_seconds = _HANDLER_SECONDS.labels(sink.lane)
-        self._letters = Letters(conn, self._reader, sink.lane, tally)
-        self._redriver = Redriver(sink, conn, self._reader, Attempts(redis, sink.lane, "redrives"))
-        self._tried = Tried()
+        self._dead_letters = DeadLetterWriter(conn, self._reader, sink.lane, counters)
+        self._redriver = Redriver(sink, conn, self._reader, FailureTracker(redis, sink.lane, "redrives"))
+        self._sink_call = SinkCall()
         self._is_idle = False
-        self._careful_until = 0  # Events up to this sequence number are handled one at a time.
-        self._is_heir = True  # Set on start, after a failure and after another instance held the lock.
-        self._given = 0  # The highest sequence number known to have been assigned.
-        self._left_after: str | None = None  # None once all inherited pending entries have been read.
+        self._isolate_until = 0  # Events up to this sequence number are handled one at a time.
+        self._needs_recovery = True  # Set on start, after a failure and after another instance held the lock.
+        self._max_sequence = 0  # The highest sequence number known to have been assigned.
+        self._pending_cursor: str | None = None  # None once all inherited pending entries have been read.
 
     @abstractmethod
-    async def _attend(self, at: Position) -> Done:
+    async def _process_batch(self, position: LanePosition) -> HandledBatch:
         """Read and handle one batch inside the iteration's transaction."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Consume events until `stop` is set. Outages are raised; sink errors are counted and retried."""
         backoff = new_backoff()
         while not stop.is_set():
-            await self._redriver.look()
+            await self._redriver.poll()
             try:
                 if self._is_idle:
-                    await self._reader.wait(BLOCK)
-                is_driving = await self.turn()
+                    await self._reader.wait(IDLE_WAIT)
+                is_active = await self.run_once()
             except Exception as error:
-                await self._blame(error)
-                sequence = self._tried.events[0].sequence if self._tried.events else None
+                await self._record_error(error)
+                sequence = self._sink_call.events[0].sequence if self._sink_call.events else None
                 log.exception("lane_failed", lane=self._lane, sequence=sequence)
                 await pause(backoff.next(), stop)
             else:
                 backoff.reset()
-                if not is_driving:
-                    await pause(STANDBY, stop)
+                if not is_active:
+                    await pause(STANDBY_INTERVAL, stop)
 
-    async def turn(self) -> bool:
+    async def run_once(self) -> bool:
         """Run one iteration. Return False if the lane is paused or another instance holds its lock."""
-        self._tried, self._is_idle = Tried(), False
+        self._sink_call, self._is_idle = SinkCall(), False
         try:
             async with self._conn.transaction():
-                at = await checkpoints.take_turn(self._conn, self._lane)
-                if at is None:
-                    self._is_heir = True
-                    self._tally.counts["lock_conflicts"] += 1
+                position = await checkpoints.lock_lane(self._conn, self._lane)
+                if position is None:
+                    self._needs_recovery = True
+                    self._counters.counts["lock_conflicts"] += 1
                     return False
-                if at.is_paused:
+                if position.is_paused:
                     return False
-                if self._is_heir:
-                    await self._attempts.blame_left()
-                    self._left_after, self._is_heir = "0", False
-                done = await self._attend(at)
+                if self._needs_recovery:
+                    await self._failures.record_crash()
+                    self._pending_cursor, self._needs_recovery = "0", False
+                done = await self._process_batch(position)
         except stream.GroupLost:
-            await self._regroup()
+            await self._recreate_group()
             return True
         except asyncio.CancelledError:
-            await self._attempts.put_down()
+            await self._failures.clear_in_flight()
             raise
-        await self._reader.acknowledge([arrival.entry.id for arrival in done.arrivals if arrival.entry])
-        await self._attempts.forget(done.attempted)
-        self._tally.counts.update(arrival.outcome for arrival in done.arrivals if not arrival.is_ghost)
+        await self._reader.acknowledge([message.entry.id for message in done.messages if message.entry])
+        await self._failures.clear(done.attempted)
+        self._counters.counts.update(message.outcome for message in done.messages if not message.is_trimmed)
         return True
 
-    async def _regroup(self) -> None:
+    async def _recreate_group(self) -> None:
         """Recreate the consumer group at the start of the stream.
 
         The pending list was lost with the group, so the lane first rewinds to its checkpoint. The inbox
         filters out duplicates, and events that are missing from the stream are read from the outbox.
         """
         async with self._conn.transaction():
-            if await checkpoints.take_turn(self._conn, self._lane) is None:
+            if await checkpoints.lock_lane(self._conn, self._lane) is None:
                 return
             await checkpoints.rewind(self._conn, self._lane)
         await self._reader.ensure_group()
 
-    async def _arrive(self, entries: Sequence[Entry]) -> list[Arrival]:
+    async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
         """Classify entries. A sequence number that the relay never assigned must not move the checkpoint."""
-        arrivals = [arrive(entry, self._wants) for entry in entries]
-        if any(arrival.sequence > self._given for arrival in arrivals):
+        messages = [classify_entry(entry, self._accepts) for entry in entries]
+        if any(message.sequence > self._max_sequence for message in messages):
             # Read this after the entries, because numbers are committed before they are published.
-            self._given = await checkpoints.given(self._conn)
-        return [each if each.sequence <= self._given else without_place(each) for each in arrivals]
+            self._max_sequence = await checkpoints.get_last_sequence(self._conn)
+        return [item if item.sequence <= self._max_sequence else reject_sequence(item) for item in messages]
 
-    async def _idle(self, at: Position) -> Done:
+    async def _handle_idle(self, position: LanePosition) -> HandledBatch:
         """Handle an empty read. Events that were published but never read must have been trimmed."""
-        if at.published_seq > at.read_seq:
-            return await self._heal(at, at.published_seq)
-        await self._move(at, checkpoints.Advance(at.read_seq))
+        if position.published_seq > position.read_seq:
+            return await self._backfill(position, position.published_seq)
+        await self._save_progress(position, checkpoints.CheckpointUpdate(position.read_seq))
         self._is_idle = True
-        return Done()
+        return HandledBatch()
 
-    async def _heal(self, at: Position, until: int) -> Done:
+    async def _backfill(self, position: LanePosition, until: int) -> HandledBatch:
         """Handle events that are missing from the stream by reading the outbox, or count them as lost."""
-        first = at.read_seq + 1
+        first = position.read_seq + 1
         log.warning("lane_backfilling", lane=self._lane, first=first, last=until)
-        self._left_after = "0"
-        events = await outbox.read(self._conn, first, until, HEAL_BATCH)
+        self._pending_cursor = "0"
+        events = await outbox.read(self._conn, first, until, BACKFILL_BATCH_SIZE)
         if events and events[0].sequence == first:
-            arrivals = [Arrival(e.sequence, e if self._wants(e.envelope.type) else None) for e in events]
-            return await self._hand_in_order(at, unbroken(arrivals), is_new=False)
+            messages = [
+                LaneMessage(e.sequence, e if self._accepts(e.envelope.type) else None) for e in events
+            ]
+            return await self._handle_in_order(position, consecutive_prefix(messages), is_new=False)
         last = events[0].sequence - 1 if events else until
         log.error("events_lost", lane=self._lane, first=first, last=last)
-        self._tally.counts["lost"] += last - at.read_seq
-        await self._move(at, checkpoints.Advance(last, lost=last - at.read_seq))
-        return Done()
+        self._counters.counts["lost"] += last - position.read_seq
+        await self._save_progress(position, checkpoints.CheckpointUpdate(last, lost=last - position.read_seq))
+        return HandledBatch()
 
-    async def _hand_in_order(self, at: Position, run: list[Arrival], *, is_new: bool) -> Done:
+    async def _handle_in_order(
+        self, position: LanePosition, batch: list[LaneMessage], *, is_new: bool
+    ) -> HandledBatch:
         """Pass consecutive events to the sink and advance the checkpoint. A failure aborts the iteration.
 
         `is_new` means that none of them was delivered before. If the first one has failed before, the batch
         is handled one event at a time to isolate the cause.
         """
-        run = await self._fit(run)
-        done = Done(run)
-        events = [arrival.event for arrival in run if arrival.event]
+        batch = await self._limit_batch(batch)
+        done = HandledBatch(batch)
+        events = [message.event for message in batch if message.event]
         if events:
             first = events[0].sequence
             failures = 0
-            if not is_new or first <= self._careful_until:
-                failures = await self._attempts.take_in_hand(first)
+            if not is_new or first <= self._isolate_until:
+                failures = await self._failures.mark_in_flight(first)
                 done.attempted.append(first)
             if failures:
-                self._careful_until = max(self._careful_until, run[-1].sequence)
-            if first <= self._careful_until:
-                done.arrivals = run = [arrival for arrival in run if arrival.sequence <= first]
+                self._isolate_until = max(self._isolate_until, batch[-1].sequence)
+            if first <= self._isolate_until:
+                done.messages = batch = [message for message in batch if message.sequence <= first]
                 events = events[:1]
-            self._tried = Tried(events, run[-1].sequence)
+            self._sink_call = SinkCall(events, batch[-1].sequence)
             if failures >= MAX_ATTEMPTS:
-                await self._give_up(run[-1])
+                await self._dead_letter(batch[-1])
             else:
                 await self._deliver(events)
-        await self._letters.reject(run)
-        entry = run[-1].entry
-        await self._move(at, checkpoints.Advance(run[-1].sequence, entry.id if entry else None))
+        await self._dead_letters.write_unroutable(batch)
+        entry = batch[-1].entry
+        await self._save_progress(
+            position, checkpoints.CheckpointUpdate(batch[-1].sequence, entry.id if entry else None)
+        )
         return done
 
-    async def _fit(self, arrivals: list[Arrival]) -> list[Arrival]:
+    async def _limit_batch(self, messages: list[LaneMessage]) -> list[LaneMessage]:
         """Shorten a batch to the size that the sink can handle in one transaction."""
-        events = [arrival.event for arrival in arrivals if arrival.event]
-        number = await self._sink.fitting(self._conn, events) if len(events) > 1 else len(events)
-        if number == len(events):
-            return arrivals
-        return arrivals[
-            : next(index for index, arrival in enumerate(arrivals) if arrival.event is events[number])
+        events = [message.event for message in messages if message.event]
+        limit = await self._sink.get_batch_limit(self._conn, events) if len(events) > 1 else len(events)
+        if limit == len(events):
+            return messages
+        return messages[
+            : next(index for index, message in enumerate(messages) if message.event is events[limit])
         ]
 
     @abstractmethod
-    async def _move(self, at: Position, to: checkpoints.Advance) -> None:
+    async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
         """Write the lane's progress."""
 
     @abstractmethod
-    async def _receive(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+    async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         """Record events as received and return those that the lane has not handled before."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
-        fresh = await self._receive(events)
+        fresh = await self._deduplicate(events)
         if fresh:
-            began = perf_counter()
+            started = perf_counter()
             await self._sink.handle(self._conn, fresh)
-            self._handler_seconds.observe(perf_counter() - began)
+            self._handler_seconds.observe(perf_counter() - started)
 
-    async def _give_up(self, arrival: Arrival) -> None:
+    async def _dead_letter(self, message: LaneMessage) -> None:
         """Dead-letter an event and record it as received, unless it has already been handled."""
-        if arrival.event and await self._receive([arrival.event]):
-            story = await self._attempts.story(arrival.sequence)
-            entry_id = arrival.entry.id if arrival.entry else None
-            await self._letters.give_up(arrival.event, entry_id, story, MAX_ATTEMPTS)
+        if message.event and await self._deduplicate([message.event]):
+            history = await self._failures.get_history(message.sequence)
+            entry_id = message.entry.id if message.entry else None
+            await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
-    async def _blame(self, error: Exception) -> None:
+    async def _record_error(self, error: Exception) -> None:
         """Count a failed iteration against its event, or re-raise the error if it was an outage."""
-        tried = self._tried
-        self._is_heir = True
-        if is_outage(error) or (not tried.events and is_transient(error)):
-            if is_turn_lost(error):
-                self._tally.counts["locks_lost"] += 1
-            if perf_counter() - tried.since < PAUSED.total_seconds():
-                await self._attempts.put_down()
+        call = self._sink_call
+        self._needs_recovery = True
+        if is_outage(error) or (not call.events and is_transient(error)):
+            if is_lock_lost(error):
+                self._counters.counts["locks_lost"] += 1
+            if perf_counter() - call.started_at < STALL_TIMEOUT.total_seconds():
+                await self._failures.clear_in_flight()
             # Otherwise PostgreSQL ended a stalled transaction, and the next instance counts a crash.
             raise error
-        reason = describe(error)
-        if len(tried.events) == 1:
-            await self._attempts.fail(tried.events[0].sequence, reason)
+        reason = describe_error(error)
+        if len(call.events) == 1:
+            await self._failures.record_failure(call.events[0].sequence, reason)
         else:
-            await self._attempts.put_down()
-        self._tally.note_failure(reason)
-        self._careful_until = max(self._careful_until, tried.last)
+            await self._failures.clear_in_flight()
+        self._counters.record_failure(reason)
+        self._isolate_until = max(self._isolate_until, call.last)
 
-    def _wants(self, event_type: str) -> bool:
+    def _accepts(self, event_type: str) -> bool:
         return is_subscribed(self._sink.lane, event_type) and self._sink.accepts(event_type)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class Tally:
+class LaneCounters:
     """The counts of one lane that have not been reported yet.
 
     Keys: `acked` (handled or dead-lettered), `skipped` (not subscribed), `unknown` (undecodable), `failed`
@@ -16,7 +16,7 @@ class Tally:
     last_error: str | None = None
     """The latest error since the previous report."""
 
-    def note_failure(self, error: str) -> None:
+    def record_failure(self, error: str) -> None:
         """Count a failed handler attempt."""
         self.counts["failed"] += 1
         self.last_error = error

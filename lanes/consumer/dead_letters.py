@@ -9,12 +9,12 @@ from typing import Final
 import structlog
 from prometheus_client import Counter
 
-from lanes.consumer.counters import Tally
-from lanes.consumer.entries import Arrival
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.entries import LaneMessage
 from runlane.bus import dead_letters
-from runlane.bus.dead_letters import Failure, GivenUp
-from runlane.bus.retries import Story
-from runlane.bus.stream import Fields, LaneReader, Letter
+from runlane.bus.dead_letters import FailedEvent, HandlerFailure
+from runlane.bus.retries import FailureHistory
+from runlane.bus.stream import DeadLetterCopy, Fields, LaneReader
 from runlane.core.json_values import clean_text
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, scrub, scrub_text
@@ -22,7 +22,7 @@ from runlane.events.wire import format_time, to_fields
 
 log = structlog.get_logger(__name__)
 
-MAX_CAUSE: Final = 500
+MAX_ERROR_LENGTH: Final = 500
 """The length limit of the `dead_letters.error` column."""
 
 MAX_FIELDS: Final = 50
@@ -34,60 +34,77 @@ _REFUSED_COPIES: Final = Counter(
 )
 
 
-class Letters:
-    def __init__(self, conn: Connection, reader: LaneReader, lane: str, tally: Tally) -> None:
+class DeadLetterWriter:
+    def __init__(self, conn: Connection, reader: LaneReader, lane: str, counters: LaneCounters) -> None:
         self._conn = conn
         self._reader = reader
         self._lane = lane
-        self._tally = tally
+        self._counters = counters
         self._refused_copies = _REFUSED_COPIES.labels(lane)
 
-    async def give_up(self, event: BusEvent, entry_id: str | None, story: Story, attempts: int) -> None:
+    async def write_event(
+        self, event: BusEvent, entry_id: str | None, history: FailureHistory, attempts: int
+    ) -> None:
         """Dead-letter an event that has used up its attempts."""
-        sent, fields, error = event.envelope, to_fields(event), clean_text(story.error, MAX_CAUSE)
-        given_up = GivenUp(
-            self._lane, sent.workspace_id, sent.id, event.sequence, sent.type, sent.subject, fields, entry_id
+        envelope, fields, error = (
+            event.envelope,
+            to_fields(event),
+            clean_text(history.error, MAX_ERROR_LENGTH),
         )
-        await dead_letters.write(self._conn, given_up, Failure(attempts, error, story.first_at))
+        failed = FailedEvent(
+            self._lane,
+            envelope.workspace_id,
+            envelope.id,
+            event.sequence,
+            envelope.type,
+            envelope.subject,
+            fields,
+            entry_id,
+        )
+        await dead_letters.create(self._conn, failed, HandlerFailure(attempts, error, history.first_at))
         now = datetime.now(UTC)
-        notes = {
+        details = {
             "dlqerror": error,
             "dlqattempts": str(attempts),
             "dlqentry": entry_id or "",
-            "dlqfirst": format_time(story.first_at or now),
+            "dlqfirst": format_time(history.first_at or now),
             "dlqtime": format_time(now),
         }
-        await self._copy(Letter(sent.workspace_id, key_of(self._lane, sent.id), fields, notes))
-        self._tally.counts["dead"] += 1
-        log.error("event_dead_lettered", lane=self._lane, event_id=str(sent.id), type=sent.type, error=error)
+        await self._copy(
+            DeadLetterCopy(envelope.workspace_id, dead_letter_key(self._lane, envelope.id), fields, details)
+        )
+        self._counters.counts["dead"] += 1
+        log.error(
+            "event_dead_lettered", lane=self._lane, event_id=str(envelope.id), type=envelope.type, error=error
+        )
 
-    async def reject(self, arrivals: list[Arrival]) -> None:
+    async def write_unroutable(self, messages: list[LaneMessage]) -> None:
         """Store the entries that could not be decoded, so that an operator can inspect them."""
-        for arrival in arrivals:
-            if arrival.entry and arrival.fault:
-                entry_id, fields = arrival.entry.id, _legible(arrival.entry.fields)
-                await dead_letters.write_entry(
-                    self._conn, self._lane, entry_id, fields, arrival.fault[:MAX_CAUSE]
+        for message in messages:
+            if message.entry and message.error:
+                entry_id, fields = message.entry.id, _sanitize_fields(message.entry.fields)
+                await dead_letters.create_unroutable(
+                    self._conn, self._lane, entry_id, fields, message.error[:MAX_ERROR_LENGTH]
                 )
-                notes = {"dlqerror": arrival.fault, "dlqtime": format_time(datetime.now(UTC))}
-                await self._copy(Letter(None, entry_id, fields, notes))
-                log.warning("entry_unroutable", lane=self._lane, entry_id=entry_id, error=arrival.fault)
+                details = {"dlqerror": message.error, "dlqtime": format_time(datetime.now(UTC))}
+                await self._copy(DeadLetterCopy(None, entry_id, fields, details))
+                log.warning("entry_unroutable", lane=self._lane, entry_id=entry_id, error=message.error)
 
-    async def _copy(self, letter: Letter) -> None:
-        if not await self._reader.dead_letter(letter):
+    async def _copy(self, copy: DeadLetterCopy) -> None:
+        if not await self._reader.copy_dead_letter(copy):
             self._refused_copies.inc()
 
 
-def key_of(lane: str, event_id: object) -> str:
+def dead_letter_key(lane: str, event_id: object) -> str:
     return f"{lane}/{event_id}"
 
 
-def describe(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Format an error's type and message for storage, redacted and truncated."""
-    return clean_text(scrub_text(f"{type(error).__name__}: {error}"), MAX_CAUSE)
+    return clean_text(scrub_text(f"{type(error).__name__}: {error}"), MAX_ERROR_LENGTH)
 
 
-def _legible(fields: Fields) -> dict[str, str]:
+def _sanitize_fields(fields: Fields) -> dict[str, str]:
     """Decode, truncate and redact the fields of an untrusted entry."""
     texts = {
         clean_text(name.decode(errors="replace"), MAX_FIELD_BYTES): scrub_text(

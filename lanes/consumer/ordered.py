@@ -7,60 +7,62 @@ consumer needs no inbox. Source: Event bridge, Delivery guarantees, Ordering.
 from collections.abc import Sequence
 from typing import Final
 
-from lanes.consumer.base import Done, LaneLoop
-from lanes.consumer.entries import NOWHERE, unbroken
+from lanes.consumer.base import HandledBatch, LaneConsumer
+from lanes.consumer.entries import NO_SEQUENCE, consecutive_prefix
 from runlane.bus import checkpoints
-from runlane.bus.checkpoints import Position
-from runlane.bus.stream import Entry
+from runlane.bus.checkpoints import LanePosition
+from runlane.bus.stream import StreamEntry
 from runlane.events import BusEvent
 
-BATCH: Final = 500
+BATCH_SIZE: Final = 500
 """Entries per iteration. Batches are large because the commit dominates the cost."""
 
-CAREFUL_BATCH: Final = 20
+ISOLATION_BATCH_SIZE: Final = 20
 """Pending entries to read per iteration while events are retried one at a time."""
 
 
-class OrderedLoop(LaneLoop):
-    async def _attend(self, at: Position) -> Done:
+class OrderedConsumer(LaneConsumer):
+    async def _process_batch(self, position: LanePosition) -> HandledBatch:
         """Handle the events that directly follow the checkpoint."""
-        entries, is_new = await self._next(at)
-        arrivals = await self._arrive(entries)
-        old = [arrival for arrival in arrivals if arrival.sequence <= at.last_seq]
-        fresh = [arrival for arrival in arrivals if arrival.sequence > at.last_seq]
-        await self._letters.reject([arrival for arrival in old if arrival.sequence == NOWHERE])
+        entries, is_new = await self._read_entries(position)
+        messages = await self._classify(entries)
+        old = [message for message in messages if message.sequence <= position.last_seq]
+        fresh = [message for message in messages if message.sequence > position.last_seq]
+        await self._dead_letters.write_unroutable(
+            [message for message in old if message.sequence == NO_SEQUENCE]
+        )
         if not fresh and old:
-            done = Done()
+            done = HandledBatch()
         elif not fresh:
-            self._left_after = "0"  # Another instance may have left entries pending.
-            done = await self._idle(at)
-        elif fresh[0].sequence > at.last_seq + 1:
-            done = await self._fill(at, fresh[0].sequence - 1, is_new=is_new)
+            self._pending_cursor = "0"  # Another instance may have left entries pending.
+            done = await self._handle_idle(position)
+        elif fresh[0].sequence > position.last_seq + 1:
+            done = await self._fill_gap(position, fresh[0].sequence - 1, is_new=is_new)
         else:
-            done = await self._hand_in_order(at, unbroken(fresh), is_new=is_new)
-            if len(done.arrivals) < len(fresh):
-                self._left_after = "0"
-        return Done(old + done.arrivals, done.attempted)
+            done = await self._handle_in_order(position, consecutive_prefix(fresh), is_new=is_new)
+            if len(done.messages) < len(fresh):
+                self._pending_cursor = "0"
+        return HandledBatch(old + done.messages, done.attempted)
 
-    async def _next(self, at: Position) -> tuple[list[Entry], bool]:
+    async def _read_entries(self, position: LanePosition) -> tuple[list[StreamEntry], bool]:
         """Read pending entries or, if there are none, new ones. The flag is True for new entries."""
-        if self._left_after is not None:
-            is_careful = at.last_seq < self._careful_until
-            left = await self._reader.read_pending(CAREFUL_BATCH if is_careful else BATCH)
-            if left:
-                return left, False
-            self._left_after = None
-        return await self._reader.read_new(BATCH), True
+        if self._pending_cursor is not None:
+            is_isolating = position.last_seq < self._isolate_until
+            pending = await self._reader.read_pending(ISOLATION_BATCH_SIZE if is_isolating else BATCH_SIZE)
+            if pending:
+                return pending, False
+            self._pending_cursor = None
+        return await self._reader.read_new(BATCH_SIZE), True
 
-    async def _fill(self, at: Position, until: int, *, is_new: bool) -> Done:
+    async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
         """Look for missing events in the pending list first, and then in the outbox."""
         if is_new:
-            self._left_after = "0"
-            return Done()
-        return await self._heal(at, until)
+            self._pending_cursor = "0"
+            return HandledBatch()
+        return await self._backfill(position, until)
 
-    async def _move(self, at: Position, to: checkpoints.Advance) -> None:
-        await checkpoints.advance(self._conn, self._lane, to, read_seq=to.last_seq)
+    async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
+        await checkpoints.advance(self._conn, self._lane, progress, read_seq=progress.last_seq)
 
-    async def _receive(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+    async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
         return events

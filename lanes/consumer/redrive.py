@@ -10,21 +10,20 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer.dead_letters import describe, key_of
+from lanes.consumer.dead_letters import dead_letter_key, describe_error
 from lanes.consumer.sink import Sink
 from lanes.outages import is_outage, is_transient
 from runlane.bus import checkpoints, dead_letters
-from runlane.bus.dead_letters import Asked
-from runlane.bus.retries import CRASHED, Attempts
+from runlane.bus.retries import CRASH_ERROR, FailureTracker
 from runlane.bus.stream import LaneReader
 from runlane.db.connection import Connection
-from runlane.events.wire import BusEvent, decode
+from runlane.events.wire import decode
 
 log = structlog.get_logger(__name__)
 
-LOOK: Final = timedelta(seconds=1)
+POLL_INTERVAL: Final = timedelta(seconds=1)
 
-PORTION: Final = 20
+BATCH_SIZE: Final = 20
 """Redrives between two iterations of the lane, limited so that they do not delay new events."""
 
 
@@ -33,23 +32,23 @@ MAX_ATTEMPTS: Final = 5
 
 
 class Redriver:
-    def __init__(self, sink: Sink, conn: Connection, reader: LaneReader, attempts: Attempts) -> None:
+    def __init__(self, sink: Sink, conn: Connection, reader: LaneReader, failures: FailureTracker) -> None:
         self._sink = sink
         self._conn = conn
         self._reader = reader
-        self._attempts = attempts
+        self._failures = failures
         self._lane: str = sink.lane
-        self._look_at = 0.0
+        self._next_poll_at = 0.0
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Process one batch of requests. Only outages are raised, so a dead letter cannot block the lane."""
         now = asyncio.get_running_loop().time()
-        if now < self._look_at:
+        if now < self._next_poll_at:
             return
-        self._look_at = now + LOOK.total_seconds()
+        self._next_poll_at = now + POLL_INTERVAL.total_seconds()
         try:
             await self._purge()
-            for _ in range(PORTION):
+            for _ in range(BATCH_SIZE):
                 if not await self._redrive_next():
                     return
         except Exception as error:
@@ -57,50 +56,50 @@ class Redriver:
                 raise
             log.exception("redrive_poll_failed", lane=self._lane)
         else:
-            self._look_at = now
+            self._next_poll_at = now
 
     async def _redrive_next(self) -> bool:
         """Redrive the oldest requested dead letter.
 
         Return False if there is none or the lane is unavailable.
         """
-        letter = None
+        row = None
         try:
             async with self._conn.transaction():
-                at = await checkpoints.take_turn(self._conn, self._lane)
-                if at is None or at.is_paused:
+                position = await checkpoints.lock_lane(self._conn, self._lane)
+                if position is None or position.is_paused:
                     return False
-                letter = await dead_letters.next_asked(self._conn, self._lane)
-                if letter is None:
+                row = await dead_letters.lock_next_redrive(self._conn, self._lane)
+                if row is None:
                     return False
-                error = await self._hand(letter)
-                await dead_letters.finish(self._conn, letter, error)
+                error = await self._deliver(row)
+                await dead_letters.finish_redrive(self._conn, row, error)
         except asyncio.CancelledError:
-            await self._attempts.put_down()
+            await self._failures.clear_in_flight()
             raise
         except Exception as failure:
-            if letter is None or is_outage(failure):
-                await self._attempts.put_down()
+            if row is None or is_outage(failure):
+                await self._failures.clear_in_flight()
                 raise
-            error = describe(failure)
+            error = describe_error(failure)
             async with self._conn.transaction():
-                await dead_letters.finish(self._conn, letter, error)
-        await self._attempts.forget([letter.bus_seq])
-        log.info("dead_letter_redriven", lane=self._lane, letter_id=str(letter.id), error=error)
+                await dead_letters.finish_redrive(self._conn, row, error)
+        await self._failures.clear([row.bus_seq])
+        log.info("dead_letter_redriven", lane=self._lane, letter_id=str(row.id), error=error)
         return True
 
-    async def _hand(self, letter: dead_letters.DeadLetterRow) -> str | None:
+    async def _deliver(self, row: dead_letters.DeadLetterRow) -> str | None:
         """Pass the event to the sink, or return an error if it has crashed the process too often."""
-        await self._attempts.blame_left()
-        if await self._attempts.take_in_hand(letter.bus_seq) >= MAX_ATTEMPTS:
-            return CRASHED
-        event = decode({name.encode(): text.encode() for name, text in letter.fields.items()})
+        await self._failures.record_crash()
+        if await self._failures.mark_in_flight(row.bus_seq) >= MAX_ATTEMPTS:
+            return CRASH_ERROR
+        event = decode({name.encode(): text.encode() for name, text in row.fields.items()})
         await self._sink.handle(self._conn, [event])
         return None
 
     async def _purge(self) -> None:
         async with self._conn.transaction():
-            purged = await dead_letters.drop_purged(self._conn, self._lane)
-            for letter in purged:
-                key = letter.entry_id if letter.workspace_id is None else key_of(self._lane, letter.event_id)
-                await self._reader.take_back(letter.workspace_id, str(key))
+            purged = await dead_letters.delete_purged(self._conn, self._lane)
+            for row in purged:
+                key = row.entry_id if row.workspace_id is None else dead_letter_key(self._lane, row.event_id)
+                await self._reader.delete_dead_letter(row.workspace_id, str(key))

@@ -1,16 +1,13 @@
 """The entry point of a lane, which opens its connections and runs its consumer."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from lanes.consumer import base
-from lanes.consumer.base import LaneLoop, open_bus
-from lanes.consumer.counters import Tallies, Tally
-from lanes.consumer.ordered import OrderedLoop
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.sink import Sink
-from lanes.consumer.unordered import UnorderedLoop
+from lanes.consumer.unordered import UnorderedConsumer
 from runlane.bus import checkpoints, stream
 from runlane.db import connection
 
@@ -19,18 +16,18 @@ from runlane.db import connection
 class LaneConfig:
     database_url: str
     redis_url: str
-    counters: dict[str, Tally] = field(default_factory=dict)
+    counters: dict[str, LaneCounters] = field(default_factory=dict)
 
 
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
     """Run a lane until `stop` is set. An outage is raised, and the supervisor then restarts the lane."""
-    redis = stream.connect(config.redis_url, block_s=base.BLOCK.total_seconds())
+    redis = stream.connect(config.redis_url, block_s=base.IDLE_WAIT.total_seconds())
     try:
         pool = await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}")
         async with pool, pool.acquire() as conn:
-            await checkpoints.bound_turns(conn, base.PAUSED)
+            await checkpoints.set_stall_timeout(conn, base.STALL_TIMEOUT)
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
-            consumer = OrderedLoop if sink.is_ordered else UnorderedLoop
-            await consumer(sink, conn, redis, config.counters.setdefault(sink.lane, Tally())).run(stop)
+            consumer = OrderedConsumer if sink.is_ordered else UnorderedConsumer
+            await consumer(sink, conn, redis, config.counters.setdefault(sink.lane, LaneCounters())).run(stop)
     finally:
         await redis.aclose()

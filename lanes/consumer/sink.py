@@ -24,7 +24,7 @@ class Sink(Protocol):
     def accepts(self, event_type: str) -> bool:
         """Return whether to handle this event type. Other events only advance the checkpoint."""
 
-    async def fitting(self, conn: Connection, events: Sequence[BusEvent]) -> int:
+    async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
         """Return how many of the leading events fit in one short transaction; at least one."""
         return len(events)
 

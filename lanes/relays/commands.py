@@ -16,7 +16,7 @@ import structlog
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from lanes.consumer.dead_letters import describe
+from lanes.consumer.dead_letters import describe_error
 from runlane.core import names
 from runlane.db import commands
 from runlane.db.commands import Command, CommandKind
@@ -31,12 +31,12 @@ from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
 log = structlog.get_logger(__name__)
 
-BATCH: Final = 100
-POLL: Final = timedelta(seconds=1)
+BATCH_SIZE: Final = 100
+POLL_INTERVAL: Final = timedelta(seconds=1)
 MAX_BACKOFF_S: Final = 60.0
 CALL_TIMEOUT_S: Final = 10.0
 
-TOLD: Final = (
+RELAYED_KINDS: Final = (
     CommandKind.START_RUN,
     CommandKind.NUDGE,
     CommandKind.SCHEDULE,
@@ -46,7 +46,7 @@ TOLD: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Relayed:
+class RelayResult:
     done: int
     failed: int
 
@@ -72,75 +72,75 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
     async def step() -> bool:
         return (await relay_once(pool, client, limits)).done > 0
 
-    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL, stop)
+    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL_INTERVAL, stop)
 
 
-async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Relayed:
+async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
     """Send one batch of due commands, and mark each as done, postponed or parked."""
     async with pool.acquire() as conn, conn.transaction():
-        due = await commands.take(conn, BATCH, TOLD)
+        due = await commands.take(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
-            conn, [each.schedule_id for each in due if each.schedule_id]
+            conn, [item.schedule_id for item in due if item.schedule_id]
         )
-        telling = _Telling(client, limits, plans)
-        faults = await asyncio.gather(*(_tell(telling, command) for command in due))
-        failed = {each.command_id: fault for each, fault in zip(due, faults, strict=True) if fault}
-        await commands.mark_done(conn, [each.command_id for each in due if each.command_id not in failed])
-        foreseen = {number: fault.text for number, fault in failed.items() if fault.is_foreseen}
-        others = {number: fault.text for number, fault in failed.items() if not fault.is_foreseen}
-        await commands.put_off(conn, foreseen, MAX_BACKOFF_S)
-        await commands.put_aside(conn, others)
-    return Relayed(len(due) - len(failed), len(failed))
+        context = _SendContext(client, limits, plans)
+        errors = await asyncio.gather(*(_send(context, command) for command in due))
+        failed = {item.command_id: error for item, error in zip(due, errors, strict=True) if error}
+        await commands.mark_done(conn, [item.command_id for item in due if item.command_id not in failed])
+        expected = {key: error.text for key, error in failed.items() if error.is_expected}
+        unexpected = {key: error.text for key, error in failed.items() if not error.is_expected}
+        await commands.put_off(conn, expected, MAX_BACKOFF_S)
+        await commands.put_aside(conn, unexpected)
+    return RelayResult(len(due) - len(failed), len(failed))
 
 
 @dataclass(frozen=True, slots=True)
-class _Telling:
+class _SendContext:
     client: Client
     limits: DispatchLimits
     plans: Mapping[UUID, schedules.DesiredSchedule]
 
 
 @dataclass(frozen=True, slots=True)
-class _Fault:
+class _SendError:
     """The reason why a command must be retried. An unexpected error parks the command."""
 
     text: str
-    is_foreseen: bool = True
+    is_expected: bool = True
 
 
-async def _tell(telling: _Telling, command: Command) -> _Fault | None:
-    if command.schedule_id is not None and command.schedule_id not in telling.plans:
-        return _Fault("Another relay is updating this schedule.")
+async def _send(context: _SendContext, command: Command) -> _SendError | None:
+    if command.schedule_id is not None and command.schedule_id not in context.plans:
+        return _SendError("Another relay is updating this schedule.")
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
-            await _call(telling, command)
+            await _call_temporal(context, command)
     except TimeoutError:
-        return _Fault(f"Temporal did not respond within {CALL_TIMEOUT_S:g} seconds.")
+        return _SendError(f"Temporal did not respond within {CALL_TIMEOUT_S:g} seconds.")
     except RPCError as error:
         if command.kind is CommandKind.NUDGE and error.status is RPCStatusCode.NOT_FOUND:
             return None
         log.warning(
             "command_not_relayed", command=command.command_id, kind=command.kind, error=str(error)[:200]
         )
-        return _Fault(scrub_text(str(error))[:500])
+        return _SendError(scrub_text(str(error))[:500])
     except Exception as error:
         log.exception("command_parked", command=command.command_id, kind=command.kind)
-        return _Fault(describe(error), is_foreseen=False)
+        return _SendError(describe_error(error), is_expected=False)
     return None
 
 
-async def _call(telling: _Telling, command: Command) -> None:
-    client = telling.client
+async def _call_temporal(context: _SendContext, command: Command) -> None:
+    client = context.client
     match command.kind:
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
                 to_start = RunToStart(run.run_id, run.workspace_id, run.summary, run.kind)
-                await start_run_workflow(client, to_start, telling.limits)
+                await start_run_workflow(client, to_start, context.limits)
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:
             if command.schedule_id is not None:
-                await sync_schedule(client, telling.plans[command.schedule_id])
+                await sync_schedule(client, context.plans[command.schedule_id])
         case CommandKind.FIRE:
             await start_firing_workflow(client, command.workflow_id, command.payload)
         case CommandKind.DELIVER:

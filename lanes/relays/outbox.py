@@ -17,7 +17,7 @@ import asyncpg
 import structlog
 from prometheus_client import Counter, Histogram
 
-from lanes.relays.backpressure import Hold, Pacer
+from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bus import checkpoints, dead_letters, outbox, stream
 from runlane.core import names
 from runlane.core.backoff import pause
@@ -30,22 +30,22 @@ from runlane.events.wire import to_fields, validate
 
 log = structlog.get_logger(__name__)
 
-CALL_LIMIT: Final = 100
-PACE: Final = timedelta(milliseconds=50)
-POLL: Final = timedelta(milliseconds=500)
+PUBLISH_CHUNK_SIZE: Final = 100
+PACE_INTERVAL: Final = timedelta(milliseconds=50)
+POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
-LINGER: Final = timedelta(milliseconds=15)
-MOST_LINGER: Final = timedelta(milliseconds=150)
+LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
+MAX_LINGER: Final = timedelta(milliseconds=150)
 """Delay after a small batch, per event and in total.
 
 Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
 one publishes immediately.
 """
 
-HOUSEKEEPING: Final = timedelta(hours=1)
-LOOK_BACK: Final = timedelta(minutes=1)
-PRUNE_TURNS: Final = 200
-PRUNE_LIMIT: Final = 5000
+HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
+FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
+MAX_PRUNE_BATCHES: Final = 200
+PRUNE_BATCH_SIZE: Final = 5000
 
 # Keepalives release the leader lock if this host disappears without closing its connection.
 _KEEPALIVE: Final = {
@@ -55,7 +55,7 @@ _KEEPALIVE: Final = {
 }
 
 # On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
-PLANNER: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
+PLANNER_SETTINGS: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
 
 _PUBLISHED: Final = Counter("bridge_published_total", "Events published to the stream.")
 _PUBLISH_SECONDS: Final = Histogram("bridge_publish_seconds", "Duration of writes to the stream.")
@@ -76,17 +76,17 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
     """
     redis = stream.connect(config.redis_url)
     try:
-        await stream.examine_server(redis)
+        await stream.check_server(redis)
         async with _connection(config.database_url) as conn:
-            publisher = stream.Publisher(redis, cap=config.cap)
-            await Relay(conn, publisher, cap=config.cap).run(stop)
+            publisher = stream.StreamPublisher(redis, cap=config.cap)
+            await OutboxRelay(conn, publisher, cap=config.cap).run(stop)
     finally:
         await redis.aclose()
 
 
 @asynccontextmanager
 async def _connection(url: str) -> AsyncIterator[Connection]:
-    settings = session_settings("runlane-relay") | _KEEPALIVE | PLANNER
+    settings = session_settings("runlane-relay") | _KEEPALIVE | PLANNER_SETTINGS
     conn: Connection = await asyncpg.connect(url, command_timeout=COMMAND_TIMEOUT_S, server_settings=settings)
     try:
         await prepare(conn)
@@ -97,25 +97,25 @@ async def _connection(url: str) -> AsyncIterator[Connection]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
+class _Position:
     """The end of the stream. If the stream is empty, `base` is the sequence number to start it with."""
 
     last: int
     base: int | None = None
 
 
-class Relay:
+class OutboxRelay:
     """A relay on one database connection, which holds the leader lock and receives notifications."""
 
-    def __init__(self, conn: Connection, publisher: stream.Publisher, *, cap: int) -> None:
+    def __init__(self, conn: Connection, publisher: stream.StreamPublisher, *, cap: int) -> None:
         self._conn = conn
         self._publisher = publisher
         self._pacer = Pacer(cap)
         self._wake = asyncio.Event()
-        self._place: _Place | None = None
+        self._position: _Position | None = None
         """None if the position must be read from Redis before the next publish."""
-        self._bound = outbox.Bound()
-        self._served_to = outbox.FIRST
+        self._watermark = outbox.Watermark()
+        self._workspace_cursor = outbox.MIN_WORKSPACE_ID
 
     async def run(self, stop: asyncio.Event) -> None:
         """Wait for the leader lock, then relay events until `stop` is set."""
@@ -125,94 +125,101 @@ class Relay:
                 log.info("relay_became_leader")
                 await self._lead(stop)
             else:
-                await pause(POLL, stop)
+                await pause(POLL_INTERVAL, stop)
 
     async def _lead(self, stop: asyncio.Event) -> None:
         clock = asyncio.get_running_loop().time
-        next_housekeeping = next_look_back = clock()
-        self._place = await self._find_place()
+        next_housekeeping = next_full_scan = clock()
+        self._position = await self._find_position()
         while not stop.is_set():
             if clock() >= next_housekeeping:
-                next_housekeeping = clock() + HOUSEKEEPING.total_seconds()
-                await self._keep_house()
-            if clock() >= next_look_back:
-                next_look_back = clock() + LOOK_BACK.total_seconds()
-                self._bound.forget()
-            moved = await self.turn()
-            if self._pacer.hold is Hold.PACE:
-                await pause(PACE, stop)
-            elif moved < CALL_LIMIT:
-                await self._rest(stop, self._linger(moved))
+                next_housekeeping = clock() + HOUSEKEEPING_INTERVAL.total_seconds()
+                await self._run_housekeeping()
+            if clock() >= next_full_scan:
+                next_full_scan = clock() + FULL_SCAN_INTERVAL.total_seconds()
+                self._watermark.reset()
+            published = await self.run_once()
+            if self._pacer.hold is HoldReason.PACE:
+                await pause(PACE_INTERVAL, stop)
+            elif published < PUBLISH_CHUNK_SIZE:
+                await self._wait_for_events(stop, self._linger(published))
 
-    async def turn(self) -> int:
+    async def run_once(self) -> int:
         """Publish one batch and return its size."""
         self._wake.clear()
-        place = self._place or await self._find_place()
+        position = self._position or await self._find_position()
         # The position is unknown unless this iteration succeeds.
-        self._place = None
-        bus = await outbox.bus(self._conn, self._bound.last_id, self._pacer.reach)
-        self._bound.note_look(bus)
-        limit = self._pacer.limit(place.last, bus, asyncio.get_running_loop().time())
-        events = await self._next_events(place, bus, limit) if limit else []
+        self._position = None
+        bus = await outbox.read_snapshot(self._conn, self._watermark.last_id, self._pacer.lag_limits)
+        self._watermark.observe_snapshot(bus)
+        limit = self._pacer.limit(position.last, bus, asyncio.get_running_loop().time())
+        events = await self._next_events(position, bus, limit) if limit else []
         if events is None:
             return 0
-        self._place = await self._publish(place, events)
-        return self._place.last - place.last if self._place else 0
+        self._position = await self._publish(position, events)
+        return self._position.last - position.last if self._position else 0
 
-    async def _next_events(self, place: _Place, bus: outbox.Bus, limit: int) -> list[BusEvent] | None:
+    async def _next_events(
+        self, position: _Position, bus: outbox.BusSnapshot, limit: int
+    ) -> list[BusEvent] | None:
         """Return the next events to publish, sequencing more if needed. None means the position is stale."""
-        if bus.last_seq > place.last:
-            return await outbox.read(self._conn, place.last + 1, bus.last_seq, limit)
+        if bus.last_seq > position.last:
+            return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
         if not bus.has_more:
             return []
         async with self._conn.transaction():
-            sequenced = await outbox.sequence(self._conn, limit, self._bound.last_id, self._served_to)
-        if sequenced is None or sequenced.before != place.last:
+            sequenced = await outbox.assign_sequences(
+                self._conn, limit, self._watermark.last_id, self._workspace_cursor
+            )
+        if sequenced is None or sequenced.before != position.last:
             return None
-        self._bound.note_numbers(sequenced, limit)
-        self._served_to = sequenced.served_to
+        self._watermark.observe_batch(sequenced, limit)
+        self._workspace_cursor = sequenced.workspace_cursor
         return sequenced.events
 
-    async def _publish(self, place: _Place, events: list[BusEvent]) -> _Place | None:
+    async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
         """Publish events in chunks. Return the new position, or None if the stream rejected an event."""
-        for at in range(0, len(events), CALL_LIMIT):
-            chunk = events[at : at + CALL_LIMIT]
-            entries = [(e.sequence, _fields(e)) for e in chunk]
-            began = perf_counter()
-            answer = await self._publisher.publish(entries, place.base)
-            _PUBLISHED.inc(answer.accepted)
-            _PUBLISH_SECONDS.observe(perf_counter() - began)
-            if answer.begun and (epoch := await outbox.begin_epoch(self._conn, chunk[0].sequence)) > 1:
+        for start in range(0, len(events), PUBLISH_CHUNK_SIZE):
+            chunk = events[start : start + PUBLISH_CHUNK_SIZE]
+            entries = [(e.sequence, _encode(e)) for e in chunk]
+            started = perf_counter()
+            result = await self._publisher.publish(entries, position.base)
+            _PUBLISHED.inc(result.accepted)
+            _PUBLISH_SECONDS.observe(perf_counter() - started)
+            if (
+                result.is_new_stream
+                and (epoch := await outbox.begin_epoch(self._conn, chunk[0].sequence)) > 1
+            ):
                 log.warning("bus_epoch_changed", epoch=epoch, base=chunk[0].sequence)
-            if answer.accepted < len(chunk):
-                log.warning("stream_out_of_step", expected=chunk[0].sequence, last=answer.last)
+            if result.accepted < len(chunk):
+                log.warning("stream_out_of_step", expected=chunk[0].sequence, last=result.last)
                 return None
-            place = _Place(chunk[-1].sequence)
+            position = _Position(chunk[-1].sequence)
         if events:
-            await outbox.mark_published(self._conn, place.last)
-        return place
+            await outbox.mark_published(self._conn, position.last)
+        return position
 
-    async def _find_place(self) -> _Place:
+    async def _find_position(self) -> _Position:
         """Find the end of the stream. Delete the stream if the outbox cannot continue it."""
-        newest = await self._publisher.newest()
+        newest = await self._publisher.get_newest()
         # Read this after the stream, because numbers are committed before they are published.
-        bus = await outbox.bus(self._conn, reach=self._pacer.reach)
+        bus = await outbox.read_snapshot(self._conn, lag_limits=self._pacer.lag_limits)
         if newest is not None:
-            fault = await self._fault_of(newest, bus)
-            if fault is None:
+            mismatch = await self._find_mismatch(newest, bus)
+            if mismatch is None:
                 if bus.oldest_unpublished is not None and bus.oldest_unpublished <= newest.sequence:
                     await outbox.mark_published(self._conn, newest.sequence)
-                return _Place(newest.sequence)
-            log.error("stream_mismatch", reason=fault, newest=newest.sequence, last_seq=bus.last_seq)
-            await self._publisher.remove(newest.sequence)
+                return _Position(newest.sequence)
+            log.error("stream_mismatch", reason=mismatch, newest=newest.sequence, last_seq=bus.last_seq)
+            await self._publisher.delete_stream(newest.sequence)
         floor = bus.slowest
         if floor is None:
             floor = bus.last_seq if bus.oldest_unpublished is None else bus.oldest_unpublished - 1
         following = await outbox.read(self._conn, floor + 1, bus.last_seq, 1)
         base = following[0].sequence if following else bus.last_seq + 1
-        return _Place(base - 1, base)
+        return _Position(base - 1, base)
 
-    async def _fault_of(self, newest: stream.Newest, bus: outbox.Bus) -> str | None:
+    async def _find_mismatch(self, newest: stream.NewestEntry, bus: outbox.BusSnapshot) -> str | None:
         """Return the reason why the outbox cannot continue this stream, or None if it can."""
         if newest.sequence > bus.last_seq:
             return "The stream is ahead of the outbox. The database may have been restored."
@@ -220,37 +227,37 @@ class Relay:
             following = await outbox.read(self._conn, newest.sequence + 1, bus.last_seq, 1)
             if not following or following[0].sequence > newest.sequence + 1:
                 return "The stream ends before the oldest event in the outbox. Redis may have been restored."
-        expected = await outbox.event_id_at(self._conn, newest.sequence)
+        expected = await outbox.get_event_id(self._conn, newest.sequence)
         if expected is not None and str(expected) != newest.event_id:
             return "The newest entry does not match the outbox. A restore or an external writer changed it."
         return None
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         try:
-            made = await outbox.ensure_partitions(self._conn)
+            created = await outbox.ensure_partitions(self._conn)
         except asyncpg.PostgresError as error:
             # Not fatal: events go to the default partition.
             log.error("outbox_partitioning_failed", error=str(error))  # noqa: TRY400
         else:
-            log.info("outbox_partitions_ensured", created=made)
+            log.info("outbox_partitions_ensured", created=created)
         for prune in (checkpoints.prune_inbox, dead_letters.prune):
             # Pruning delays publishing, so any remainder waits for the next housekeeping pass.
-            for _ in range(PRUNE_TURNS):
-                if await prune(self._conn, PRUNE_LIMIT) < PRUNE_LIMIT:
+            for _ in range(MAX_PRUNE_BATCHES):
+                if await prune(self._conn, PRUNE_BATCH_SIZE) < PRUNE_BATCH_SIZE:
                     break
 
-    def _linger(self, moved: int) -> timedelta:
+    def _linger(self, published: int) -> timedelta:
         if self._pacer.hold:
-            return PACE  # Avoid waking for every insert while events are being held.
-        return min(moved * LINGER, MOST_LINGER)
+            return PACE_INTERVAL  # Avoid waking for every insert while events are being held.
+        return min(published * LINGER_PER_EVENT, MAX_LINGER)
 
-    async def _rest(self, stop: asyncio.Event, linger: timedelta) -> None:
+    async def _wait_for_events(self, stop: asyncio.Event, linger: timedelta) -> None:
         await pause(linger, stop)
-        if not await pause(POLL, self._wake, stop):
-            self._place = None  # Use the idle time to check that the stream still exists.
+        if not await pause(POLL_INTERVAL, self._wake, stop):
+            self._position = None  # Use the idle time to check that the stream still exists.
 
 
-def _fields(event: BusEvent) -> dict[str, str]:
+def _encode(event: BusEvent) -> dict[str, str]:
     fields = to_fields(event)
     try:
         validate(event, fields)

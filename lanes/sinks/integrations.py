@@ -19,25 +19,25 @@ class IntegrationsSink(Sink):
         return is_deliverable(event_type)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        await deliveries.enqueue_deliveries(conn, [_outgoing(event) for event in events])
+        await deliveries.enqueue_deliveries(conn, [_to_outbound_event(event) for event in events])
 
 
-def _outgoing(event: BusEvent) -> OutboundEvent:
-    sent = event.envelope
+def _to_outbound_event(event: BusEvent) -> OutboundEvent:
+    envelope = event.envelope
     return OutboundEvent(
-        workspace_id=sent.workspace_id,
-        event_id=sent.id,
-        type=sent.type,
-        subject=sent.subject,
+        workspace_id=envelope.workspace_id,
+        event_id=envelope.id,
+        type=envelope.type,
+        subject=envelope.subject,
         sequence=event.sequence,
-        severity=severity_of(sent.type, sent.data),
-        run_id=_run_of(sent.data),
-        is_bulk="cause" in sent.attributes,
+        severity=severity_of(envelope.type, envelope.data),
+        run_id=_parse_run_id(envelope.data),
+        is_bulk="cause" in envelope.attributes,
         body=outbound_body(event),
     )
 
 
-def _run_of(data: Mapping[str, object]) -> UUID | None:
+def _parse_run_id(data: Mapping[str, object]) -> UUID | None:
     try:
         return UUID(str(data["run_id"]))
     except (KeyError, ValueError):

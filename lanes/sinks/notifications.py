@@ -15,7 +15,7 @@ class NotificationSink(Sink):
     def accepts(self, event_type: str) -> bool:
         return may_notify(event_type)
 
-    async def fitting(self, conn: Connection, events: Sequence[BusEvent]) -> int:
+    async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
         """Limit the batch by the rows that it creates: one per event and recipient."""
         return await notification_service.choose_batch_size(conn, events)
 

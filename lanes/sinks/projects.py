@@ -14,7 +14,7 @@ from runlane.projects.model import RuleKind
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
 
-_SINGLE: Final = frozenset(
+_ASSET_EVENTS: Final = frozenset(
     {
         EVENT_CATALOG.asset.discovered.name,
         EVENT_CATALOG.asset.updated.name,
@@ -30,7 +30,7 @@ _SINGLE: Final = frozenset(
 )
 """Events that change a single asset."""
 
-_WHOLE: Final[Mapping[str, tuple[RuleKind, ...]]] = {
+_BULK_EVENTS: Final[Mapping[str, tuple[RuleKind, ...]]] = {
     EVENT_CATALOG.project.created.name: (),
     EVENT_CATALOG.project.updated.name: (),
     EVENT_CATALOG.target.updated.name: (RuleKind.TAG, RuleKind.GROUP),
@@ -44,28 +44,30 @@ class ProjectsSink(Sink):
     lane = Lane.PROJECTS
 
     def accepts(self, event_type: str) -> bool:
-        return event_type in _SINGLE or event_type in _WHOLE
+        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Reevaluate the affected assets from their current state. Idempotent."""
         grouped: dict[UUID, list[Envelope]] = defaultdict(list)
         for event in events:
             grouped[event.envelope.workspace_id].append(event.envelope)
-        for workspace_id, sent in sorted(grouped.items()):
-            await _handle(conn, workspace_id, sent)
+        for workspace_id, envelopes in sorted(grouped.items()):
+            await _handle(conn, workspace_id, envelopes)
 
 
-async def _handle(conn: Connection, workspace_id: UUID, sent: Sequence[Envelope]) -> None:
-    if about := [_about(each) for each in sent if each.type in _SINGLE]:
-        await membership.apply_asset_changes(conn, workspace_id, about)
-    whole = [each for each in sent if each.type in _WHOLE]
-    if whole:
-        own = [UUID(str(each.data["project_id"])) for each in whole if "project_id" in each.data]
-        kinds = sorted({kind for each in whole for kind in _WHOLE[each.type]})
-        await membership.request_reevaluation(conn, workspace_id, own, kinds)
+async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelope]) -> None:
+    if changes := [_to_asset_change(event) for event in events if event.type in _ASSET_EVENTS]:
+        await membership.apply_asset_changes(conn, workspace_id, changes)
+    bulk_events = [event for event in events if event.type in _BULK_EVENTS]
+    if bulk_events:
+        project_ids = [
+            UUID(str(event.data["project_id"])) for event in bulk_events if "project_id" in event.data
+        ]
+        kinds = sorted({kind for event in bulk_events for kind in _BULK_EVENTS[event.type]})
+        await membership.request_reevaluation(conn, workspace_id, project_ids, kinds)
 
 
-def _about(sent: Envelope) -> AssetChange:
-    ids = (sent.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
+def _to_asset_change(event: Envelope) -> AssetChange:
+    ids = (event.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
     asset_id, service_id, finding_id, run_id = (UUID(str(value)) if value else None for value in ids)
-    return AssetChange(asset_id, service_id, finding_id, run_id, is_new_finding=sent.type == _DETECTED)
+    return AssetChange(asset_id, service_id, finding_id, run_id, is_new_finding=event.type == _DETECTED)

@@ -10,21 +10,19 @@ from typing import Final
 
 import structlog
 
-from lanes.tasks.runner import work_off
 from runlane.core import names
 from runlane.core.backoff import pause
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Pool
 from runlane.db.listener import run_on_notify
 from runlane.projects import membership
 from runlane.registry.jobs import preemption
 from runlane.registry.runs import bulk
 from runlane.registry.runs import events as run_events
-from runlane.settings import Settings
 
 log = structlog.get_logger(__name__)
 
-LOOK: Final = timedelta(seconds=2)
-POLL: Final = timedelta(seconds=10)
+BLACKOUT_POLL_INTERVAL: Final = timedelta(seconds=2)
+OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Polling picks up bulk operations that a crashed process left unfinished."""
 
 
@@ -32,33 +30,33 @@ async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
     while not stop.is_set():
         if jobs := await interrupt_all(pool):
             log.info("jobs_interrupted", jobs=jobs)
-        await pause(LOOK, stop)
+        await pause(BLACKOUT_POLL_INTERVAL, stop)
 
 
 async def interrupt_all(pool: Pool) -> int:
     """Release the running jobs that an open, interrupting blackout window covers. Return their number."""
     async with pool.acquire() as conn:
         workspaces = await preemption.find_workspaces(conn)
-    given_back = 0
+    released = 0
     for workspace_id in workspaces:
         jobs = preemption.CHUNK_SIZE
         while jobs >= preemption.CHUNK_SIZE:
             async with pool.acquire() as conn, conn.transaction():
                 jobs = await preemption.preempt_jobs(conn, workspace_id)
-            given_back += jobs
-    return given_back
+            released += jobs
+    return released
 
 
 async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
     async def step() -> bool:
-        if chunks := await carry_on(pool, stop):
+        if chunks := await advance_operations(pool, stop):
             log.info("bulk_operations_advanced", chunks=chunks)
         return False
 
-    await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, POLL, stop)
+    await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, OPERATION_POLL_INTERVAL, stop)
 
 
-async def carry_on(pool: Pool, stop: asyncio.Event) -> int:
+async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
     """Process open bulk operations until none is available, and return the number of chunks."""
     chunks = 0
     while not stop.is_set():
@@ -69,13 +67,13 @@ async def carry_on(pool: Pool, stop: asyncio.Event) -> int:
     return chunks
 
 
-async def evaluate(pool: Pool) -> bool:
+async def evaluate_projects(pool: Pool) -> bool:
     """Evaluate one chunk of assets against a project's rules. Return False if no project is due."""
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
 
 
-async def tell(pool: Pool) -> bool:
+async def emit_scan_events(pool: Pool) -> bool:
     """Emit one chunk of per-target events for a finished run. Return False if none is pending."""
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)

@@ -1,7 +1,6 @@
 """Periodic reports of each lane's counters and pending entries, which feed the lane status and metrics."""
 
 import asyncio
-from collections import Counter
 from contextlib import aclosing, suppress
 from datetime import timedelta
 from typing import Final
@@ -10,20 +9,18 @@ import structlog
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from lanes.consumer.counters import Tallies, Tally
+from lanes.consumer.counters import LaneCounters
 from lanes.consumer.runner import LaneConfig
 from runlane.bus import checkpoints, stream
 from runlane.bus.checkpoints import LaneReport
-from runlane.bus.stream import Overlook
 from runlane.core.backoff import pause
-from runlane.db.connection import Pool, open_pool
-from runlane.settings import Settings
+from runlane.db.connection import Pool
 
 log = structlog.get_logger(__name__)
 
-EVERY: Final = timedelta(seconds=5)
+REPORT_INTERVAL: Final = timedelta(seconds=5)
 
-TIDY: Final = timedelta(hours=1)
+CLEANUP_INTERVAL: Final = timedelta(hours=1)
 """How often idle consumers are deleted, and how long they must have been idle."""
 
 
@@ -34,13 +31,13 @@ async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> No
         while not stop.is_set():
             await write_reports(pool, redis, config.counters)
             if clock() >= next_cleanup:
-                next_cleanup = clock() + TIDY.total_seconds()
+                next_cleanup = clock() + CLEANUP_INTERVAL.total_seconds()
                 await _delete_idle_consumers(redis, list(config.counters))
-            await pause(EVERY, stop)
+            await pause(REPORT_INTERVAL, stop)
         await write_reports(pool, redis, config.counters)
 
 
-async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, Tally]) -> None:
+async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, LaneCounters]) -> None:
     """Move each lane's counts to the database. Counts added during the write remain for the next report."""
     for lane, counters in list(counters_by_lane.items()):
         pending = oldest_s = None
@@ -48,7 +45,7 @@ async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, Ta
             pending, oldest_s = await stream.get_pending_summary(redis, lane)
         counts, error = counters.counts.copy(), counters.last_error
         async with pool.acquire() as conn:
-            await checkpoints.report(conn, LaneReport(lane, pending, oldest_s, counts, error))
+            await checkpoints.write_report(conn, LaneReport(lane, pending, oldest_s, counts, error))
         counters.counts.subtract(counts)
         if counters.last_error == error:
             counters.last_error = None
@@ -58,5 +55,5 @@ async def _delete_idle_consumers(redis: Redis, lanes: list[str]) -> None:
     """Delete consumers left behind by earlier versions or by manual inspection."""
     for lane in lanes:
         with suppress(RedisError, OSError):
-            if deleted := await stream.delete_idle_consumers(redis, lane, TIDY):
+            if deleted := await stream.delete_idle_consumers(redis, lane, CLEANUP_INTERVAL):
                 log.info("idle_consumers_deleted", lane=lane, consumers=deleted)

@@ -7,32 +7,31 @@ from typing import Final
 import structlog
 
 from runlane.core.backoff import pause
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Pool
 from runlane.db.locks import SUMMARIES, try_lock
-from runlane.settings import Settings
 from runlane.statistics import daily, summaries
 
 log = structlog.get_logger(__name__)
 
-EVERY: Final = timedelta(seconds=2)
+POLL_INTERVAL: Final = timedelta(seconds=2)
 
-SHARE: Final = 4
+SLEEP_RATIO: Final = 4
 """Ratio of sleep time to work time, which bounds the load caused by a large, constantly changing target."""
 
-PAGE: Final = 50
+PAGE_SIZE: Final = 50
 
 
 async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
     clock = asyncio.get_running_loop().time
     while not stop.is_set():
         started = clock()
-        updated = await tell_of_runs(pool)
-        refreshed = await turn(pool)
-        delay = SHARE * timedelta(seconds=clock() - started)
-        await pause(delay if updated or refreshed >= PAGE else max(EVERY, delay), stop)
+        updated = await apply_run_changes(pool)
+        refreshed = await refresh_stale(pool)
+        delay = SLEEP_RATIO * timedelta(seconds=clock() - started)
+        await pause(delay if updated or refreshed >= PAGE_SIZE else max(POLL_INTERVAL, delay), stop)
 
 
-async def tell_of_runs(pool: Pool) -> int:
+async def apply_run_changes(pool: Pool) -> int:
     """Apply one chunk of run changes to target summaries.
 
     Return its size, or 0 if another instance is busy.
@@ -41,7 +40,7 @@ async def tell_of_runs(pool: Pool) -> int:
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
-async def turn(pool: Pool) -> int:
+async def refresh_stale(pool: Pool) -> int:
     """Refresh one page of stale summaries and take the snapshots that are due.
 
     Returns the number of refreshed summaries, or 0 if another instance holds the lock.
@@ -49,8 +48,8 @@ async def turn(pool: Pool) -> int:
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):
             return 0
-        counted = await summaries.refresh_stale(conn, PAGE)
-        taken = await daily.take_snapshots(conn, PAGE)
-    if taken:
-        log.info("snapshots_taken", workspaces=taken)
-    return counted
+        refreshed = await summaries.refresh_stale(conn, PAGE_SIZE)
+        snapshots = await daily.take_snapshots(conn, PAGE_SIZE)
+    if snapshots:
+        log.info("snapshots_taken", workspaces=snapshots)
+    return refreshed

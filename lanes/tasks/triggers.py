@@ -9,7 +9,7 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer.dead_letters import describe
+from lanes.consumer.dead_letters import describe_error
 from lanes.outages import is_outage
 from runlane.core.errors import Conflict, Refused
 from runlane.core.tasks import poll
@@ -20,13 +20,13 @@ from runlane.registry.automation import triggers
 
 log = structlog.get_logger(__name__)
 
-PORTION: Final = 100
+BATCH_SIZE: Final = 100
 MAX_BACKOFF_S: Final = 60.0
 
 
 async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
     async def step() -> bool:
-        return await start_triggered(pool) == PORTION
+        return await start_triggered(pool) == BATCH_SIZE
 
     await poll(step, stop)
 
@@ -35,13 +35,13 @@ async def start_triggered(pool: Pool) -> int:
     """Queue commands for pending triggers, then process one batch of due commands and return its size."""
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
-        for taken in range(PORTION):
-            if not await _take_next(conn):
-                return taken
-    return PORTION
+        for processed in range(BATCH_SIZE):
+            if not await _process_next(conn):
+                return processed
+    return BATCH_SIZE
 
 
-async def _take_next(conn: Connection) -> bool:
+async def _process_next(conn: Connection) -> bool:
     async with conn.transaction():
         due = await commands.take(conn, 1, (CommandKind.TRIGGER,))
         for command in due:
@@ -50,20 +50,20 @@ async def _take_next(conn: Connection) -> bool:
 
 
 async def _start(conn: Connection, command: Command) -> None:
-    number = command.command_id
+    command_id = command.command_id
     try:
         async with conn.transaction():
             await triggers.start_triggered_run(conn, command.payload)
     except Conflict as error:
-        await commands.put_off(conn, {number: error.detail}, MAX_BACKOFF_S)
+        await commands.put_off(conn, {command_id: error.detail}, MAX_BACKOFF_S)
     except Refused as error:
-        log.warning("trigger_refused", command=number, code=error.code)
+        log.warning("trigger_refused", command=command_id, code=error.code)
         await triggers.discard_triggers(conn, command.payload, error)
-        await commands.mark_done(conn, [number])
+        await commands.mark_done(conn, [command_id])
     except Exception as error:
         if is_outage(error):
             raise
-        log.exception("command_parked", command=number, kind=command.kind)
-        await commands.put_aside(conn, {number: describe(error)})
+        log.exception("command_parked", command=command_id, kind=command.kind)
+        await commands.put_aside(conn, {command_id: describe_error(error)})
     else:
-        await commands.mark_done(conn, [number])
+        await commands.mark_done(conn, [command_id])

@@ -15,7 +15,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import workspaces
 from runlane.events import EVENT_CATALOG, Actor, Envelope, Leaf, envelope, scrub_text
-from runlane.events.sizes import fit
+from runlane.events.sizes import truncate_payload
 
 
 class AuditAction(StrEnum):
@@ -211,7 +211,9 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
     ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
     if isinstance(entry, RequestAuditEntry):
         leaf, details = entry.leaf, {"changes": entry.changes, "metadata": entry.metadata}
-        payload = fit(leaf.payload(resource_id=names.parse_subject_id(subject), reason=reason, **details))
+        payload = truncate_payload(
+            leaf.payload(resource_id=names.parse_subject_id(subject), reason=reason, **details)
+        )
     else:
         ordinal = f"{entry.action}/{ordinal}"
         fields = {"action": entry.action, "value": entry.value, "jobs": entry.jobs, "reason": reason}

@@ -12,9 +12,9 @@ import orjson
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, encode_json
 from runlane.events import EVENT_POLICY, BusEvent, Severity, scrub_data
-from runlane.events.redaction.event_data import Door
+from runlane.events.redaction.event_data import RedactionStage
 
-ARCHIVE_EVENTS: Final = 10_000
+MAX_ARCHIVE_EVENTS: Final = 10_000
 """Maximum number of events in one archive."""
 
 FORMAT: Final = "runlane.audit/1"
@@ -26,7 +26,7 @@ _FIELDS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Archive:
+class AuditArchive:
     """A gzipped JSON Lines object (`body`), its SHA-256 digest and its manifest."""
 
     first_id: int
@@ -38,7 +38,7 @@ class Archive:
     manifest: bytes
 
 
-def archive_of(rows: Sequence[Mapping[str, object]]) -> Archive:
+def build_archive(rows: Sequence[Mapping[str, object]]) -> AuditArchive:
     """Build an archive from one or more `audit_events` rows, ordered by id.
 
     The output is deterministic, so writing an archive again after a crash is harmless.
@@ -46,13 +46,13 @@ def archive_of(rows: Sequence[Mapping[str, object]]) -> Archive:
     if not rows:
         raise Defect("An audit archive needs at least one event.")
     first, last = rows[0], rows[-1]
-    first_id, last_id, began = first["audit_id"], last["audit_id"], first["recorded_at"]
-    if not (isinstance(first_id, int) and isinstance(last_id, int) and isinstance(began, datetime)):
+    first_id, last_id, recorded_at = first["audit_id"], last["audit_id"], first["recorded_at"]
+    if not (isinstance(first_id, int) and isinstance(last_id, int) and isinstance(recorded_at, datetime)):
         raise Defect("An audit archive can only be built from audit_events rows.")
     lines = b"".join(orjson.dumps({n: row[n] for n in _FIELDS}, default=str) + b"\n" for row in rows)
     body = gzip.compress(lines, mtime=0)
     digest = hashlib.sha256(body).digest()
-    name = f"{began:%Y/%m/%d}/{first_id:020d}-{last_id:020d}"
+    name = f"{recorded_at:%Y/%m/%d}/{first_id:020d}-{last_id:020d}"
     manifest = {
         "format": FORMAT,
         "object": f"{name}.ndjson.gz",
@@ -64,7 +64,7 @@ def archive_of(rows: Sequence[Mapping[str, object]]) -> Archive:
         "size_bytes": len(body),
         "sha256": digest.hex(),
     }
-    return Archive(
+    return AuditArchive(
         first_id=first_id,
         last_id=last_id,
         key=f"{name}.ndjson.gz",
@@ -94,19 +94,19 @@ async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
 
     The data is redacted again, because another program may have written the stream entry.
     """
-    sent = [event.envelope for event in events]
+    envelopes = [event.envelope for event in events]
     await conn.execute(
         _APPEND,
-        [e.workspace_id for e in sent],
-        [e.id for e in sent],
+        [e.workspace_id for e in envelopes],
+        [e.id for e in envelopes],
         [event.sequence for event in events],
-        [e.type for e in sent],
-        [e.subject for e in sent],
-        [e.attributes.get("actorid") for e in sent],
-        [e.attributes.get("actortype") for e in sent],
-        [e.attributes.get("outcome") for e in sent],
+        [e.type for e in envelopes],
+        [e.subject for e in envelopes],
+        [e.attributes.get("actorid") for e in envelopes],
+        [e.attributes.get("actortype") for e in envelopes],
+        [e.attributes.get("outcome") for e in envelopes],
         [_severity(event).value for event in events],
-        [encode_json(scrub_data(e.data, Door.AUDIT)) for e in sent],
+        [encode_json(scrub_data(e.data, RedactionStage.AUDIT)) for e in envelopes],
         [event.time for event in events],
     )
 

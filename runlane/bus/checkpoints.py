@@ -10,7 +10,7 @@ from uuid import UUID
 from sqlalchemy import delete, select, tuple_, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bus.dead_letters import LetterStatus
+from runlane.bus.dead_letters import DeadLetterStatus
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
@@ -30,8 +30,8 @@ FAILING_FOR_S: Final = 60
 INBOX_RETENTION: Final = timedelta(days=8)
 """One day longer than the outbox retention, after which an event can no longer be redelivered."""
 
-COUNTED: Final = ("acked", "skipped", "failed", "dead", "unknown")
-_COUNTS: Final = (*COUNTED, "lock_conflicts", "locks_lost")
+OUTCOMES: Final = ("acked", "skipped", "failed", "dead", "unknown")
+_COUNTS: Final = (*OUTCOMES, "lock_conflicts", "locks_lost")
 _IS_PAUSED: Final = lane_checkpoints.c.paused_at.is_not(None)
 _LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 
@@ -67,7 +67,7 @@ async def any_lane_paused(pool: Pool) -> bool:
         return await query.exists(conn, lane_checkpoints, _IS_PAUSED)
 
 
-_REPORT: Final = f"""
+_UPSERT_REPORT: Final = f"""
 INSERT INTO lane_reports AS r
   (lane, pending, oldest_pending_s, last_error, last_error_at, {", ".join(_COUNTS)})
 VALUES ($1, $2, $3, $4, CASE WHEN $4::text IS NOT NULL THEN clock_timestamp() END,
@@ -80,7 +80,7 @@ ON CONFLICT (lane) DO UPDATE SET
   reported_at = clock_timestamp()
 """
 
-_BUS: Final = """
+_BUS_STATUS: Final = """
 SELECT b.last_seq, b.published_seq, b.epoch,
   (SELECT count(*) FROM outbox WHERE bus_seq IS NULL) + b.last_seq - b.published_seq AS unpublished,
   coalesce(extract(epoch FROM clock_timestamp() - least(
@@ -91,7 +91,7 @@ SELECT b.last_seq, b.published_seq, b.epoch,
 FROM bus_state b
 """
 
-_LANES: Final = f"""
+_LANE_STATUS: Final = f"""
 SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.heartbeat_at,
   greatest(b.last_seq - c.last_seq, 0) AS lag_events, coalesce(oldest.age_s, 0)::float8 AS lag_s,
   r.pending, r.oldest_pending_s, coalesce(r.acked, 0) AS acked, coalesce(r.skipped, 0) AS skipped,
@@ -99,7 +99,8 @@ SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.heartbeat_at,
   coalesce(r.lock_conflicts, 0) AS lock_conflicts, coalesce(r.locks_lost, 0) AS locks_lost,
   r.last_error, r.last_error_at,
   (SELECT count(*) FROM dead_letters d
-   WHERE d.lane = c.lane AND d.status = '{LetterStatus.OPEN}' AND d.workspace_id IS NOT NULL) AS dead_letters,
+   WHERE d.lane = c.lane AND d.status = '{DeadLetterStatus.OPEN}' AND d.workspace_id IS NOT NULL)
+    AS dead_letters,
   c.paused_at, c.paused_by, c.pause_reason,
   CASE
     WHEN c.paused_at IS NOT NULL THEN 'paused'
@@ -169,16 +170,23 @@ class BusStatus:
     commands_parked: int
 
 
-async def report(conn: Connection, said: LaneReport) -> None:
+async def write_report(conn: Connection, lane_report: LaneReport) -> None:
     """Add one process's counts to the lane's totals."""
-    counts = (said.counts.get(name, 0) for name in _COUNTS)
-    await conn.execute(_REPORT, said.lane, said.pending, said.oldest_pending_s, said.last_error, *counts)
+    counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
+    await conn.execute(
+        _UPSERT_REPORT,
+        lane_report.lane,
+        lane_report.pending,
+        lane_report.oldest_pending_s,
+        lane_report.last_error,
+        *counts,
+    )
 
 
-async def read_bus(conn: Connection) -> BusStatus:
+async def get_bus_status(conn: Connection) -> BusStatus:
     """Read bus and lane health. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_by_status."""
-    (bus,) = await conn.fetch(_BUS)
-    return BusStatus(await query.fetch_all(conn, _LANES, LaneStatus), *bus.values())
+    (bus,) = await conn.fetch(_BUS_STATUS)
+    return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
 
 
 _ENSURE: Final = """
@@ -191,7 +199,7 @@ ON CONFLICT (lane) DO NOTHING
 
 # The inbox outlives the outbox, so it is complete after pruned_seq. FOR UPDATE returns the row as the
 # previous lock holder left it, even though this statement's snapshot predates the advisory lock.
-_TAKE_TURN: Final = f"""
+_LOCK_LANE: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
   bus.published_seq, lane.paused_at IS NOT NULL AS is_paused
 FROM lane_checkpoints lane CROSS JOIN bus_state bus
@@ -207,7 +215,7 @@ UPDATE lane_checkpoints SET
 WHERE lane = $1
 """
 
-_RECEIVE: Final = """
+_ADD_TO_INBOX: Final = """
 INSERT INTO lane_inbox (lane, event_id) SELECT $1, e FROM unnest($2::uuid[]) e
 ON CONFLICT DO NOTHING
 RETURNING event_id
@@ -215,7 +223,7 @@ RETURNING event_id
 
 
 @dataclass(frozen=True, slots=True)
-class Advance:
+class CheckpointUpdate:
     """A checkpoint update. `lost` counts skipped events that are in neither the stream nor the outbox."""
 
     last_seq: int
@@ -224,15 +232,15 @@ class Advance:
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class LanePosition:
     """A lane's progress: events are handled up to `last_seq` and read up to `read_seq`.
 
-    A redelivered event up to `old_seq` is always a duplicate. For later ones, the inbox decides.
+    A redelivered event up to `inbox_start_seq` is always a duplicate. For later ones, the inbox decides.
     """
 
     last_seq: int
     read_seq: int
-    old_seq: int = 0
+    inbox_start_seq: int = 0
     published_seq: int = 0
     """The newest event that has been published to the stream."""
     is_paused: bool = False
@@ -244,19 +252,19 @@ async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
     await conn.execute(_ENSURE, lane, from_oldest)
 
 
-async def bound_turns(conn: Connection, idle: timedelta) -> None:
+async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
     """Make PostgreSQL end this session if it stalls in a transaction, so another instance can take over."""
-    timeout_ms = str(int(idle.total_seconds() * 1000))
+    timeout_ms = str(int(limit.total_seconds() * 1000))
     await conn.execute("SELECT set_config('idle_in_transaction_session_timeout', $1, false)", timeout_ms)
 
 
-async def take_turn(conn: Connection, lane: str) -> Position | None:
+async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
     """Lock the lane for this transaction and return its position, or None if another instance holds it."""
-    rows = await conn.fetch(_TAKE_TURN, lane, lane_turn(lane))
-    return Position(*rows[0].values()) if rows else None
+    rows = await conn.fetch(_LOCK_LANE, lane, lane_turn(lane))
+    return LanePosition(*rows[0].values()) if rows else None
 
 
-async def given(conn: Connection) -> int:
+async def get_last_sequence(conn: Connection) -> int:
     """Return the highest sequence number that the relay has assigned."""
     return int(await query.fetch_value(conn, _LAST_SEQUENCE))
 
@@ -267,14 +275,14 @@ async def rewind(conn: Connection, lane: str) -> None:
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 
 
-async def receive(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
+async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
     """Add event ids to the lane's inbox and return those that were not in it yet."""
-    return set(await query.fetch_values(conn, _RECEIVE, lane, event_ids))
+    return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane, event_ids))
 
 
-async def advance(conn: Connection, lane: str, to: Advance, *, read_seq: int) -> None:
+async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:
     """Move the checkpoint forward (never back), count lost events and write the heartbeat."""
-    await conn.execute(_ADVANCE, lane, to.last_seq, to.entry_id, to.lost, read_seq)
+    await conn.execute(_ADVANCE, lane, progress.last_seq, progress.entry_id, progress.lost, read_seq)
 
 
 async def prune_inbox(conn: Connection, limit: int) -> int:

@@ -5,7 +5,6 @@ a copy. A redrive or purge request only sets the status, and the lane then carri
 without a workspace or a known event type are called unroutable and belong to the platform.
 """
 
-from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -19,7 +18,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Invalid, NotFound
+from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -34,20 +33,20 @@ log = structlog.get_logger(__name__)
 RETENTION: Final = timedelta(days=30)
 """How long a dead letter is kept after it was created or redriven."""
 
-CAP: Final = 10_000
-CHUNK: Final = 500
+MAX_PER_WORKSPACE: Final = 10_000
+MAX_BATCH_SIZE: Final = 500
 
 
-class LetterStatus(StrEnum):
+class DeadLetterStatus(StrEnum):
     OPEN = "open"
-    ASKED = "asked"
+    REDRIVE_REQUESTED = "asked"
     REDRIVEN = "redriven"
     PURGING = "purging"
     """Hidden from the API and waiting for its lane to delete the row and the Redis copy."""
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class HandlerFailure:
     """The failed attempts to handle an event. `error` is already redacted; `first_at` defaults to now."""
 
     attempts: int
@@ -56,7 +55,7 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class GivenUp:
+class FailedEvent:
     """An event to dead-letter. `entry_id` is None if the lane read it from the outbox."""
 
     lane: str
@@ -70,11 +69,11 @@ class GivenUp:
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetterRow(GivenUp):
+class DeadLetterRow(FailedEvent):
     id: UUID
     attempts: int
     error: str
-    status: LetterStatus
+    status: DeadLetterStatus
     first_failed_at: datetime
     created_at: datetime
     requested_at: datetime | None
@@ -103,21 +102,21 @@ class PurgedDeadLetter:
 
 
 @dataclass(frozen=True, slots=True)
-class Letters:
+class DeadLetterFilter:
     """Conditions that select dead letters. None matches any value."""
 
     ids: list[UUID] | None = None
     lane: str | None = None
     type: str | None = None
-    status: LetterStatus | None = None
+    status: DeadLetterStatus | None = None
     since: datetime | None = None
     until: datetime | None = None
 
 
 _ORDERS: Final[Orders] = {"created_at": (dead_letters.c.created_at, dead_letters.c.id)}
 _IN_LANE: Final = dead_letters.c.lane == bindparam("lane")
-_IS_REQUESTED: Final = status_in(dead_letters, LetterStatus.ASKED)
-_IS_PURGING: Final = status_in(dead_letters, LetterStatus.PURGING)
+_IS_REQUESTED: Final = status_in(dead_letters, DeadLetterStatus.REDRIVE_REQUESTED)
+_IS_PURGING: Final = status_in(dead_letters, DeadLetterStatus.PURGING)
 _NEXT_REDRIVE: Final = (
     select(dead_letters)
     .where(_IN_LANE, _IS_REQUESTED)
@@ -125,7 +124,7 @@ _NEXT_REDRIVE: Final = (
     .limit(1)
     .with_for_update(skip_locked=True)
 )
-_PURGED_IDS: Final = select(dead_letters.c.id).where(_IN_LANE, _IS_PURGING).limit(CHUNK)
+_PURGED_IDS: Final = select(dead_letters.c.id).where(_IN_LANE, _IS_PURGING).limit(MAX_BATCH_SIZE)
 _DELETE_PURGED: Final = (
     delete(dead_letters)
     .where(dead_letters.c.id.in_(_PURGED_IDS.with_for_update(skip_locked=True)))
@@ -154,7 +153,7 @@ DELETE FROM dead_letters WHERE id IN (
 """
 
 
-async def write(conn: Connection, event: GivenUp, failure: Failure) -> bool:
+async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) -> bool:
     """Store a dead letter and emit its event. Return False if it exists or its workspace was deleted."""
     identity = (event.workspace_id, event.lane, event.event_id, event.bus_seq, event.type, event.subject)
     letter_id = await conn.fetchval(_INSERT, *identity, event.entry_id, event.fields, *astuple(failure))
@@ -175,7 +174,9 @@ async def write(conn: Connection, event: GivenUp, failure: Failure) -> bool:
     return True
 
 
-async def write_entry(conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str) -> None:
+async def create_unroutable(
+    conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str
+) -> None:
     """Store an unroutable entry once, under the first lane that reads it."""
     statement = (
         insert(dead_letters)
@@ -188,12 +189,12 @@ async def write_entry(conn: Connection, lane: str, entry_id: str, fields: dict[s
     await query.execute(conn, statement)
 
 
-async def next_asked(conn: Connection, lane: str) -> DeadLetterRow | None:
+async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
     """Lock the lane's oldest dead letter that awaits a redrive. Index: dead_letters_by_status."""
     return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
 
-async def finish(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
+async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
     """Record the outcome of a redrive and emit an audited event. An error reopens the dead letter."""
     statement = (
         update(dead_letters)
@@ -202,7 +203,7 @@ async def finish(conn: Connection, row: DeadLetterRow, error: str | None) -> Non
             redrives=dead_letters.c.redrives + 1,
             redrive_error=error,
             redriven_at=query.clock_timestamp() if error is None else None,
-            status=LetterStatus.REDRIVEN if error is None else LetterStatus.OPEN,
+            status=DeadLetterStatus.REDRIVEN if error is None else DeadLetterStatus.OPEN,
         )
     )
     redrives = await query.fetch_value(conn, statement.returning(dead_letters.c.redrives))
@@ -228,43 +229,49 @@ async def finish(conn: Connection, row: DeadLetterRow, error: str | None) -> Non
     await outbox.insert(conn, [event])
 
 
-async def drop_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
+async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
     """Delete one batch of the lane's purged dead letters. The caller deletes their Redis copies."""
     return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
 
 async def prune(conn: Connection, limit: int) -> int:
     """Delete up to `limit` dead letters that have expired or are the oldest beyond their workspace's cap."""
-    return await query.execute(conn, _PRUNE, RETENTION, CAP, limit)
+    return await query.execute(conn, _PRUNE, RETENTION, MAX_PER_WORKSPACE, limit)
 
 
-async def list_letters(
-    conn: Connection, workspace_id: UUID, filters: Letters, page: PageRequest
+async def list_dead_letters(
+    conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, page: PageRequest
 ) -> Page[DeadLetterRow]:
     """List a workspace's dead letters. Index: dead_letters_list."""
     return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
 
 
-async def get_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
+async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
     """Return one dead letter, or raise `dead_letter.not_found`."""
-    row = await query.fetch_optional(conn, _select(workspace_id, Letters([letter_id])), DeadLetterRow)
+    row = await query.fetch_optional(
+        conn, _select(workspace_id, DeadLetterFilter([letter_id])), DeadLetterRow
+    )
     return require_found(row, "dead_letter", letter_id, "List dead letters with `runlane dlq list`.")
 
 
-async def list_entries(conn: Connection, limit: int) -> list[UnroutableRow]:
+async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
     """List the newest unroutable entries."""
-    newest = _select(None, Letters()).order_by(dead_letters.c.created_at.desc(), dead_letters.c.id.desc())
+    newest = _select(None, DeadLetterFilter()).order_by(
+        dead_letters.c.created_at.desc(), dead_letters.c.id.desc()
+    )
     return await query.fetch_all(conn, newest.limit(limit), UnroutableRow)
 
 
-async def redrive(conn: Connection, workspace_id: UUID, filters: Letters, audit: AuditContext) -> int:
+async def redrive(
+    conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, audit: AuditContext
+) -> int:
     """Request a redrive of one batch of open dead letters and return their number.
 
     Raises:
         Invalid: `filter.empty`.
     """
-    statement = _update_oldest(workspace_id, replace(filters, status=LetterStatus.OPEN)).values(
-        status=LetterStatus.ASKED,
+    statement = _update_oldest(workspace_id, replace(filters, status=DeadLetterStatus.OPEN)).values(
+        status=DeadLetterStatus.REDRIVE_REQUESTED,
         requested_at=query.clock_timestamp(),
         requested_by=audit.actor.id if audit.actor else None,
     )
@@ -273,7 +280,9 @@ async def redrive(conn: Connection, workspace_id: UUID, filters: Letters, audit:
     return count
 
 
-async def purge(conn: Connection, workspace_id: UUID | None, filters: Letters, audit: AuditContext) -> int:
+async def purge(
+    conn: Connection, workspace_id: UUID | None, filters: DeadLetterFilter, audit: AuditContext
+) -> int:
     """Mark one batch of dead letters for deletion and return their number.
 
     A `workspace_id` of None selects unroutable entries. No audit log covers those, so the purge is logged.
@@ -281,7 +290,7 @@ async def purge(conn: Connection, workspace_id: UUID | None, filters: Letters, a
     Raises:
         Invalid: `filter.empty`.
     """
-    statement = _update_oldest(workspace_id, filters).values(status=LetterStatus.PURGING)
+    statement = _update_oldest(workspace_id, filters).values(status=DeadLetterStatus.PURGING)
     count = await query.execute(conn, statement)
     if count and workspace_id:
         await record_audit(conn, audit, _audit_entry(AuditAction.DEAD_LETTERS_PURGE, workspace_id, count))
@@ -290,7 +299,7 @@ async def purge(conn: Connection, workspace_id: UUID | None, filters: Letters, a
     return count
 
 
-def _select(workspace_id: UUID | None, filters: Letters) -> Statement:
+def _select(workspace_id: UUID | None, filters: DeadLetterFilter) -> Statement:
     conditions = [dead_letters.c.workspace_id == workspace_id, ~_IS_PURGING]
     equal = {"lane": filters.lane, "type": filters.type, "status": filters.status}
     conditions += [dead_letters.c[name] == value for name, value in equal.items() if value is not None]
@@ -303,12 +312,12 @@ def _select(workspace_id: UUID | None, filters: Letters) -> Statement:
     return select(dead_letters).where(*conditions)
 
 
-def _update_oldest(workspace_id: UUID | None, filters: Letters) -> Update:
+def _update_oldest(workspace_id: UUID | None, filters: DeadLetterFilter) -> Update:
     if filters.ids is None and filters.lane is None and filters.type is None:
         detail = "The filter is empty. Select dead letters by `ids`, `lane` or `type`."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
     ids = _select(workspace_id, filters).with_only_columns(dead_letters.c.id)
-    oldest = ids.order_by(*_ORDERS["created_at"]).limit(CHUNK).with_for_update().cte("oldest")
+    oldest = ids.order_by(*_ORDERS["created_at"]).limit(MAX_BATCH_SIZE).with_for_update().cte("oldest")
     return update(dead_letters).where(dead_letters.c.id == oldest.c.id)
 
 

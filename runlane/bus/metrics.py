@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client import REGISTRY, Metric, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from runlane.bus.checkpoints import COUNTED, BusStatus, LaneStatus
+from runlane.bus.checkpoints import OUTCOMES, BusStatus, LaneStatus
 
 _LANE_GAUGES: Final[Mapping[str, tuple[str, Callable[[LaneStatus], float | None]]]] = {
     "bridge_lane_up": ("1 if the lane is running.", lambda lane: lane.health != "down"),
@@ -57,7 +57,7 @@ def bus_metrics(bus: BusStatus) -> Iterator[Metric]:
     )
     for lane in bus.lanes:
         lost.add_metric([lane.lane], lane.lost)
-        for outcome in (*COUNTED, "lost"):
+        for outcome in (*OUTCOMES, "lost"):
             outcomes.add_metric([lane.lane, outcome], getattr(lane, outcome))
         fenced.add_metric([lane.lane, "refused"], lane.lock_conflicts)
         fenced.add_metric([lane.lane, "lost"], lane.locks_lost)

@@ -23,22 +23,22 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.locks import RELAY_TURN, try_lock
 from runlane.db.tables import bus_state, outbox
 from runlane.events import BusEvent, Envelope, require_publishable
-from runlane.events.sizes import MAX_DATA, is_too_large
+from runlane.events.sizes import MAX_DATA_BYTES, is_too_large
 
 PARTITION_DAYS_AHEAD: Final = 7
 INSERT_CHUNK: Final = 1_000
-QUIET_S: Final = 2.0
+BEST_EFFORT_TIMEOUT_S: Final = 2.0
 
 LANE_DEAD_AFTER: Final = timedelta(minutes=10)
 """Heartbeat age at which the relay stops waiting for a lane. The lane later catches up from the outbox."""
 
-MOVES_WITHIN: Final = timedelta(seconds=5)
+LANE_ACTIVE_WITHIN: Final = timedelta(seconds=5)
 """A lane counts as active if it wrote its checkpoint within this time."""
 
-WORKSPACES: Final = 500
+WORKSPACE_PAGE_SIZE: Final = 500
 """Workspaces that the relay checks per iteration, in addition to those that own the oldest events."""
 
-FIRST: Final = UUID(int=0)
+MIN_WORKSPACE_ID: Final = UUID(int=0)
 
 _INSERT: Final = """
 WITH written AS (
@@ -70,13 +70,13 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
         await _insert(conn, envelopes[chunk], texts[chunk])
 
 
-async def publish_quietly(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
+async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
     """Insert events in their own short transaction. On failure, log the error and return False.
 
     Call this outside a transaction, because an outer rollback would discard the events.
     """
     try:
-        async with asyncio.timeout(QUIET_S), conn.transaction():
+        async with asyncio.timeout(BEST_EFFORT_TIMEOUT_S), conn.transaction():
             await insert(conn, envelopes)
     except (*DRIVER_ERRORS, UnknownEvent, TooLarge) as error:
         for event in envelopes:
@@ -93,11 +93,11 @@ def _require_publishable(name: str) -> None:
         raise
 
 
-def _encode(sent: Envelope) -> str:
-    text = encode_json(sent.data)
+def _encode(envelope: Envelope) -> str:
+    text = encode_json(envelope.data)
     if is_too_large(text):
-        OVERSIZED_EVENTS.record(sent.type)
-        detail = f"The data of event '{sent.type}' exceeds {MAX_DATA} bytes. Use a smaller payload."
+        OVERSIZED_EVENTS.record(envelope.type)
+        detail = f"The data of event '{envelope.type}' exceeds {MAX_DATA_BYTES} bytes. Use a smaller payload."
         raise TooLarge(detail, code="event.too_large")
     return text
 
@@ -116,12 +116,12 @@ async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequen
 
 
 @dataclass(frozen=True, slots=True)
-class Bus:
+class BusSnapshot:
     """The database state from which the relay plans an iteration."""
 
     last_seq: int  # Highest sequence number assigned.
     slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
-    slowest_at_work: int | None  # Lowest read position of the active lanes within the lag limit.
+    slowest_active: int | None  # Lowest read position of the active lanes within the lag limit.
     oldest_unpublished: int | None  # Lowest sequence number not marked as published.
     has_more: bool  # Whether events are waiting for a sequence number.
     oldest_running: int  # Transaction id: the snapshot's xmin.
@@ -129,28 +129,28 @@ class Bus:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class LagLimits:
     """The largest lag, in events, at which the relay still waits for a live or an active lane."""
 
     live: int
-    at_work: int
+    active: int
 
 
-EVERY_LANE: Final = Reach(2**62, 2**62)
+NO_LAG_LIMITS: Final = LagLimits(2**62, 2**62)
 
 
 @dataclass(frozen=True, slots=True)
-class Sequenced:
+class SequencedBatch:
     """Events that were just assigned the sequence numbers following `before`."""
 
     before: int
     events: list[BusEvent]
-    none_left_to: int  # Every visible row up to this id now has a sequence number.
-    served_to: UUID = FIRST  # The next iteration starts after this workspace.
+    complete_to_id: int  # Every visible row up to this id now has a sequence number.
+    workspace_cursor: UUID = MIN_WORKSPACE_ID  # The next iteration starts after this workspace.
 
 
 @dataclass(slots=True)
-class Bound:
+class Watermark:
     """The outbox id up to which all events are sequenced, so that the relay's scans can start after it.
 
     A long transaction keeps old row versions alive, and a scan from the start would have to skip them all.
@@ -161,36 +161,36 @@ class Bound:
     """
 
     last_id: int = 0
-    _seen: int = 0
-    _next: int = 0
-    _ended_from: int | None = None
-    _is_over: bool = False
+    _sequenced_id: int = 0
+    _candidate_id: int = 0
+    _required_xmin: int | None = None
+    _writers_ended: bool = False
 
-    def note_look(self, bus: Bus) -> None:
+    def observe_snapshot(self, bus: BusSnapshot) -> None:
         """Check whether the transactions that could commit an id below the candidate have ended."""
-        if self._ended_from is None and self._seen > self.last_id:
-            self._next, self._ended_from = self._seen, bus.next_transaction
-        self._is_over = self._ended_from is not None and bus.oldest_running >= self._ended_from
+        if self._required_xmin is None and self._sequenced_id > self.last_id:
+            self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
+        self._writers_ended = self._required_xmin is not None and bus.oldest_running >= self._required_xmin
         if not bus.has_more:
-            self._rise()
+            self._advance()
 
-    def note_numbers(self, sequenced: Sequenced, limit: int) -> None:
+    def observe_batch(self, sequenced: SequencedBatch, limit: int) -> None:
         """Account for a batch that was sequenced after the latest snapshot."""
-        self._seen = max(self._seen, sequenced.none_left_to)
-        if len(sequenced.events) < limit or sequenced.none_left_to > self._next:
-            self._rise()
+        self._sequenced_id = max(self._sequenced_id, sequenced.complete_to_id)
+        if len(sequenced.events) < limit or sequenced.complete_to_id > self._candidate_id:
+            self._advance()
 
-    def forget(self) -> None:
-        self.last_id, self._ended_from, self._is_over = 0, None, False
+    def reset(self) -> None:
+        self.last_id, self._required_xmin, self._writers_ended = 0, None, False
 
-    def _rise(self) -> None:
-        if self._is_over:
-            self.last_id, self._ended_from, self._is_over = self._next, None, False
+    def _advance(self) -> None:
+        if self._writers_ended:
+            self.last_id, self._required_xmin, self._writers_ended = self._candidate_id, None, False
 
 
 _COLUMNS: Final = "bus_seq, event_id, type, workspace_id, subject, data, attributes, occurred_at"
 
-_BUS: Final = """
+_SNAPSHOT: Final = """
 SELECT b.last_seq,
   (SELECT min(c.last_seq) FROM lane_checkpoints c
    WHERE c.heartbeat_at > clock_timestamp() - $2::interval AND c.paused_at IS NULL
@@ -207,7 +207,7 @@ FROM bus_state b
 
 # The row comparison forces the workspace index regardless of statistics. With the id index, each lookup for a
 # workspace with few events would scan the whole backlog.
-_BEHIND: Final = """
+_WORKSPACE_BACKLOG: Final = """
 SELECT created_at, id, workspace_id FROM outbox
 WHERE (workspace_id, id) > (w.id, (SELECT id FROM window_end)) AND workspace_id <= w.id AND bus_seq IS NULL
 ORDER BY workspace_id, id
@@ -216,7 +216,7 @@ ORDER BY workspace_id, id
 # Selects the oldest events and, if they fill the batch, also the first events of other workspaces, so that no
 # workspace waits for another's backlog. The round-robin order continues from the previous iteration;
 # otherwise the workspaces with the oldest events would always come first.
-_SEQUENCE: Final = f"""
+_ASSIGN_SEQUENCES: Final = f"""
 WITH oldest AS MATERIALIZED (
   SELECT created_at, id, workspace_id FROM outbox WHERE bus_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
 ), window_end AS MATERIALIZED (
@@ -224,10 +224,10 @@ WITH oldest AS MATERIALIZED (
 ), page AS MATERIALIZED (
   SELECT id FROM workspaces WHERE id > $4 AND (SELECT events FROM window_end) = $1 ORDER BY id LIMIT $5
 ), waiting AS MATERIALIZED (
-  SELECT w.id FROM page w CROSS JOIN LATERAL ({_BEHIND} LIMIT 1) o
+  SELECT w.id FROM page w CROSS JOIN LATERAL ({_WORKSPACE_BACKLOG} LIMIT 1) o
 ), behind AS MATERIALIZED (
   SELECT o.* FROM waiting w CROSS JOIN LATERAL (
-    {_BEHIND} LIMIT (SELECT $1 / greatest(count(*), 1) + 1 FROM waiting)
+    {_WORKSPACE_BACKLOG} LIMIT (SELECT $1 / greatest(count(*), 1) + 1 FROM waiting)
   ) o
 ), seen AS MATERIALIZED (
   SELECT *, row_number() OVER (PARTITION BY workspace_id ORDER BY id) AS turn
@@ -243,7 +243,7 @@ WITH oldest AS MATERIALIZED (
     WHEN (SELECT count(*) FROM seen WHERE turn = 1) > (SELECT count(*) FROM numbered WHERE turn = 1)
       THEN (SELECT workspace_id FROM numbered ORDER BY place DESC LIMIT 1)
     WHEN (SELECT count(*) FROM page) = $5 THEN (SELECT id FROM page ORDER BY id DESC LIMIT 1)
-    ELSE '{FIRST}'
+    ELSE '{MIN_WORKSPACE_ID}'
   END AS served_to
 ), given AS (
   UPDATE outbox SET bus_seq = $2::bigint + n.place FROM (SELECT created_at, id, place FROM numbered) n
@@ -254,20 +254,24 @@ SELECT given.*, coalesce(left_over.id - 1, window_end.id) AS none_left_to, serve
 FROM given, left_over, window_end, served
 """
 
-_BETWEEN: Final = f"""
+_READ_RANGE: Final = f"""
 SELECT {_COLUMNS} FROM outbox WHERE bus_seq BETWEEN $1 AND $2 ORDER BY bus_seq LIMIT $3
 """
 
 
-async def bus(conn: Connection, after_id: int = 0, reach: Reach = EVERY_LANE) -> Bus:
+async def read_snapshot(
+    conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
+) -> BusSnapshot:
     """Read the relay's view of the bus. Only rows after `after_id` count as waiting."""
-    (row,) = await conn.fetch(_BUS, after_id, LANE_DEAD_AFTER, reach.live, MOVES_WITHIN, reach.at_work)
-    return Bus(*row.values())
+    (row,) = await conn.fetch(
+        _SNAPSHOT, after_id, LANE_DEAD_AFTER, lag_limits.live, LANE_ACTIVE_WITHIN, lag_limits.active
+    )
+    return BusSnapshot(*row.values())
 
 
-async def sequence(
-    conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = FIRST
-) -> Sequenced | None:
+async def assign_sequences(
+    conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = MIN_WORKSPACE_ID
+) -> SequencedBatch | None:
     """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
 
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
@@ -277,22 +281,22 @@ async def sequence(
         return None
     before: int = await conn.fetchval("SELECT last_seq FROM bus_state FOR UPDATE")
     # This must be a separate statement so that its snapshot is taken after the lock.
-    rows = await conn.fetch(_SEQUENCE, limit, before, after_id, after_workspace, WORKSPACES)
+    rows = await conn.fetch(_ASSIGN_SEQUENCES, limit, before, after_id, after_workspace, WORKSPACE_PAGE_SIZE)
     if not rows:
-        return Sequenced(before, [], 0)
+        return SequencedBatch(before, [], 0)
     await conn.execute(
         "UPDATE bus_state SET last_seq = $1, updated_at = clock_timestamp()", before + len(rows)
     )
-    events = sorted((_event(row) for row in rows), key=lambda event: event.sequence)
-    return Sequenced(before, events, rows[0]["none_left_to"], rows[0]["served_to"])
+    events = sorted((_to_event(row) for row in rows), key=lambda event: event.sequence)
+    return SequencedBatch(before, events, rows[0]["none_left_to"], rows[0]["served_to"])
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:
     """Read up to `limit` events from sequence `first` to `last` inclusive. Index: outbox_bus_seq."""
-    return [_event(row) for row in await conn.fetch(_BETWEEN, first, last, limit)]
+    return [_to_event(row) for row in await conn.fetch(_READ_RANGE, first, last, limit)]
 
 
-async def event_id_at(conn: Connection, number: int) -> UUID | None:
+async def get_event_id(conn: Connection, number: int) -> UUID | None:
     """Return the id of the event with this sequence number, or None if it has been pruned."""
     statement = select(outbox.c.event_id).where(outbox.c.bus_seq == number)
     return cast("UUID | None", await query.fetch_value(conn, statement))
@@ -317,8 +321,8 @@ async def ensure_partitions(conn: Connection) -> int:
     return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
 
 
-def _event(row: Record) -> BusEvent:
-    sent = Envelope(
+def _to_event(row: Record) -> BusEvent:
+    envelope = Envelope(
         id=row["event_id"],
         type=row["type"],
         workspace_id=row["workspace_id"],
@@ -326,4 +330,4 @@ def _event(row: Record) -> BusEvent:
         data=row["data"],
         attributes=row["attributes"],
     )
-    return BusEvent(sent, row["bus_seq"], row["occurred_at"])
+    return BusEvent(envelope, row["bus_seq"], row["occurred_at"])

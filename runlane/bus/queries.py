@@ -17,11 +17,11 @@ from runlane.db.tables import bus_state, outbox
 
 _NO_CURSOR: Final = 2**63 - 1
 
-_SINCE: Final = "($4::timestamptz IS NULL OR {column} >= $4) AND ($5::timestamptz IS NULL OR {column} < $5)"
-_ABOUT: Final = "($2::text IS NULL OR type = $2) AND ($3::text IS NULL OR subject = $3)"
+_RANGE: Final = "($4::timestamptz IS NULL OR {column} >= $4) AND ($5::timestamptz IS NULL OR {column} < $5)"
+_MATCHES: Final = "($2::text IS NULL OR type = $2) AND ($3::text IS NULL OR subject = $3)"
 
 
-def _list(workspace: str) -> str:
+def _build_list_query(workspace: str) -> str:
     """Build the listing query.
 
     Each half reads at most one page, backward from the cursor on its own index.
@@ -31,31 +31,31 @@ SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
      'outbox' AS stored_in
    FROM outbox
-   WHERE {workspace} AND bus_seq < $6 AND bus_seq > (SELECT pruned_seq FROM bus_state) AND {_ABOUT}
-     AND {_SINCE.format(column="created_at")}
+   WHERE {workspace} AND bus_seq < $6 AND bus_seq > (SELECT pruned_seq FROM bus_state) AND {_MATCHES}
+     AND {_RANGE.format(column="created_at")}
    ORDER BY bus_seq DESC LIMIT $7)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
      jsonb_strip_nulls(jsonb_build_object('actorid', actor_id, 'actortype', actor_type, 'outcome', outcome)),
      data, 'audit'
    FROM audit_events
-   WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_ABOUT}
-     AND {_SINCE.format(column="occurred_at")}
+   WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_MATCHES}
+     AND {_RANGE.format(column="occurred_at")}
    ORDER BY bus_seq DESC LIMIT $7)
 ) AS event
 ORDER BY sequence DESC LIMIT $7
 """
 
 
-LIST: Final = _list("workspace_id = $1")
+LIST_EVENTS: Final = _build_list_query("workspace_id = $1")
 """Indexes: outbox_by_workspace, audit_events_bus."""
 
-LIST_ALL: Final = _list("$1::uuid IS NULL")
+LIST_ALL_EVENTS: Final = _build_list_query("$1::uuid IS NULL")
 """The listing across all workspaces. Indexes: outbox_bus_seq, audit_events_all."""
 
 
 @dataclass(frozen=True, slots=True)
-class Events:
+class EventFilter:
     """Conditions that select events. None matches any value."""
 
     type: str | None = None
@@ -78,7 +78,7 @@ class EventRow:
 
 
 @dataclass(frozen=True, slots=True)
-class EventsFound:
+class EventListing:
     """A page of events. The outbox still has every event after sequence `complete_after`."""
 
     items: list[EventRow]
@@ -87,8 +87,8 @@ class EventsFound:
 
 
 async def list_events(
-    conn: Connection, workspace_id: UUID | None, filters: Events, page: PageRequest
-) -> EventsFound:
+    conn: Connection, workspace_id: UUID | None, filters: EventFilter, page: PageRequest
+) -> EventListing:
     """List the events of one workspace, or of all workspaces (None), newest first.
 
     Raises:
@@ -98,16 +98,18 @@ async def list_events(
         detail = "Events are always listed newest first. Remove the `sort` parameter."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
     arguments = (workspace_id, *astuple(filters), _parse_cursor(page.after), page.limit + 1)
-    rows = await query.fetch_all(conn, LIST_ALL if workspace_id is None else LIST, EventRow, *arguments)
+    rows = await query.fetch_all(
+        conn, LIST_ALL_EVENTS if workspace_id is None else LIST_EVENTS, EventRow, *arguments
+    )
     items = rows[: page.limit]
     cursor = str(items[-1].sequence) if len(rows) > page.limit else None
-    return EventsFound(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
+    return EventListing(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
 
 
 async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> EventRow:
     """Return the workspace's event with this sequence number, or raise `event.not_found`."""
-    arguments = (workspace_id, *astuple(Events()), sequence + 1, 1)
-    row = await query.fetch_optional(conn, LIST, EventRow, *arguments)
+    arguments = (workspace_id, *astuple(EventFilter()), sequence + 1, 1)
+    row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, *arguments)
     if row is None or row.sequence != sequence:
         raise not_found("event", sequence, "Events that are not audited expire after 7 days.")
     return row

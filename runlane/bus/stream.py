@@ -22,23 +22,23 @@ from redis.utils import HIREDIS_AVAILABLE
 
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.events.wire import sequence_of
+from runlane.events.wire import parse_sequence
 
 log = structlog.get_logger(__name__)
 
 RETENTION: Final = timedelta(days=7)
 """Lifetime of the stream after its last write. Source: Event bridge, Delivery guarantees."""
 
-DLQ_CAP: Final = 10_000
+DLQ_MAX_LENGTH: Final = 10_000
 DLQ_RETENTION: Final = timedelta(days=30)
-UNROUTABLE_CAP: Final = 1_000
+UNROUTABLE_MAX_LENGTH: Final = 1_000
 UNROUTABLE: Final = "_unroutable"
 """Key suffix of the dead-letter stream for entries without a workspace or a known event type."""
 
 COMMAND_TIMEOUT_S: Final = 5.0
 """Time allowed for a command, in addition to the time it is meant to block."""
 
-OLDEST_SERVER: Final = (7, 0)
+MIN_SERVER_VERSION: Final = (7, 0)
 _TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
 _CORRUPT_STREAM_ERROR: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
 Fields: TypeAlias = Mapping[bytes, bytes]
@@ -78,7 +78,7 @@ return {accepted, last, begun}
 """
 
 
-_DEAD_LETTER: Final = """
+_WRITE_COPY: Final = """
 local letters, index, key, cap, ttl_ms = KEYS[1], KEYS[2], ARGV[1], ARGV[2], ARGV[3]
 if redis.call('ZSCORE', index, key) then return 0 end
 local id = redis.call('XADD', letters, 'MAXLEN', '~', cap, '*', unpack(cjson.decode(ARGV[4])))
@@ -89,7 +89,7 @@ redis.call('PEXPIRE', index, ttl_ms)
 return 1
 """
 
-_TAKE_BACK: Final = """
+_DELETE_COPY: Final = """
 local letters, index, key = KEYS[1], KEYS[2], ARGV[1]
 local at = redis.call('ZSCORE', index, key)
 if not at then return 0 end
@@ -120,20 +120,20 @@ return dropped
 
 
 @dataclass(frozen=True, slots=True)
-class Newest:
+class NewestEntry:
     sequence: int
     event_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
+class PublishResult:
     accepted: int
     last: int | None  # The stream's newest sequence number, or None if it is empty.
-    begun: bool  # Whether this call wrote the stream's first entry.
+    is_new_stream: bool  # Whether this call wrote the stream's first entry.
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class StreamEntry:
     """A stream entry. `fields` is empty if the entry was trimmed while it was pending."""
 
     id: str
@@ -141,7 +141,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Pending:
+class PendingEntry:
     """A delivered but unacknowledged entry. `sequence` is None if it was trimmed."""
 
     id: str
@@ -149,13 +149,13 @@ class Pending:
 
 
 @dataclass(frozen=True, slots=True)
-class Letter:
+class DeadLetterCopy:
     """The Redis copy of a dead letter. `key` deduplicates it. An unroutable entry has no workspace."""
 
-    owner: UUID | None
+    workspace_id: UUID | None
     key: str
     fields: Mapping[str, str]
-    notes: Mapping[str, str]
+    details: Mapping[str, str]
 
 
 class GroupLost(Exception):
@@ -174,7 +174,7 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
     )
 
 
-def is_for_good(error: Exception) -> bool:
+def is_permanent_error(error: Exception) -> bool:
     """Return whether retrying a Redis command is pointless, for example because a key has the wrong type.
 
     redis-py raises subclasses of `ResponseError` for most transient states. The pattern covers the rest.
@@ -182,7 +182,7 @@ def is_for_good(error: Exception) -> bool:
     return type(error) is ResponseError and not _TRANSIENT_ERROR.search(str(error))
 
 
-async def examine_server(redis: Redis) -> None:
+async def check_server(redis: Redis) -> None:
     """Raise `Invalid` if the server is a cluster or too old, or if hiredis is missing."""
     if not HIREDIS_AVAILABLE:
         raise Invalid(
@@ -192,14 +192,14 @@ async def examine_server(redis: Redis) -> None:
     if int(str(info.get("cluster_enabled", 0))):
         raise Invalid("The event bus requires a single Redis primary, not a cluster.", code="redis.cluster")
     version = str(info.get("redis_version", "0.0"))
-    if tuple(int(part) for part in version.split(".")[:2]) < OLDEST_SERVER:
+    if tuple(int(part) for part in version.split(".")[:2]) < MIN_SERVER_VERSION:
         raise Invalid(f"Redis {version} is too old. Use Redis 7.0+ or Valkey 8+.", code="redis.version")
     log.info("redis_connected", version=version, valkey=info.get("valkey_version"))
     if info.get("maxmemory_policy") != "noeviction":
         log.warning("redis_may_evict", policy=info.get("maxmemory_policy"))
 
 
-class Publisher:
+class StreamPublisher:
     """The stream's writer. Concurrent publishers are safe: the script accepts each sequence number once."""
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
@@ -209,7 +209,7 @@ class Publisher:
 
     async def publish(
         self, events: Sequence[tuple[int, Mapping[str, str]]], base: int | None = None
-    ) -> Published:
+    ) -> PublishResult:
         """Append `(sequence, fields)` pairs, stopping at the first that does not directly follow the stream.
 
         An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
@@ -221,38 +221,40 @@ class Publisher:
         ]
         ttl_ms = int(RETENTION.total_seconds() * 1000)
         try:
-            accepted, last, begun = await self._script(
+            accepted, last, was_empty = await self._script(
                 keys=[names.EVENT_STREAM], args=[base or 0, self._cap, ttl_ms, orjson.dumps(batch)]
             )
         except ResponseError as error:
-            await self._remove_ruin(error)
-            return Published(0, None, begun=False)
-        return Published(accepted, None if last < 0 else last, bool(begun and accepted))
+            await self._delete_if_corrupt(error)
+            return PublishResult(0, None, is_new_stream=False)
+        return PublishResult(accepted, None if last < 0 else last, bool(was_empty and accepted))
 
-    async def remove(self, last: int) -> None:
+    async def delete_stream(self, last: int) -> None:
         """Delete the stream if its newest sequence number is still `last`. Lanes recreate their groups."""
-        newest = await self.newest()
+        newest = await self.get_newest()
         if newest is not None and newest.sequence == last:
             await self._redis.delete(names.EVENT_STREAM)
 
-    async def _remove_ruin(self, error: ResponseError) -> None:
+    async def _delete_if_corrupt(self, error: ResponseError) -> None:
         """Delete a stream that can no longer accept entries, to be refilled from the outbox, or re-raise."""
-        if not (is_for_good(error) and _CORRUPT_STREAM_ERROR.search(str(error))):
+        if not (is_permanent_error(error) and _CORRUPT_STREAM_ERROR.search(str(error))):
             raise error
         log.error("stream_corrupt", error=str(error))
         await self._redis.delete(names.EVENT_STREAM)
 
-    async def newest(self) -> Newest | None:
+    async def get_newest(self) -> NewestEntry | None:
         """Return the newest entry that has a sequence number, if any."""
         upper = "+"
         try:
-            while page := _entries(await self._redis.xrevrange(names.EVENT_STREAM, upper, "-", count=10)):
+            while page := _parse_entries(
+                await self._redis.xrevrange(names.EVENT_STREAM, upper, "-", count=10)
+            ):
                 for entry in page:
-                    if (sequence := sequence_of(entry.fields)) is not None:
-                        return Newest(sequence, entry.fields.get(b"id", b"").decode(errors="replace"))
+                    if (sequence := parse_sequence(entry.fields)) is not None:
+                        return NewestEntry(sequence, entry.fields.get(b"id", b"").decode(errors="replace"))
                 upper = f"({page[-1].id}"
         except ResponseError as error:
-            await self._remove_ruin(error)
+            await self._delete_if_corrupt(error)
         return None
 
 
@@ -263,42 +265,42 @@ class LaneReader:
         self._redis = redis
         self._lane = lane
         self._claim_from: Any = "0-0"
-        self._seen = "0-0"
-        self._dead_letter = redis.register_script(_DEAD_LETTER)
-        self._take_back = redis.register_script(_TAKE_BACK)
+        self._last_seen_id = "0-0"
+        self._write_copy = redis.register_script(_WRITE_COPY)
+        self._delete_copy = redis.register_script(_DELETE_COPY)
 
-    async def read_pending(self, count: int, after: str = "0") -> list[Entry]:
+    async def read_pending(self, count: int, after: str = "0") -> list[StreamEntry]:
         """Read the oldest delivered but unacknowledged entries after the id `after`."""
         return await self._read(after, count)
 
-    async def wait(self, most: timedelta) -> None:
+    async def wait(self, max_wait: timedelta) -> None:
         """Block until the stream has grown since the previous call, or until the timeout.
 
         This reads outside the group and delivers nothing, so the caller does not need the lane's lock.
         """
-        block_ms = int(most.total_seconds() * 1000)
-        await self._redis.xread({names.EVENT_STREAM: self._seen}, count=1, block=block_ms)
-        last = _entries(await self._redis.xrevrange(names.EVENT_STREAM, count=1))
-        self._seen = last[0].id if last else "0-0"
+        block_ms = int(max_wait.total_seconds() * 1000)
+        await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)
+        last = _parse_entries(await self._redis.xrevrange(names.EVENT_STREAM, count=1))
+        self._last_seen_id = last[0].id if last else "0-0"
 
-    async def read_new(self, count: int) -> list[Entry]:
+    async def read_new(self, count: int) -> list[StreamEntry]:
         """Read entries that have never been delivered to the group, without blocking."""
         return await self._read(">", count)
 
-    async def _read(self, after: str, count: int) -> list[Entry]:
-        with _group_at(self._lane):
+    async def _read(self, after: str, count: int) -> list[StreamEntry]:
+        with _detect_group_loss(self._lane):
             reply = await self._redis.xreadgroup(
                 self._lane, self._lane, {names.EVENT_STREAM: after}, count=count
             )
         streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
-        return _entries(streams[0][1]) if streams else []
+        return _parse_entries(streams[0][1]) if streams else []
 
-    async def claim_idle(self, count: int, idle: timedelta) -> list[Entry]:
+    async def claim_idle(self, count: int, idle: timedelta) -> list[StreamEntry]:
         """Claim entries that have been pending for `idle`, continuing from the previous call.
 
         Trimmed entries are removed from the pending list and returned without fields.
         """
-        with _group_at(self._lane):
+        with _detect_group_loss(self._lane):
             cursor, claimed, trimmed = await self._redis.xautoclaim(
                 names.EVENT_STREAM,
                 self._lane,
@@ -308,16 +310,16 @@ class LaneReader:
                 count=count,
             )
         self._claim_from = cursor
-        return [*(Entry(entry_id.decode(), {}) for entry_id in trimmed), *_entries(claimed)]
+        return [*(StreamEntry(entry_id.decode(), {}) for entry_id in trimmed), *_parse_entries(claimed)]
 
-    async def oldest_pending(self) -> Pending | None:
-        with _group_at(self._lane):
-            found = await self._redis.xpending_range(names.EVENT_STREAM, self._lane, "-", "+", 1)
-        if not found:
+    async def oldest_pending(self) -> PendingEntry | None:
+        with _detect_group_loss(self._lane):
+            pending = await self._redis.xpending_range(names.EVENT_STREAM, self._lane, "-", "+", 1)
+        if not pending:
             return None
-        entry_id = cast("bytes", found[0]["message_id"])
-        page = _entries(await self._redis.xrange(names.EVENT_STREAM, entry_id, entry_id))
-        return Pending(entry_id.decode(), sequence_of(page[0].fields) if page else None)
+        entry_id = cast("bytes", pending[0]["message_id"])
+        page = _parse_entries(await self._redis.xrange(names.EVENT_STREAM, entry_id, entry_id))
+        return PendingEntry(entry_id.decode(), parse_sequence(page[0].fields) if page else None)
 
     async def ensure_group(self) -> None:
         """Create the group at the start of the stream. Source: Event bridge, Delivery guarantees."""
@@ -333,28 +335,28 @@ class LaneReader:
         if entry_ids:
             await self._redis.xack(names.EVENT_STREAM, self._lane, *entry_ids)
 
-    async def dead_letter(self, letter: Letter) -> bool:
+    async def copy_dead_letter(self, copy: DeadLetterCopy) -> bool:
         """Copy a dead letter to its Redis stream. Return False if Redis rejects the copy permanently.
 
         Idempotent, because the transaction that dead-letters an event may be retried.
         """
-        cap = DLQ_CAP if letter.owner else UNROUTABLE_CAP
-        record = {**letter.fields, **letter.notes, "dlqlane": self._lane, "dlqkey": letter.key}
+        cap = DLQ_MAX_LENGTH if copy.workspace_id else UNROUTABLE_MAX_LENGTH
+        record = {**copy.fields, **copy.details, "dlqlane": self._lane, "dlqkey": copy.key}
         pairs = orjson.dumps([text for field in record.items() for text in field])
         ttl_ms = int(DLQ_RETENTION.total_seconds() * 1000)
-        call = self._dead_letter(keys=_letter_keys(letter.owner), args=[letter.key, cap, ttl_ms, pairs])
-        return await self._is_taken(letter.key, call)
+        call = self._write_copy(keys=_dlq_keys(copy.workspace_id), args=[copy.key, cap, ttl_ms, pairs])
+        return await self._try_dlq_command(copy.key, call)
 
-    async def take_back(self, owner: UUID | None, key: str) -> None:
+    async def delete_dead_letter(self, workspace_id: UUID | None, key: str) -> None:
         """Delete the Redis copy of a dead letter, if it exists."""
-        await self._is_taken(key, self._take_back(keys=_letter_keys(owner), args=[key]))
+        await self._try_dlq_command(key, self._delete_copy(keys=_dlq_keys(workspace_id), args=[key]))
 
-    async def _is_taken(self, key: str, call: Awaitable[object]) -> bool:
+    async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
         """Await a command on a copy. A permanent error returns False, so that it cannot block the lane."""
         try:
             await call
         except ResponseError as error:
-            if not is_for_good(error):
+            if not is_permanent_error(error):
                 raise
             log.error("dlq_copy_rejected", lane=self._lane, key=key, error=str(error))  # noqa: TRY400
             return False
@@ -374,7 +376,7 @@ async def get_pending_summary(redis: Redis, lane: str) -> tuple[int | None, floa
 
 
 async def get_oldest_entry_age_s(redis: Redis) -> float | None:
-    page = _entries(await redis.xrange(names.EVENT_STREAM, count=1))
+    page = _parse_entries(await redis.xrange(names.EVENT_STREAM, count=1))
     return _age_s(page[0].id) if page else None
 
 
@@ -391,13 +393,13 @@ def _age_s(entry_id: str) -> float:
     return max(datetime.now(UTC).timestamp() - int(entry_id.partition("-")[0]) / 1000, 0.0)
 
 
-def _letter_keys(owner: UUID | None) -> list[str]:
-    name = str(owner) if owner else UNROUTABLE
+def _dlq_keys(workspace_id: UUID | None) -> list[str]:
+    name = str(workspace_id) if workspace_id else UNROUTABLE
     return [names.DLQ_PREFIX + name, names.DLQ_INDEX_PREFIX + name]
 
 
 @contextmanager
-def _group_at(lane: str) -> Iterator[None]:
+def _detect_group_loss(lane: str) -> Iterator[None]:
     """Translate the errors for a missing group or stream into `GroupLost`."""
     try:
         yield
@@ -408,6 +410,6 @@ def _group_at(lane: str) -> Iterator[None]:
         raise GroupLost(lane) from error
 
 
-def _entries(reply: object) -> list[Entry]:
+def _parse_entries(reply: object) -> list[StreamEntry]:
     pairs = cast("list[tuple[bytes, Fields | None]]", reply)  # The shape of entries in a RESP2 reply.
-    return [Entry(entry_id.decode(), fields or {}) for entry_id, fields in pairs]
+    return [StreamEntry(entry_id.decode(), fields or {}) for entry_id, fields in pairs]

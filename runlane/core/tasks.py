@@ -11,17 +11,17 @@ from runlane.core.backoff import Backoff, pause
 
 log = structlog.get_logger(__name__)
 
-FIRST_PAUSE: Final = timedelta(milliseconds=100)
-MOST_PAUSE: Final = timedelta(seconds=10)
+INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=100)
+MAX_RETRY_DELAY: Final = timedelta(seconds=10)
 STABLE_AFTER_S: Final = 30.0
 """A task that ran for this long before it failed restarts with the initial delay."""
 
 
 def new_backoff() -> Backoff:
-    return Backoff(FIRST_PAUSE, MOST_PAUSE)
+    return Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
 
 
-async def keep_going(
+async def run_supervised(
     name: str,
     run: Callable[[], Awaitable[None]],
     stop: asyncio.Event | None = None,

@@ -15,7 +15,7 @@ import urllib3
 from minio import Minio
 from minio.error import MinioException
 
-from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, read_bus
+from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, get_bus_status
 from runlane.core import names
 from runlane.db import migrate
 from runlane.db.connection import Connection
@@ -182,7 +182,7 @@ async def check_bus(settings: Settings) -> list[CheckResult]:
         return []
     try:
         async with _connect(settings.database_system_url) as connection:
-            bus = await read_bus(connection)
+            bus = await get_bus_status(connection)
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
     return [evaluate_bus(bus)]

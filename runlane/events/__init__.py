@@ -4,7 +4,7 @@ from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, find_lea
 from runlane.events.envelope import Actor, Envelope, envelope
 from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
-from runlane.events.policy import SUBSCRIPTIONS, Lane, Policy, Severity, is_subscribed
+from runlane.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
 from runlane.events.redaction.argv import scrub_argv
 from runlane.events.redaction.event_data import scrub_data
 from runlane.events.redaction.scrub import Redaction, scrub, scrub_text, use_redaction
@@ -19,9 +19,9 @@ __all__ = [
     "Actor",
     "BusEvent",
     "Envelope",
+    "EventPolicy",
     "Lane",
     "Leaf",
-    "Policy",
     "Redaction",
     "Severity",
     "envelope",

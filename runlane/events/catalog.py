@@ -10,10 +10,10 @@ from types import MappingProxyType
 from typing import Final
 
 from runlane.core.errors import UnknownEvent
-from runlane.events.leaf import NAME, Branch, Leaf
+from runlane.events.leaf import EVENT_NAME_PATTERN, Branch, Leaf
 from runlane.events.leaves import administration, automation, delivery, inventory, scanning, work
 from runlane.events.payloads.base import Payload
-from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS, Policy
+from runlane.events.policy import AUDIT_ACTIONS, EXTRA_AUDIT_ACTIONS, EventPolicy
 
 
 class _Catalog(Branch):
@@ -48,34 +48,34 @@ EVENT_CATALOG: Final = _Catalog()
 
 
 def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[Payload]]]:
-    for word, child in vars(type(node)).items():
+    for name, child in vars(type(node)).items():
         if isinstance(child, Leaf):
-            yield ".".join((*path, word)), child
-        elif not word.startswith("__"):
-            yield from _walk(child, (*path, word))
+            yield ".".join((*path, name)), child
+        elif not name.startswith("__"):
+            yield from _walk(child, (*path, name))
 
 
-def leaves_of(root: object) -> Mapping[str, Leaf[Payload]]:
+def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     """Validate a catalog tree and return its leaves by name.
 
     Raises:
         UnknownEvent: A leaf is inconsistent, or the persisted events differ from the audit actions.
     """
-    found: dict[str, Leaf[Payload]] = {}
+    leaves: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):
-        if leaf.name != path or not NAME.fullmatch(path):
+        if leaf.name != path or not EVENT_NAME_PATTERN.fullmatch(path):
             raise UnknownEvent(f"The leaf at '{path}' is named '{leaf.name}'. Use its path as a valid name.")
-        if leaf.is_reserved != bool(leaf.why_reserved):
+        if leaf.is_reserved != bool(leaf.reserved_reason):
             raise UnknownEvent(f"Leaf '{path}' needs either a producer or a reason for being reserved.")
-        found[path] = leaf
-    persisted = {name for name, leaf in found.items() if leaf.policy.persist}
-    if other := persisted ^ (AUDIT_ACTIONS | OWN_AUDIT_ACTIONS):
-        raise UnknownEvent(f"Persisted events and audit actions differ: {', '.join(sorted(other))}.")
-    return MappingProxyType(found)
+        leaves[path] = leaf
+    persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}
+    if mismatched := persisted ^ (AUDIT_ACTIONS | EXTRA_AUDIT_ACTIONS):
+        raise UnknownEvent(f"Persisted events and audit actions differ: {', '.join(sorted(mismatched))}.")
+    return MappingProxyType(leaves)
 
 
-LEAVES: Final = leaves_of(EVENT_CATALOG)
-EVENT_POLICY: Final[Mapping[str, Policy]] = MappingProxyType(
+LEAVES: Final = collect_leaves(EVENT_CATALOG)
+EVENT_POLICY: Final[Mapping[str, EventPolicy]] = MappingProxyType(
     {name: leaf.policy for name, leaf in LEAVES.items()}
 )
 

@@ -14,32 +14,32 @@ from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import Payload
 from runlane.events.schemas import payload_schema
 
-Field: TypeAlias = Mapping[str, JsonValue]
+FieldShape: TypeAlias = Mapping[str, JsonValue]
 """A field's `schema`, without annotations, and its `required` flag."""
 
-Shapes: TypeAlias = Mapping[str, Mapping[str, Field]]
+PayloadShapes: TypeAlias = Mapping[str, Mapping[str, FieldShape]]
 """Field shapes by event type and field name."""
 
-_WORDS = ("title", "description", "default")
+_ANNOTATIONS = ("title", "description", "default")
 
 
-def shapes_of(leaves: Iterable[Leaf[Payload]]) -> Shapes:
+def get_shapes(leaves: Iterable[Leaf[Payload]]) -> PayloadShapes:
     """Return the payload shapes of published events. Reserved events have no consumers and are omitted."""
     return {leaf.name: _fields(leaf.payload) for leaf in leaves if not leaf.is_reserved}
 
 
-def breaking_changes(before: Shapes, after: Shapes) -> list[str]:
+def breaking_changes(before: PayloadShapes, after: PayloadShapes) -> list[str]:
     """Describe each change that would break a consumer of `before`."""
-    found: list[str] = []
+    changes: list[str] = []
     for name, fields in before.items():
         if name not in after:
-            found.append(f"{name} was removed")
+            changes.append(f"{name} was removed")
         else:
-            found += (f"{name}: {change}" for change in _changes(fields, after[name]))
-    return found
+            changes += (f"{name}: {change}" for change in _changes(fields, after[name]))
+    return changes
 
 
-def _changes(before: Mapping[str, Field], after: Mapping[str, Field]) -> Iterator[str]:
+def _changes(before: Mapping[str, FieldShape], after: Mapping[str, FieldShape]) -> Iterator[str]:
     for name, field in before.items():
         if name not in after:
             yield f"{name} was removed"
@@ -52,16 +52,18 @@ def _changes(before: Mapping[str, Field], after: Mapping[str, Field]) -> Iterato
             yield f"{name} is new and required"
 
 
-def _fields(payload: type[Payload]) -> dict[str, Field]:
+def _fields(payload: type[Payload]) -> dict[str, FieldShape]:
     schema = payload_schema(payload)
     required, fields = schema.get("required"), schema["properties"]
     if not isinstance(fields, dict):
         raise Defect(f"The schema of {payload.__name__} has no properties.")
     names = required if isinstance(required, list) else []
-    return {name: {"schema": _bare(each), "required": name in names} for name, each in fields.items()}
+    return {
+        name: {"schema": _strip_annotations(item), "required": name in names} for name, item in fields.items()
+    }
 
 
-def _bare(schema: JsonValue) -> JsonValue:
+def _strip_annotations(schema: JsonValue) -> JsonValue:
     if isinstance(schema, dict):
-        return {name: _bare(value) for name, value in schema.items() if name not in _WORDS}
-    return [_bare(each) for each in schema] if isinstance(schema, list) else schema
+        return {name: _strip_annotations(value) for name, value in schema.items() if name not in _ANNOTATIONS}
+    return [_strip_annotations(item) for item in schema] if isinstance(schema, list) else schema

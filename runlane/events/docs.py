@@ -27,27 +27,27 @@ def render_events() -> str:
         _HEAD.format(version=EVENT_SCHEMA_VERSION),
         "| event | persist | severity | outbound | lanes | payload | producer |",
         "|-|-|-|-|-|-|-|",
-        *(_row(leaf) for leaf in LEAVES.values()),
+        *(_render_row(leaf) for leaf in LEAVES.values()),
         "",
         "## Payloads",
     ]
     for payload in dict.fromkeys(leaf.payload for leaf in LEAVES.values()):
-        lines += ["", *_payload(payload)]
+        lines += ["", *_render_payload(payload)]
     return "\n".join(lines) + "\n"
 
 
-def _row(leaf: Leaf[Payload]) -> str:
-    lanes = ", ".join(lane for lane in Lane if is_subscribed(lane, leaf.name) and _may_take(lane, leaf))
+def _render_row(leaf: Leaf[Payload]) -> str:
+    lanes = ", ".join(lane for lane in Lane if is_subscribed(lane, leaf.name) and _sink_accepts(lane, leaf))
     persist = "yes" if leaf.policy.persist else "no"
     outbound = "yes" if leaf.is_outbound else "no"
-    producer = f"reserved: {leaf.why_reserved}" if leaf.is_reserved else f"`{leaf.producer}`"
+    producer = f"reserved: {leaf.reserved_reason}" if leaf.is_reserved else f"`{leaf.producer}`"
     return (
         f"| {leaf.name} | {persist} | {leaf.policy.severity} | {outbound} "
         f"| {lanes or '-'} | {leaf.payload.__name__} | {producer} |"
     )
 
 
-def _may_take(lane: Lane, leaf: Leaf[Payload]) -> bool:
+def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
     """Return whether the lane's sink accepts this event type, assuming that it subscribes to the domain."""
     if lane is Lane.AUDIT:
         return leaf.policy.persist
@@ -56,20 +56,20 @@ def _may_take(lane: Lane, leaf: Leaf[Payload]) -> bool:
     return leaf.is_outbound or lane is not Lane.INTEGRATIONS
 
 
-def _payload(payload: type[Payload]) -> list[str]:
+def _render_payload(payload: type[Payload]) -> list[str]:
     schema = payload.model_json_schema(mode="serialization")
-    fields = [f"- `{name}`: {_type_of(field)}" for name, field in schema["properties"].items()]
+    fields = [f"- `{name}`: {_describe_type(field)}" for name, field in schema["properties"].items()]
     return [f"### {payload.__name__}", "", (payload.__doc__ or "").strip(), "", *fields]
 
 
-def _type_of(schema: Mapping[str, JsonValue]) -> str:
+def _describe_type(schema: Mapping[str, JsonValue]) -> str:
     match schema:
         case {"anyOf": [*options]}:
-            return " or ".join(_type_of(option) for option in options if isinstance(option, dict))
+            return " or ".join(_describe_type(option) for option in options if isinstance(option, dict))
         case {"enum": [*values]}:
             return " \\| ".join(str(value) for value in values)
         case {"items": dict(items)}:
-            return f"array of {_type_of(items)}"
+            return f"array of {_describe_type(items)}"
         case {"type": kind, "format": form}:
             return f"{kind} ({form})"
         case {"type": kind}:

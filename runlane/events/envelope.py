@@ -9,7 +9,7 @@ from runlane.core import names
 from runlane.core.errors import Defect
 from runlane.events.catalog import require_publishable
 from runlane.events.leaf import Leaf, PayloadT
-from runlane.events.redaction.event_data import Door, scrub_data
+from runlane.events.redaction.event_data import RedactionStage, scrub_data
 from runlane.events.redaction.scrub import scrub_text
 
 ATTRIBUTE_NAME: Final = re.compile(r"[a-z0-9]{1,20}")
@@ -80,6 +80,6 @@ def envelope(
         type=leaf.name,
         workspace_id=workspace_id,
         subject=subject,
-        data=dict(scrub_data(payload.model_dump(mode="json"), Door.EVENT)),
+        data=dict(scrub_data(payload.model_dump(mode="json"), RedactionStage.EVENT)),
         attributes=attributes,
     )

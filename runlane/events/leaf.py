@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from runlane.events.payloads.base import Payload
-from runlane.events.policy import Policy, Severity
+from runlane.events.policy import EventPolicy, Severity
 
 PayloadT = TypeVar("PayloadT", bound=Payload)
 
 RESERVED: Final = ""
 """The `producer` of a leaf that is not published yet."""
 
-NAME: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
+EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 """Grammar of event names (full match)."""
 
 
@@ -31,11 +31,11 @@ class Leaf(Generic[PayloadT]):
 
     name: str
     payload: type[PayloadT]
-    policy: Policy
+    policy: EventPolicy
     producer: str  # The module that publishes the event.
     is_outbound: bool = False  # Integrations may deliver it to external systems.
     is_batchable: bool = False  # It occurs in bulk, so sinks may combine occurrences into a digest.
-    why_reserved: str = ""
+    reserved_reason: str = ""
 
     @property
     def is_reserved(self) -> bool:
@@ -57,7 +57,9 @@ class _LeafFactory:
         batchable: bool = False,
         reserved: str = "",
     ) -> Leaf[PayloadT]:
-        return Leaf(name, payload, Policy(self.persist, severity), producer, outbound, batchable, reserved)
+        return Leaf(
+            name, payload, EventPolicy(self.persist, severity), producer, outbound, batchable, reserved
+        )
 
 
 audited: Final = _LeafFactory(persist=True)

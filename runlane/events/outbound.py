@@ -21,24 +21,24 @@ Above it, the largest fields are omitted and listed in `metadata.leftOut`.
 _FIXED_BYTES: Final = 8 * 1024
 """Space reserved for the fixed fields and the list of omitted fields."""
 
-_MAX_NAMED: Final = 20
-_MAX_NAME: Final = 100
-_FAILURES: Final = ("failed", "timed_out", "rejected")
+_MAX_OMITTED_PATHS: Final = 20
+_MAX_NAME_LENGTH: Final = 100
+_FAILURE_SUFFIXES: Final = ("failed", "timed_out", "rejected")
 """Event type suffixes that imply a failure if the event has no `outcome` attribute."""
 
 
 def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
     """Build the outbound body of an event, redacting its data again. The result is deterministic."""
-    sent = event.envelope
-    data = scrub(sent.data)
-    kind, _, resource_id = sent.subject.partition("/")
-    changes, metadata = _taken(data, "changes"), _taken(data, "metadata")
+    envelope = event.envelope
+    data = scrub(envelope.data)
+    kind, _, resource_id = envelope.subject.partition("/")
+    changes, metadata = _pop_object(data, "changes"), _pop_object(data, "metadata")
     body: dict[str, Scrubbed] = {
-        "type": sent.type,
-        "workspaceId": str(sent.workspace_id),
+        "type": envelope.type,
+        "workspaceId": str(envelope.workspace_id),
         "occurredAt": format_time(event.time),
-        "outcome": _outcome(sent),
-        "actor": _actor(sent),
+        "outcome": _outcome(envelope),
+        "actor": _actor(envelope),
         "resourceType": kind,
         "resourceId": resource_id or None,
         "changes": changes,
@@ -46,42 +46,44 @@ def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
         "payload": data,
     }
     if len(orjson.dumps(body)) > MAX_OUTBOUND_BYTES:
-        left_out = _cut({"payload": data, "changes": changes, "metadata": metadata})
-        metadata["leftOut"] = list(left_out)
+        omitted = _omit_largest({"payload": data, "changes": changes, "metadata": metadata})
+        metadata["leftOut"] = list(omitted)
     return body
 
 
-def _taken(data: dict[str, Scrubbed], name: str) -> dict[str, Scrubbed]:
+def _pop_object(data: dict[str, Scrubbed], name: str) -> dict[str, Scrubbed]:
     """Remove and return a nested object. A list of names becomes an object with null values."""
     value = data.pop(name, None)
     if isinstance(value, dict):
         return value
-    return {str(each): None for each in value} if isinstance(value, list) else {}
+    return {str(key): None for key in value} if isinstance(value, list) else {}
 
 
-def _outcome(sent: Envelope) -> str:
-    return sent.attributes.get("outcome", "failure" if sent.type.endswith(_FAILURES) else "success")
+def _outcome(envelope: Envelope) -> str:
+    return envelope.attributes.get(
+        "outcome", "failure" if envelope.type.endswith(_FAILURE_SUFFIXES) else "success"
+    )
 
 
-def _actor(sent: Envelope) -> Scrubbed:
-    actor_id, actor_type = sent.attributes.get("actorid"), sent.attributes.get("actortype")
+def _actor(envelope: Envelope) -> Scrubbed:
+    actor_id, actor_type = envelope.attributes.get("actorid"), envelope.attributes.get("actortype")
     if actor_id is None and actor_type is None:
         return None
     return {"id": actor_id, "type": actor_type}
 
 
-def _cut(places: dict[str, dict[str, Scrubbed]]) -> list[str]:
+def _omit_largest(sections: dict[str, dict[str, Scrubbed]]) -> list[str]:
     """Delete the largest fields until the rest fits, and return a bounded list of their paths."""
     sizes = sorted(
-        (len(orjson.dumps({name: value})), place, name)
-        for place, fields in places.items()
+        (len(orjson.dumps({name: value})), section, name)
+        for section, fields in sections.items()
         for name, value in fields.items()
     )
-    left_out = []
-    room = MAX_OUTBOUND_BYTES - _FIXED_BYTES
-    for size, place, name in sizes:
-        room -= size
-        if room < 0:
-            del places[place][name]
-            left_out.append(f"{place}.{name[:_MAX_NAME]}")
-    return left_out[:_MAX_NAMED]
+    omitted = []
+    remaining = MAX_OUTBOUND_BYTES - _FIXED_BYTES
+    for size, section, name in sizes:
+        remaining -= size
+        if remaining < 0:
+            del sections[section][name]
+            omitted.append(f"{section}.{name[:_MAX_NAME_LENGTH]}")
+    return omitted[:_MAX_OMITTED_PATHS]

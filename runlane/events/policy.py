@@ -18,7 +18,7 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class EventPolicy:
     """Whether an event type is stored in the audit log, and its notification severity."""
 
     persist: bool
@@ -109,7 +109,7 @@ AUDIT_ACTIONS: Final = frozenset(
 )
 """The 45 specified audit actions. Source: Event bridge, Domains in the catalog."""
 
-OWN_AUDIT_ACTIONS: Final = frozenset(
+EXTRA_AUDIT_ACTIONS: Final = frozenset(
     (
         "operator.acted",
         "scan.schedule.created",

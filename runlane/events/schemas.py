@@ -41,7 +41,7 @@ ATTRIBUTES: Final[dict[str, Document]] = {
 }
 """The CloudEvents context attributes. Each is stored as a text field of the stream entry."""
 
-OPTIONAL: Final = frozenset(("cause", "hops", "actorid", "actortype", "traceparent"))
+OPTIONAL_ATTRIBUTES: Final = frozenset(("cause", "hops", "actorid", "actortype", "traceparent"))
 
 
 def event_schemas() -> str:
@@ -60,7 +60,7 @@ def event_schemas() -> str:
         "oneOf": cases,
         "$defs": _payloads(),
     }
-    return _written(document)
+    return _serialize(document)
 
 
 def asyncapi_document() -> str:
@@ -84,25 +84,25 @@ def asyncapi_document() -> str:
             "schemas": {"Attributes": _attributes(), **_payloads()},
         },
     }
-    return _written(document)
+    return _serialize(document)
 
 
 def payload_schema(payload: type[Payload]) -> Document:
     """Return a payload's self-contained schema, with additional properties allowed."""
     schema: Document = payload.model_json_schema(mode="validation")
     schema.pop("additionalProperties", None)
-    parts = schema.pop("$defs", {})
-    return {name: _inlined(value, parts) for name, value in schema.items()}
+    definitions = schema.pop("$defs", {})
+    return {name: _inline_refs(value, definitions) for name, value in schema.items()}
 
 
-def _inlined(node: JsonValue, parts: JsonValue) -> JsonValue:
+def _inline_refs(node: JsonValue, definitions: JsonValue) -> JsonValue:
     """Replace each `$ref` by its definition, so that the schema can be embedded in another document."""
     if isinstance(node, dict):
         reference = node.get("$ref")
-        if isinstance(reference, str) and isinstance(parts, dict):
-            return parts[reference.rpartition("/")[2]]
-        return {name: _inlined(value, parts) for name, value in node.items()}
-    return [_inlined(each, parts) for each in node] if isinstance(node, list) else node
+        if isinstance(reference, str) and isinstance(definitions, dict):
+            return definitions[reference.rpartition("/")[2]]
+        return {name: _inline_refs(value, definitions) for name, value in node.items()}
+    return [_inline_refs(item, definitions) for item in node] if isinstance(node, list) else node
 
 
 def _payloads() -> Document:
@@ -115,7 +115,7 @@ def _attributes() -> Document:
 
 
 def _required() -> list[JsonValue]:
-    return [name for name in ATTRIBUTES if name not in OPTIONAL]
+    return [name for name in ATTRIBUTES if name not in OPTIONAL_ATTRIBUTES]
 
 
 def _bus() -> Document:
@@ -157,5 +157,5 @@ def _ref(*path: str) -> Document:
     return {"$ref": "#/" + "/".join(path)}
 
 
-def _written(document: Document) -> str:
+def _serialize(document: Document) -> str:
     return json.dumps(document, indent=1, sort_keys=True, ensure_ascii=False) + "\n"

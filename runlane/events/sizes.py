@@ -9,10 +9,10 @@ from pydantic import JsonValue
 from runlane.events.payloads.administration import RequestPayload
 from runlane.events.redaction.event_data import METADATA, REDACTED_FIELDS, scrub_data
 
-MAX_DATA: Final = 262_144
+MAX_DATA_BYTES: Final = 262_144
 """Maximum size of an event's redacted JSON data. Redis must be able to hold 100,000 events."""
 
-_NOTES: Final = 16_384
+_RESERVED_BYTES: Final = 16_384
 """Space reserved for the list of redacted fields."""
 
 RequestT = TypeVar("RequestT", bound=RequestPayload)
@@ -20,23 +20,25 @@ RequestT = TypeVar("RequestT", bound=RequestPayload)
 
 def is_too_large(text: str) -> bool:
     # A character takes at most four bytes, so most texts need not be encoded.
-    return len(text) > MAX_DATA or (4 * len(text) > MAX_DATA and len(text.encode()) > MAX_DATA)
+    return len(text) > MAX_DATA_BYTES or (
+        4 * len(text) > MAX_DATA_BYTES and len(text.encode()) > MAX_DATA_BYTES
+    )
 
 
-def fit(payload: RequestT) -> RequestT:
+def truncate_payload(payload: RequestT) -> RequestT:
     """Shrink an oversized payload by replacing its largest values with their sizes.
 
     Ties are broken by name, so the result is deterministic. If it is still too large, only the number of
     fields is kept.
     """
     data = scrub_data(payload.model_dump(mode="json"))
-    excess = _size(data) + _NOTES - MAX_DATA
+    excess = _size(data) + _RESERVED_BYTES - MAX_DATA_BYTES
     if excess <= 0:
         return payload
     parts = {name: cast("dict[str, JsonValue]", data[name]) for name in ("changes", METADATA)}
     sizes = sorted(
         ((_size(value), part, name) for part, values in parts.items() for name, value in values.items()),
-        key=lambda each: (-each[0], each[1:]),
+        key=lambda item: (-item[0], item[1:]),
     )
     for size, part, name in sizes:
         if excess <= 0:

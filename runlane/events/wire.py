@@ -27,7 +27,7 @@ SEQUENCE_DIGITS: Final = 20
 """Sequence numbers are zero-padded so that they sort correctly as text."""
 
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
-_OWN: Final = frozenset(
+_STANDARD_FIELDS: Final = frozenset(
     {b"id", b"type", b"source", b"specversion", b"time", b"subject", b"workspaceid"}
     | {b"sequence", b"schemaversion", b"datacontenttype", b"data"}
 )
@@ -44,20 +44,20 @@ class BusEvent:
 
 def to_fields(event: BusEvent) -> dict[str, str]:
     """Encode an event as the fields of a stream entry, without validating it."""
-    sent = event.envelope
+    envelope = event.envelope
     return {
-        **sent.attributes,
-        "id": str(sent.id),
-        "type": sent.type,
+        **envelope.attributes,
+        "id": str(envelope.id),
+        "type": envelope.type,
         "source": names.EVENT_SOURCE,
         "specversion": SPEC_VERSION,
         "time": format_time(event.time),
-        "subject": sent.subject,
-        "workspaceid": str(sent.workspace_id),
+        "subject": envelope.subject,
+        "workspaceid": str(envelope.workspace_id),
         "sequence": f"{event.sequence:0{SEQUENCE_DIGITS}d}",
         "schemaversion": str(EVENT_SCHEMA_VERSION),
         "datacontenttype": CONTENT_TYPE,
-        "data": orjson.dumps(sent.data).decode(),
+        "data": orjson.dumps(envelope.data).decode(),
     }
 
 
@@ -71,13 +71,13 @@ def validate(event: BusEvent, fields: Mapping[str, str]) -> None:
         raise Defect(f"Event '{fields['type']}' has invalid attributes {sorted(error.errors)}.") from error
     for name, value in event.envelope.attributes.items():
         # The SDK's pattern ends in `$`, which accepts a trailing newline.
-        if not ATTRIBUTE_NAME.fullmatch(name) or name.encode() in _OWN or _CONTROL.search(value):
+        if not ATTRIBUTE_NAME.fullmatch(name) or name.encode() in _STANDARD_FIELDS or _CONTROL.search(value):
             raise Defect(f"Event '{event.envelope.type}' has an invalid attribute {name!r}.")
     if _CONTROL.search(event.envelope.subject):
         raise Defect(f"The subject of event '{event.envelope.type}' contains a control character.")
 
 
-def sequence_of(fields: Mapping[bytes, bytes]) -> int | None:
+def parse_sequence(fields: Mapping[bytes, bytes]) -> int | None:
     """Return an entry's sequence number, or None if it is missing or malformed."""
     digits = fields.get(b"sequence", b"")
     return int(digits) if digits.isdigit() and len(digits) <= SEQUENCE_DIGITS else None
@@ -89,20 +89,20 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
     Raises:
         Invalid: An attribute is missing or malformed, or the data is not a JSON object.
     """
-    sequence = sequence_of(fields)
+    sequence = parse_sequence(fields)
     if sequence is None:
         raise Invalid("The entry has no valid sequence number.", code="event.malformed")
     try:
         data = orjson.loads(fields[b"data"])
-        sent = Envelope(
+        envelope = Envelope(
             id=UUID(fields[b"id"].decode()),
             type=fields[b"type"].decode(),
-            workspace_id=_workspace_id(fields[b"workspaceid"]),
+            workspace_id=_parse_workspace_id(fields[b"workspaceid"]),
             subject=fields[b"subject"].decode(),
             data=data,
-            attributes={k.decode(): v.decode() for k, v in fields.items() if k not in _OWN},
+            attributes={k.decode(): v.decode() for k, v in fields.items() if k not in _STANDARD_FIELDS},
         )
-        event = BusEvent(sent, sequence, _moment(fields[b"time"]))
+        event = BusEvent(envelope, sequence, _parse_time(fields[b"time"]))
     except KeyError as error:
         raise Invalid(
             f"The entry has no '{error.args[0].decode()}' field.", code="event.malformed"
@@ -116,17 +116,17 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
     return event
 
 
-def _moment(text: bytes) -> datetime:
-    moment = datetime.fromisoformat(text.decode())
-    return moment if moment.tzinfo is None else moment.astimezone(UTC)
+def _parse_time(text: bytes) -> datetime:
+    timestamp = datetime.fromisoformat(text.decode())
+    return timestamp if timestamp.tzinfo is None else timestamp.astimezone(UTC)
 
 
 @lru_cache(maxsize=1_000)
-def _workspace_id(text: bytes) -> UUID:
+def _parse_workspace_id(text: bytes) -> UUID:
     """Parse a workspace id. The result is cached because a batch usually covers few workspaces."""
     return UUID(text.decode())
 
 
-def format_time(moment: datetime) -> str:
+def format_time(timestamp: datetime) -> str:
     """Format a time as RFC 3339 in UTC, with microseconds and a `Z` suffix."""
-    return moment.astimezone(UTC).isoformat(timespec="microseconds").removesuffix("+00:00") + "Z"
+    return timestamp.astimezone(UTC).isoformat(timespec="microseconds").removesuffix("+00:00") + "Z"

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from lanes.relays.backpressure import BRAKE
+from lanes.relays.backpressure import BRAKE_RATIO
 from lanes.runner import SINKS
 from runlane.bus import outbox
-from runlane.bus.checkpoints import read_bus
+from runlane.bus.checkpoints import get_bus_status
 from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
 from runlane.events.digests import get_severity
@@ -178,10 +178,10 @@ def _unaccounted(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:
 
 
 async def _lane_faults(conn: Connection, tally: Tally, cap: int) -> list[str]:
-    bus = await read_bus(conn)
+    bus = await get_bus_status(conn)
     faults = [f"lane {each.lane} is {each.lag_events} events behind" for each in bus.lanes if each.lag_events]
     slowest = min(each.last_seq for each in bus.lanes)
-    if bus.published_seq - slowest >= BRAKE * cap:
+    if bus.published_seq - slowest >= BRAKE_RATIO * cap:
         faults.append(f"the brake is on: {bus.published_seq} is published, a lane is at {slowest}")
     for sink in SINKS:
         if sink.is_ordered:

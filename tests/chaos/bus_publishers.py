@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from uuid import UUID, uuid4
 
 from runlane.bus import outbox
-from runlane.bus.outbox import publish_quietly
+from runlane.bus.outbox import publish_best_effort
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -159,7 +159,7 @@ class Publisher:
         self._plan_jobs(deed, tenant)
         try:
             async with self._pool.acquire() as conn:
-                is_told = await publish_quietly(conn, deed.events)
+                is_told = await publish_best_effort(conn, deed.events)
         except AWAY:
             is_told = False
         if is_told:

@@ -8,20 +8,20 @@ import sys
 from pathlib import Path
 
 from runlane.events.catalog import LEAVES
-from runlane.events.compatibility import Shapes, breaking_changes, shapes_of
+from runlane.events.compatibility import PayloadShapes, breaking_changes, get_shapes
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 
 BASELINE = Path(__file__).parent / f"events-v{EVENT_SCHEMA_VERSION}.json"
 
 
-def recorded() -> Shapes:
-    shapes: Shapes = json.loads(BASELINE.read_text())
+def load_baseline() -> PayloadShapes:
+    shapes: PayloadShapes = json.loads(BASELINE.read_text())
     return shapes
 
 
 def main() -> int:
-    shapes = shapes_of(LEAVES.values())
-    broken = breaking_changes(recorded(), shapes) if BASELINE.exists() else []
+    shapes = get_shapes(LEAVES.values())
+    broken = breaking_changes(load_baseline(), shapes) if BASELINE.exists() else []
     if broken:
         sys.stderr.write(
             "\n".join(("Increase EVENT_SCHEMA_VERSION for these breaking changes:", *broken, ""))

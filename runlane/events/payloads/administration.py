@@ -7,7 +7,7 @@ from pydantic import JsonValue
 from runlane.events.payloads.base import Count, Payload, Text
 
 
-class ActPayload(Payload):
+class ActionPayload(Payload):
     """An operator action on a resource. `value` is the new setting; `jobs` counts the affected jobs."""
 
     action: Text
@@ -30,7 +30,7 @@ class RequestPayload(Payload):
     truncated: bool = False
 
 
-class ConfigUpdated(ActPayload):
+class ConfigUpdated(ActionPayload):
     """The rule, secret or config profile identified by `resource_id` was set or deleted."""
 
 
@@ -78,7 +78,7 @@ class PermissionGroupPayload(Payload):
     permissions: tuple[Text, ...]
 
 
-class TargetUpdated(ActPayload):
+class TargetUpdated(ActionPayload):
     """Targets were retagged or moved to a network. For a bulk change, `resource_id` is the workspace id."""
 
 
@@ -94,19 +94,19 @@ class AssetGroupPayload(RequestPayload):
     """A target group was created, updated or deleted. `metadata` holds its current name and size."""
 
 
-class NetworkPayload(ActPayload):
+class NetworkPayload(ActionPayload):
     """An internal network was created or deleted."""
 
 
-class WorkflowPayload(ActPayload):
+class WorkflowPayload(ActionPayload):
     """A workflow definition was created, updated or deleted. `value` holds its name and version."""
 
 
-class ToolPayload(ActPayload):
+class ToolPayload(ActionPayload):
     """A connector was added, enabled or disabled. `value` holds its slug, version and digest."""
 
 
-class WorkerCommandExecuted(ActPayload):
+class WorkerCommandExecuted(ActionPayload):
     """An operator drained, resumed, revoked or deleted a scan worker, or rotated its credential."""
 
 

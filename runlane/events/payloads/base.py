@@ -10,8 +10,8 @@ from runlane.events.redaction.scrub import scrub_text
 EVENT_SCHEMA_VERSION: Final = 1
 """Increased only for breaking changes to a payload. Source: Event bridge, The contract."""
 
-MAX_TEXT: Final = 4096
-MAX_ERROR: Final = 2000
+MAX_TEXT_LENGTH: Final = 4096
+MAX_ERROR_LENGTH: Final = 2000
 
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 
@@ -22,12 +22,12 @@ def _storable(text: str, limit: int) -> str:
 
 
 def _text(value: object) -> object:
-    return _storable(value, MAX_TEXT) if isinstance(value, str) else value
+    return _storable(value, MAX_TEXT_LENGTH) if isinstance(value, str) else value
 
 
 def _error(value: object) -> object:
     # Redact before truncating, because a partial token may not be recognized.
-    return _storable(scrub_text(value), MAX_ERROR) if isinstance(value, str) else value
+    return _storable(scrub_text(value), MAX_ERROR_LENGTH) if isinstance(value, str) else value
 
 
 Text = Annotated[str, BeforeValidator(_text)]

@@ -14,7 +14,7 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """A work item completed. `is_late` means that its lease was revoked but not yet given to another worker."""
+    """A work item completed. `is_late` means that it had lost its lease but was not yet reclaimed."""
 
     is_late: bool
 

@@ -6,14 +6,14 @@ from typing import Final
 
 import orjson
 
-from runlane.events.redaction.credential_shapes import has_shape
+from runlane.events.redaction.credential_shapes import contains_known_key
 from runlane.events.redaction.scrub import is_credential_name, scrub, scrub_text
 from runlane.events.redaction.tokens import CREDENTIAL_PREFIXES, MASK, TOKEN_LENGTH
 
-_NAMED: Final = re.compile(
+_NAME_VALUE: Final = re.compile(
     r"(?P<name>-{0,2}[A-Za-z][A-Za-z0-9_.-]{0,63})(?P<sign>=|:\s?)(?P<value>.*)", re.DOTALL
 )
-_USER: Final = re.compile(r"(?<=://)[^/@\s]+(?=@)")
+_URL_USER_INFO: Final = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 _PIECE: Final = re.compile(r"[A-Za-z0-9+/=_-]+")
 _STEMS: Final = (
     "secret",
@@ -30,8 +30,8 @@ _STEMS: Final = (
 )
 """Every credential name contains one of these substrings."""
 
-_URL_SIGNS: Final = ("sig=", "signature=", "code=", "pass=", "auth=", "hook", "/bot")
-_SIGNS: Final = (*_STEMS, *_URL_SIGNS, *(prefix.lower() for prefix in CREDENTIAL_PREFIXES), "@", "\\")
+_URL_HINTS: Final = ("sig=", "signature=", "code=", "pass=", "auth=", "hook", "/bot")
+_HINTS: Final = (*_STEMS, *_URL_HINTS, *(prefix.lower() for prefix in CREDENTIAL_PREFIXES), "@", "\\")
 """Substrings that call for a full check. A backslash escape can hide a name inside JSON."""
 
 
@@ -60,15 +60,15 @@ def _scrub_argument(argument: str) -> str:
             return orjson.dumps(scrub(orjson.loads(argument))).decode()
         except orjson.JSONDecodeError:
             pass  # Treat it as plain text.
-    named = _NAMED.fullmatch(argument)
+    named = _NAME_VALUE.fullmatch(argument)
     if named and named["value"] and is_credential_name(named["name"]):
         return f"{named['name']}{named['sign']}{MASK}"
-    return scrub_text(_USER.sub(MASK, argument))
+    return scrub_text(_URL_USER_INFO.sub(MASK, argument))
 
 
 def _is_suspicious(argument: str) -> bool:
     """Cheaply check whether an argument could contain a credential. This runs for every probe job."""
     lowered = argument.lower()
-    if any(sign in lowered for sign in _SIGNS) or has_shape(argument):
+    if any(hint in lowered for hint in _HINTS) or contains_known_key(argument):
         return True
     return any(len(piece) >= TOKEN_LENGTH for piece in _PIECE.findall(argument))

@@ -16,21 +16,21 @@ def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_HARD: Final = _words(
+_STRONG_WORDS: Final = _words(
     "secret secrets password passwords passwd pwd passphrase passphrases authorization bearer cookie cookies"
 )
 """Words that mark a credential at any position in a name."""
 
-_HARD_PARTS: Final = ("password", "passwd", "passphrase", "authorization", "apikeysecret", "secretkey")
+_STRONG_SUBSTRINGS: Final = ("password", "passwd", "passphrase", "authorization", "apikeysecret", "secretkey")
 """Substrings that mark a credential even inside a word, because no harmless word contains them."""
 
-_HARD_ENDS: Final = ("secret", "secrets", "cookie", "cookies")
+_STRONG_SUFFIXES: Final = ("secret", "secrets", "cookie", "cookies")
 
-_SOFT_PARTS: Final = (
+_WEAK_SUBSTRINGS: Final = (
     *("apikey", "privatekey", "accesskey", "sshkey", "signingkey", "encryptionkey"),
     *("clientcert", "servercert", "tlscert", "sslcert", "cacert", "rootcert"),
 )
-_SOFT_ENDS: Final = ("token", "tokens", "credential", "credentials")
+_WEAK_SUFFIXES: Final = ("token", "tokens", "credential", "credentials")
 _CERT: Final = _words("cert certs")
 _KEYS: Final = _words("key keys")
 _KINDS_OF_KEYS: Final = _words("api private access ssh signing encryption")
@@ -71,24 +71,24 @@ _LOOKALIKES: Final = str.maketrans(
 """Homoglyphs from other scripts, mapped to Latin letters."""
 
 
-_MAX_NAME: Final = 512
+_MAX_NAME_LENGTH: Final = 512
 """Names are truncated because normalizing many combining marks takes quadratic time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Name:
+class NameClassification:
     is_credential: bool
     is_hash: bool
 
 
-def judge_name(name: str) -> Name:
-    folded = _fold(name[:_MAX_NAME])
+def classify_name(name: str) -> NameClassification:
+    folded = _fold(name[:_MAX_NAME_LENGTH])
     words = [word.lower().rstrip(_DIGITS) for word in _WORD.findall(folded)]
     is_hash = not _HASHES.isdisjoint(words)
     lowered = folded.lower()
     if not _STEM.search(lowered):
-        return Name(is_credential=False, is_hash=is_hash)
-    return Name(_is_credential(words, _FLAT_WORD.findall(lowered)), is_hash)
+        return NameClassification(is_credential=False, is_hash=is_hash)
+    return NameClassification(_is_credential(words, _FLAT_WORD.findall(lowered)), is_hash)
 
 
 def _fold(name: str) -> str:
@@ -103,24 +103,24 @@ def _is_credential(words: list[str], flat: list[str]) -> bool:
     """Check a name split by case (`words`) and by separators only (`flat`), which catches `PassWord`."""
     last = words[-1] if words else ""
     describes = last in _DESCRIPTIVE
-    either = {*words, *flat}
-    if _is_hard(either):
+    all_words = {*words, *flat}
+    if _is_strong_match(all_words):
         return not describes or last in _IDENTIFYING
-    is_soft = any(word.endswith(_SOFT_ENDS) for word in either)
-    is_key = _has_pair(words) or _has_pair(flat) or _contains(either, _SOFT_PARTS)
-    is_cert = not _CERT.isdisjoint(either)
-    if is_cert and not (is_soft or is_key):
+    is_weak_match = any(word.endswith(_WEAK_SUFFIXES) for word in all_words)
+    is_key = _has_key_phrase(words) or _has_key_phrase(flat) or _contains(all_words, _WEAK_SUBSTRINGS)
+    is_cert = not _CERT.isdisjoint(all_words)
+    if is_cert and not (is_weak_match or is_key):
         return not describes and last not in _HASHES
-    if is_soft and not is_key and words and words[0] in _MEASURING:
+    if is_weak_match and not is_key and words and words[0] in _MEASURING:
         return False
-    return (is_soft or is_key) and not describes
+    return (is_weak_match or is_key) and not describes
 
 
-def _is_hard(words: set[str]) -> bool:
+def _is_strong_match(words: set[str]) -> bool:
     return (
-        not _HARD.isdisjoint(words)
-        or any(word.endswith(_HARD_ENDS) for word in words)
-        or _contains(words, _HARD_PARTS)
+        not _STRONG_WORDS.isdisjoint(words)
+        or any(word.endswith(_STRONG_SUFFIXES) for word in words)
+        or _contains(words, _STRONG_SUBSTRINGS)
     )
 
 
@@ -128,5 +128,5 @@ def _contains(words: set[str], parts: tuple[str, ...]) -> bool:
     return any(part in word for word in words for part in parts)
 
 
-def _has_pair(words: list[str]) -> bool:
+def _has_key_phrase(words: list[str]) -> bool:
     return any(second in _KEYS and first in _KINDS_OF_KEYS for first, second in pairwise(words))

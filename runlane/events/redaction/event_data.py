@@ -16,12 +16,12 @@ from runlane.events.redaction.scrub import Scrubbed, scrub_with_paths
 
 METADATA: Final = "metadata"
 REDACTED_FIELDS: Final = "redactedFields"
-MAX_NOTED: Final = 50
-MAX_PATH: Final = 128
+MAX_LISTED_FIELDS: Final = 50
+MAX_PATH_LENGTH: Final = 128
 _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-class Door(StrEnum):
+class RedactionStage(StrEnum):
     """The stage at which data is redacted."""
 
     EVENT = "event"  # before an event enters the outbox
@@ -30,30 +30,32 @@ class Door(StrEnum):
 
 
 _REDACTED: Final = Counter("bridge_redacted_total", "Credentials dropped or masked.", ["stage", "kind"])
-_SERIES: Final = {labels: _REDACTED.labels(*labels) for labels in product(Door, ("dropped", "masked"))}
+_SERIES: Final = {
+    labels: _REDACTED.labels(*labels) for labels in product(RedactionStage, ("dropped", "masked"))
+}
 
 
-def note_redacted(door: Door, *, dropped: int, masked: int) -> None:
+def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> None:
     """Count fields dropped because of their name and values masked because of their format."""
     if dropped:
-        _SERIES[door, "dropped"].inc(dropped)
+        _SERIES[stage, "dropped"].inc(dropped)
     if masked:
-        _SERIES[door, "masked"].inc(masked)
+        _SERIES[stage, "masked"].inc(masked)
 
 
-def scrub_data(data: Mapping[str, object], door: Door | None = None) -> dict[str, Scrubbed]:
+def scrub_data(data: Mapping[str, object], stage: RedactionStage | None = None) -> dict[str, Scrubbed]:
     """Return a redacted copy that lists its dropped fields, and count them under `stage`. Idempotent."""
     scrubbed = scrub_with_paths(data)
-    if door is not None:
-        note_redacted(door, dropped=len(scrubbed.dropped), masked=scrubbed.masked)
-    kept = cast("dict[str, Scrubbed]", scrubbed.value)
+    if stage is not None:
+        count_redactions(stage, dropped=len(scrubbed.dropped), masked=scrubbed.masked)
+    result = cast("dict[str, Scrubbed]", scrubbed.value)
     if not scrubbed.dropped:
-        return kept
-    metadata = kept.setdefault(METADATA, {})
+        return result
+    metadata = result.setdefault(METADATA, {})
     if isinstance(metadata, dict):
-        noted = metadata.get(REDACTED_FIELDS)
-        earlier = [str(path) for path in noted] if isinstance(noted, list) else []
-        lost = {_UNPRINTABLE.sub("\ufffd", path)[:MAX_PATH] for path in scrubbed.dropped}
-        noted_now: list[Scrubbed] = [*sorted({*earlier, *lost})]
-        metadata[REDACTED_FIELDS] = noted_now[:MAX_NOTED]
-    return kept
+        listed = metadata.get(REDACTED_FIELDS)
+        earlier = [str(path) for path in listed] if isinstance(listed, list) else []
+        dropped = {_UNPRINTABLE.sub("\ufffd", path)[:MAX_PATH_LENGTH] for path in scrubbed.dropped}
+        paths: list[Scrubbed] = [*sorted({*earlier, *dropped})]
+        metadata[REDACTED_FIELDS] = paths[:MAX_LISTED_FIELDS]
+    return result

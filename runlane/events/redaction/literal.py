@@ -8,7 +8,13 @@ Source: Event bridge, Redaction happens at the producer.
 import re
 from typing import Final
 
-from runlane.events.redaction.tokens import CREDENTIAL_PREFIXES, TOKEN, TOKEN_LENGTH, is_own_name, mask_words
+from runlane.events.redaction.tokens import (
+    CREDENTIAL_PREFIXES,
+    TOKEN,
+    TOKEN_LENGTH,
+    is_runlane_id,
+    mask_words,
+)
 
 CREDENTIAL_WORDS: Final = (
     "secret",
@@ -39,7 +45,7 @@ def is_credential(value: str) -> bool:
     bare = value.strip()
     if bare.startswith(CREDENTIAL_PREFIXES) or _PEM_HEADER in bare:
         return True
-    return len(bare) >= TOKEN_LENGTH and TOKEN.fullmatch(bare) is not None and not is_own_name(bare)
+    return len(bare) >= TOKEN_LENGTH and TOKEN.fullmatch(bare) is not None and not is_runlane_id(bare)
 
 
 def mask_words_literally(text: str) -> str:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from runlane.events.redaction.credential_names import judge_name
+from runlane.events.redaction.credential_names import classify_name
 
 MASK: Final = "***"
 
@@ -18,12 +18,12 @@ TOKEN_LENGTH: Final = 40
 CREDENTIAL_PREFIXES: Final = ("sk-", "AKIA", "-----BEGIN")
 """A value with one of these prefixes is a credential regardless of its length."""
 
-MAX_ODD: Final = 16
+MAX_RANDOM_CHARS: Final = 16
 """Number of characters that an identifier may have in random-looking parts, such as `-7d4b9c6f5-`."""
 
 TOKEN: Final = re.compile(rf"[A-Za-z0-9+/=_-]{{{TOKEN_LENGTH},}}")
 _UUID: Final = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-_OWN_NAME: Final = re.compile(
+_RUNLANE_ID: Final = re.compile(
     r"(?:(?:asset|job|run|service|step|target|url|vulnerability|worker|workspace)/)?"
     rf"{_UUID}(?:/[a-z0-9_-]{{1,32}}){{0,2}}"
 )
@@ -58,12 +58,12 @@ _SEGMENT: Final = re.compile(
 )
 """The equivalent of `_WORD` inside a URL or an absolute path, where `/` separates words."""
 
-Judge = Callable[[str, bool], bool]
+TokenPredicate = Callable[[str, bool], bool]
 """Decides whether a long word is a credential. The second argument is True if the context suggests a hash."""
 
 
-def is_own_name(text: str) -> bool:
-    return _OWN_NAME.fullmatch(text) is not None
+def is_runlane_id(text: str) -> bool:
+    return _RUNLANE_ID.fullmatch(text) is not None
 
 
 def is_hexadecimal(text: str) -> bool:
@@ -76,49 +76,49 @@ def looks_random(word: str, is_hash: bool) -> bool:
         return not (is_hash or word.isdecimal())
     if _SRI.fullmatch(word):
         return False
-    return _is_odd([part for part in _PARTS.split(word) if part])
+    return _has_random_parts([part for part in _PARTS.split(word) if part])
 
 
-def _is_odd(parts: list[str]) -> bool:
-    return sum(len(part) for part in parts if not _WORDLIKE.fullmatch(part)) > MAX_ODD
+def _has_random_parts(parts: list[str]) -> bool:
+    return sum(len(part) for part in parts if not _WORDLIKE.fullmatch(part)) > MAX_RANDOM_CHARS
 
 
-def mask_words(text: str, is_token: Judge) -> str:
+def mask_words(text: str, is_token: TokenPredicate) -> str:
     """Mask each word that is a long token or has a credential prefix. Idempotent."""
     if len(text) < TOKEN_LENGTH and "sk-" not in text and "AKIA" not in text:
         return text
-    return _WORD.sub(lambda found: _mask_word(found, is_token), text)
+    return _WORD.sub(lambda match: _mask_word(match, is_token), text)
 
 
-def _mask_word(found: re.Match[str], is_token: Judge) -> str:
-    path = found["path"]
+def _mask_word(match: re.Match[str], is_token: TokenPredicate) -> str:
+    path = match["path"]
     if path:
         masked = _SEGMENT.sub(lambda segment: _mask_segment(segment, is_token), path)
-        return MASK if masked == path and _only_looks_like_a_path(path) else masked
-    before = found.string[max(0, found.start() - _LABEL_LENGTH) : found.start()]
-    return _mask(found.group(), is_token, is_hash=_HASH_LABEL.search(before) is not None)
+        return MASK if masked == path and _is_base64_path(path) else masked
+    before = match.string[max(0, match.start() - _LABEL_LENGTH) : match.start()]
+    return _mask(match.group(), is_token, is_hash=_HASH_LABEL.search(before) is not None)
 
 
-def _only_looks_like_a_path(path: str) -> bool:
+def _is_base64_path(path: str) -> bool:
     """Detect base64 that starts with a slash: few of its segments are words or digests."""
     if len(path) < TOKEN_LENGTH or not path.startswith("/"):
         return False
-    return _is_odd([part for part in _PARTS.split(path) if part and not _HEX.fullmatch(part)])
+    return _has_random_parts([part for part in _PARTS.split(path) if part and not _HEX.fullmatch(part)])
 
 
-def _mask_segment(found: re.Match[str], is_token: Judge) -> str:
+def _mask_segment(match: re.Match[str], is_token: TokenPredicate) -> str:
     # Files are often named after their digest.
-    is_name = found.start() > 0 and found.string[found.start() - 1] == "/"
-    return _mask(found.group(), is_token, is_hash=is_name)
+    is_name = match.start() > 0 and match.string[match.start() - 1] == "/"
+    return _mask(match.group(), is_token, is_hash=is_name)
 
 
-def _mask(word: str, is_token: Judge, *, is_hash: bool) -> str:
+def _mask(word: str, is_token: TokenPredicate, *, is_hash: bool) -> str:
     if word.startswith(CREDENTIAL_PREFIXES):
         return MASK
     # `job_id=<uuid>` reaches the token length only because `=` and `/` are valid token characters.
-    if not TOKEN.search(_OWN_NAME.sub(" ", word)):
+    if not TOKEN.search(_RUNLANE_ID.sub(" ", word)):
         return word
     name, _, value = word.partition("=")
-    if is_hexadecimal(value) and judge_name(name).is_hash:
+    if is_hexadecimal(value) and classify_name(name).is_hash:
         return MASK if is_token(value, True) else word
     return MASK if is_token(word, is_hash) else word

@@ -24,7 +24,7 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bus.outbox import publish_quietly
+from runlane.bus.outbox import publish_best_effort
 from runlane.core import names
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
@@ -269,7 +269,7 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
     """Publish `worker.rejected` once per incarnation. Best effort, so a failure cannot mask the rejection."""
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
-    await publish_quietly(
+    await publish_best_effort(
         conn, build_worker_events(worker, EVENT_CATALOG.worker.rejected, payload, str(incarnation))
     )
 

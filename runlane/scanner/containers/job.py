@@ -62,7 +62,7 @@ class ContainerRunner:
 
 
 class ContainerExecution:
-    """The `Running` implementation for containers."""
+    """The `SupervisedTask` implementation for containers."""
 
     def __init__(
         self, host: ContainerHost, manifest: Manifest, timeout_s: float, labels: Mapping[str, str]

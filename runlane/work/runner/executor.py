@@ -17,7 +17,7 @@ import structlog
 
 from runlane.core.backoff import pause
 from runlane.core.errors import Invalid, Unavailable
-from runlane.core.tasks import keep_going
+from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool, encode_json
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.work.claims import claim_items, time_until_due
@@ -119,9 +119,9 @@ class WorkExecutor:
         executor = cls(pool, config)
         children = await executor._processes.start(config.slots.total)
         listen = partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now)
-        executor._spawn(keep_going("completer", executor._completer.run))
-        executor._spawn(keep_going("lease_renewer", executor._renewer.run))
-        executor._spawn(keep_going("listener", listen))
+        executor._spawn(run_supervised("completer", executor._completer.run))
+        executor._spawn(run_supervised("lease_renewer", executor._renewer.run))
+        executor._spawn(run_supervised("listener", listen))
         for child in children:
             executor._spawn(executor._processes.supervise(child))
         try:

@@ -17,7 +17,7 @@ from api.schemas import Answer
 from api.targets.routes import router
 from runlane.bus import outbox
 from runlane.bus.counters import MAX_EVENT_TYPES, PublishFailureCounter
-from runlane.bus.outbox import publish_quietly
+from runlane.bus.outbox import publish_best_effort
 from runlane.core import names
 from runlane.core.errors import Defect, TooLarge
 from runlane.db.connection import Pool
@@ -25,7 +25,7 @@ from runlane.events import Envelope, envelope, sizes
 from runlane.events.catalog import EVENT_CATALOG
 from runlane.events.payloads.administration import AssetGroupPayload
 from runlane.events.payloads.scanning import WorkerRejected
-from runlane.events.sizes import MAX_DATA
+from runlane.events.sizes import MAX_DATA_BYTES
 from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.api_harness import ApiWorld, Caller
 from tests.support.databases import Database
@@ -143,9 +143,9 @@ async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_r
 
     async with pool.acquire() as conn:
         async with refusing(database, "runlane_system"):
-            refused = await publish_quietly(conn, [event])
-        unknown = await publish_quietly(conn, [foreign])
-        written = await publish_quietly(conn, [event])
+            refused = await publish_best_effort(conn, [event])
+        unknown = await publish_best_effort(conn, [foreign])
+        written = await publish_best_effort(conn, [event])
 
     assert (refused, unknown, written) == (False, False, True)
     assert metric_value("bridge_swallowed_events_total", type="worker.rejected") == before + 1
@@ -157,15 +157,15 @@ async def test_event_with_too_much_data_is_refused_before_any_is_written_and_los
     pool: Pool, workspace_id: UUID
 ) -> None:
     small = rejected(workspace_id)
-    large = replace(small, data={"reason": "x" * MAX_DATA})
-    exact = replace(small, id=uuid4(), data={"reason": "x" * (MAX_DATA - len('{"reason":""}'))})
+    large = replace(small, data={"reason": "x" * MAX_DATA_BYTES})
+    exact = replace(small, id=uuid4(), data={"reason": "x" * (MAX_DATA_BYTES - len('{"reason":""}'))})
     before = metric_value("bridge_oversized_events_total", type="worker.rejected")
 
     async with pool.acquire() as conn:
         async with conn.transaction():
             with pytest.raises(TooLarge) as refused:
                 await outbox.insert(conn, [small, large])
-        is_kept = await publish_quietly(conn, [large])
+        is_kept = await publish_best_effort(conn, [large])
         assert await conn.fetchval("SELECT count(*) FROM outbox") == 0
         await outbox.insert(conn, [exact])
 
@@ -177,7 +177,7 @@ async def test_event_with_too_much_data_is_refused_before_any_is_written_and_los
 async def test_request_that_says_more_than_an_event_may_is_told_shortened(
     caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sizes, "MAX_DATA", sizes._NOTES + 400)
+    monkeypatch.setattr(sizes, "MAX_DATA_BYTES", sizes._RESERVED_BYTES + 400)
     tags = [f"{number:02}-{'shop-' * 5}end" for number in range(20)]
 
     made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": tags})
@@ -216,7 +216,7 @@ async def test_what_is_published_quietly_on_a_lost_connection_raises_nothing(
     conn = await asyncpg.connect(database.system)
     await conn.close()
 
-    assert not await publish_quietly(conn, [rejected(workspace_id)])
+    assert not await publish_best_effort(conn, [rejected(workspace_id)])
 
 
 def test_names_without_end_are_counted_together() -> None:

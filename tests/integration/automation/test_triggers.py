@@ -11,7 +11,7 @@ from temporalio.testing import ActivityEnvironment
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from lanes.tasks.triggers import start_triggered
 from runlane.bus.audit import AuditContext
-from runlane.bus.checkpoints import read_bus
+from runlane.bus.checkpoints import get_bus_status
 from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import VulnerabilityDetected
@@ -265,7 +265,7 @@ async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
     assert aside["attempts"] == 3
     assert aside["error"].startswith("ValueError")
     async with api.pool.acquire() as conn:
-        assert (await read_bus(conn)).commands_parked == 1
+        assert (await get_bus_status(conn)).commands_parked == 1
 
 
 def _finding(caller: Caller, asset_id: UUID) -> Envelope:

@@ -60,54 +60,54 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
     page = (await caller.http.get("/v1/dead-letters", params={"limit": 2, "lane": "audit"})).json()
     rest = (await caller.http.get("/v1/dead-letters", params={"lane": "audit", "after": page["next"]})).json()
     shown = await caller.http.get(f"/v1/dead-letters/{page['items'][0]['id']}")
-    async with api.caller("theirs") as theirs:
-        assert (await theirs.http.get("/v1/dead-letters")).json()["items"] == []
-        foreign = {"ids": [page["items"][0]["id"]]}
-        assert (await theirs.http.post("/v1/dead-letters/redrive", json=foreign)).json() == {"letters": 0}
-        assert (await theirs.http.post("/v1/dead-letters/purge", json=foreign)).json() == {"letters": 0}
+    async with api.caller("theirs") as other:
+        assert (await other.http.get("/v1/dead-letters")).json()["items"] == []
+        selection = {"ids": [page["items"][0]["id"]]}
+        assert (await other.http.post("/v1/dead-letters/redrive", json=selection)).json() == {"letters": 0}
+        assert (await other.http.post("/v1/dead-letters/purge", json=selection)).json() == {"letters": 0}
     body = {"lane": "audit", "reason": "fixed"}
-    asked = [(await caller.http.post("/v1/dead-letters/redrive", json=body)).json() for _ in range(2)]
+    redrives = [(await caller.http.post("/v1/dead-letters/redrive", json=body)).json() for _ in range(2)]
     purged = await caller.http.post("/v1/dead-letters/purge", json={"type": "job.created"})
     left = (await caller.http.get("/v1/dead-letters")).json()["items"]
 
-    assert [letter["sequence"] for letter in (*page["items"], *rest["items"])] == [1, 2, 3]
+    assert [item["sequence"] for item in (*page["items"], *rest["items"])] == [1, 2, 3]
     assert shown.json()["fields"] == {"id": "x"}
-    assert asked == [{"letters": 3}, {"letters": 0}]
+    assert redrives == [{"letters": 3}, {"letters": 0}]
     assert purged.json() == {"letters": 2}
-    assert {letter["status"] for letter in left} == {"asked"}
+    assert {item["status"] for item in left} == {"asked"}
     assert_problem(await caller.http.post("/v1/dead-letters/purge", json={}), 422, "filter.empty")
-    acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
-    assert [row["action"] for row in acts] == ["dead_letters.redrive", "dead_letters.purge"]
+    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert [row["action"] for row in actions] == ["dead_letters.redrive", "dead_letters.purge"]
 
 
 async def test_event_filters_are_scoped_to_the_workspace(api: ApiWorld, caller: Caller, pool: Pool) -> None:
-    ours = [created(caller.workspace_id) for _ in range(3)] + [cancelled(caller.workspace_id)]
-    await produce(pool, ours)
+    events = [created(caller.workspace_id) for _ in range(3)] + [cancelled(caller.workspace_id)]
+    await produce(pool, events)
     await publish(pool)
 
-    def event_ids(answer: httpx2.Response) -> list[str]:
-        assert answer.status_code == 200, answer.text
-        return [each["event_id"] for each in answer.json()["items"]]
+    def event_ids(response: httpx2.Response) -> list[str]:
+        assert response.status_code == 200, response.text
+        return [item["event_id"] for item in response.json()["items"]]
 
-    newest_first = [str(event.id) for event in reversed(ours)]
+    newest_first = [str(event.id) for event in reversed(events)]
     first = await caller.http.get("/v1/events", params={"type": "job.created", "limit": 2})
     rest = await caller.http.get("/v1/events", params={"type": "job.created", "after": first.json()["next"]})
-    about = await caller.http.get("/v1/events", params={"subject": ours[3].subject})
+    by_subject = await caller.http.get("/v1/events", params={"subject": events[3].subject})
     late = await caller.http.get("/v1/events", params={"since": "2100-01-01T00:00:00Z"})
-    one = await caller.http.get(f"/v1/events/{about.json()['items'][0]['sequence']}")
-    async with api.caller("theirs") as theirs, platform(api) as ops:
-        hidden = event_ids(await theirs.http.get("/v1/events", params={"type": "job.created"}))
-        refused = await theirs.http.get(f"/v1/events/{one.json()['sequence']}")
+    one = await caller.http.get(f"/v1/events/{by_subject.json()['items'][0]['sequence']}")
+    async with api.caller("theirs") as other, platform(api) as ops:
+        hidden = event_ids(await other.http.get("/v1/events", params={"type": "job.created"}))
+        refused = await other.http.get(f"/v1/events/{one.json()['sequence']}")
         where = {"workspace": str(caller.workspace_id)}
-        everywhere = event_ids(await ops.get("/v1/platform/events", params=where))
+        platform_ids = event_ids(await ops.get("/v1/platform/events", params=where))
 
     assert event_ids(first) + event_ids(rest) == newest_first[1:]
-    assert event_ids(about) == newest_first[:1]
+    assert event_ids(by_subject) == newest_first[:1]
     assert event_ids(late) == []
-    assert one.json()["data"]["job_id"] == str(ours[3].data["job_id"])
+    assert one.json()["data"]["job_id"] == str(events[3].data["job_id"])
     assert hidden == []
     assert_problem(refused, 404, "event.not_found")
-    assert everywhere[:4] == newest_first
+    assert platform_ids[:4] == newest_first
     assert_problem(await caller.http.get("/v1/events", params={"after": "x"}), 422, "cursor.invalid")
     assert_problem(await caller.http.get("/v1/platform/events"), 403, "key.scope")
 
@@ -127,10 +127,10 @@ async def test_pruned_events_are_listed_from_the_audit_log(caller: Caller, pool:
     found = (await caller.http.get("/v1/events")).json()
 
     assert found["complete_after"] == 3
-    kept = [(each["sequence"], each["stored_in"]) for each in found["items"]]
-    assert kept[0] == (newest, "outbox")
-    assert kept[-3:] == [(3, "audit"), (2, "audit"), (1, "audit")]
-    assert (4, "audit") not in kept
+    sources = [(item["sequence"], item["stored_in"]) for item in found["items"]]
+    assert sources[0] == (newest, "outbox")
+    assert sources[-3:] == [(3, "audit"), (2, "audit"), (1, "audit")]
+    assert (4, "audit") not in sources
     assert found["items"][-1]["attributes"] == {"actorid": "me"}
 
 
@@ -161,19 +161,19 @@ async def test_event_page_does_not_scan_other_workspaces(
             f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS OFF, FORMAT JSON) {statement}",
             workspace_id, None, None, None, None, cursor, 51,
         )  # fmt: skip
-        return most_rows(row[0][0]["Plan"])
+        return max_rows_read(row[0][0]["Plan"])
 
     for cursor in (15_000, 20_001):
-        assert await read(bus_queries.LIST, caller.workspace_id, cursor) <= 200
-        assert await read(bus_queries.LIST_ALL, None, cursor) <= 200
+        assert await read(bus_queries.LIST_EVENTS, caller.workspace_id, cursor) <= 200
+        assert await read(bus_queries.LIST_ALL_EVENTS, None, cursor) <= 200
 
 
-def most_rows(plan: dict[str, object]) -> int:
+def max_rows_read(plan: dict[str, object]) -> int:
     """Return the largest number of rows that any plan node read."""
     children = plan.get("Plans", [])
     assert isinstance(children, list)
     own = sum(int(str(plan.get(name, 0)).split(".")[0]) for name in ("Actual Rows", "Rows Removed by Filter"))
-    return max([own, *(most_rows(child) for child in children)])
+    return max([own, *(max_rows_read(child) for child in children)])
 
 
 async def test_lane_health_is_exposed_in_status_and_metrics(
@@ -231,7 +231,7 @@ async def test_cli_shows_events_and_dead_letters(
 
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        listed, shown, letters, redriven, refused = await asyncio.gather(
+        listed, shown, dlq, redriven, refused = await asyncio.gather(
             terminal.run("event", "list", "--json"),
             terminal.run("event", "show", str(newest), "--json"),
             terminal.run("dlq", "list"),
@@ -241,6 +241,6 @@ async def test_cli_shows_events_and_dead_letters(
 
     assert json.loads(listed.out)["items"][0]["sequence"] == newest
     assert json.loads(shown.out)["sequence"] == newest
-    assert letters.out.count("ValueError: no") == 2
+    assert dlq.out.count("ValueError: no") == 2
     assert json.loads(redriven.out) == {"letters": 2}
     assert "key.scope" in refused.err

@@ -13,8 +13,8 @@ from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bus import dead_letters
 from runlane.bus.audit import AuditContext
-from runlane.bus.dead_letters import Failure, GivenUp, Letters
-from runlane.bus.stream import LaneReader, Letter
+from runlane.bus.dead_letters import DeadLetterFilter, FailedEvent, HandlerFailure
+from runlane.bus.stream import DeadLetterCopy, LaneReader
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import SUBSCRIPTIONS, Actor, BusEvent, Envelope
@@ -33,17 +33,17 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
-ACT = AuditContext(Actor("key-1", "api_key"), "ops", "fixed")
+AUDIT = AuditContext(Actor("key-1", "api_key"), "ops", "fixed")
 
 
 @pytest.fixture(autouse=True)
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(redrive, "LOOK", timedelta(0))
+    monkeypatch.setattr(redrive, "POLL_INTERVAL", timedelta(0))
     with quick_lanes(monkeypatch, idle=timedelta(milliseconds=50)):
         yield
 
 
-class Failing(AuditSink):
+class FailingSink(AuditSink):
     """An unordered sink that fails on every event while `is_broken` is set."""
 
     is_ordered = False
@@ -59,25 +59,27 @@ class Failing(AuditSink):
         self.seen += [event.envelope.id for event in events]
 
 
-async def give_up(pool: Pool, settings: Settings, sink: Failing, events: Sequence[Envelope]) -> None:
+async def create_dead_letters(
+    pool: Pool, settings: Settings, sink: FailingSink, events: Sequence[Envelope]
+) -> None:
     """Publish events and run the lane until all of them are dead-lettered."""
     await produce(pool, events)
     async with running(relay(settings)), running(lane(settings, sink)):
         await until(lambda: are_published(pool))
-        await until(lambda: has_letters(pool, len(events)))
+        await until(lambda: has_dead_letters(pool, len(events)))
 
 
-async def has_letters(pool: Pool, count: int, status: str = "open") -> bool:
+async def has_dead_letters(pool: Pool, count: int, status: str = "open") -> bool:
     found = await pool.fetchval("SELECT count(*) FROM dead_letters WHERE status = $1", status)
     return bool(found == count)
 
 
-async def ask(pool: Pool, workspace_id: UUID, which: Letters) -> int:
+async def request_redrive(pool: Pool, workspace_id: UUID, filters: DeadLetterFilter) -> int:
     async with pool.acquire() as conn, conn.transaction():
-        return await dead_letters.redrive(conn, workspace_id, which, ACT)
+        return await dead_letters.redrive(conn, workspace_id, filters, AUDIT)
 
 
-async def told(pool: Pool, name: str) -> list[dict[str, object]]:
+async def read_payloads(pool: Pool, name: str) -> list[dict[str, object]]:
     return [
         row["data"] for row in await pool.fetch("SELECT data FROM outbox WHERE type = $1 ORDER BY id", name)
     ]
@@ -88,7 +90,7 @@ async def test_dead_letter_records_the_event_and_its_failures(
 ) -> None:
     event = cancelled(workspace_id, reason="was not needed")
 
-    await give_up(pool, settings, Failing(), [event])
+    await create_dead_letters(pool, settings, FailingSink(), [event])
 
     (row,) = await pool.fetch("SELECT * FROM dead_letters")
     assert (row["workspace_id"], row["lane"], row["event_id"], row["bus_seq"]) == (
@@ -96,38 +98,40 @@ async def test_dead_letter_records_the_event_and_its_failures(
     )  # fmt: skip
     assert (row["attempts"], row["error"]) == (MAX_ATTEMPTS, "ValueError: no")
     assert row["first_failed_at"] < row["created_at"]
-    (letter,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
-    noted = {b"dlqlane", b"dlqerror", b"dlqkey", b"dlqentry", b"dlqattempts", b"dlqfirst", b"dlqtime"}
-    assert row["fields"] == {k.decode(): v.decode() for k, v in letter.items() if k not in noted}
-    assert letter[b"dlqentry"].decode() == row["entry_id"]
-    (said,) = await told(pool, "dead_letter.created")
-    assert said["letter_id"] == str(row["id"])
+    (copy,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
+    dlq_fields = {b"dlqlane", b"dlqerror", b"dlqkey", b"dlqentry", b"dlqattempts", b"dlqfirst", b"dlqtime"}
+    assert row["fields"] == {k.decode(): v.decode() for k, v in copy.items() if k not in dlq_fields}
+    assert copy[b"dlqentry"].decode() == row["entry_id"]
+    (emitted,) = await read_payloads(pool, "dead_letter.created")
+    assert emitted["letter_id"] == str(row["id"])
 
 
 async def test_dead_lettering_is_idempotent(pool: Pool, redis: Redis, workspace_id: UUID) -> None:
     event_id = uuid4()
-    given_up = GivenUp("audit", workspace_id, event_id, 1, "job.failed", "job/x", {"id": "x"}, "1-0")
+    failed = FailedEvent("audit", workspace_id, event_id, 1, "job.failed", "job/x", {"id": "x"}, "1-0")
     reader = LaneReader(redis, "audit")
 
     async with pool.acquire() as conn, conn.transaction():
-        written = [await dead_letters.write(conn, given_up, Failure(5, "no")) for _ in range(2)]
+        written = [await dead_letters.create(conn, failed, HandlerFailure(5, "no")) for _ in range(2)]
     for _ in range(2):
-        await reader.dead_letter(Letter(workspace_id, f"audit/{event_id}", {"id": "x"}, {"dlqerror": "no"}))
+        await reader.copy_dead_letter(
+            DeadLetterCopy(workspace_id, f"audit/{event_id}", {"id": "x"}, {"dlqerror": "no"})
+        )
 
     assert written == [True, False]
-    assert len(await told(pool, "dead_letter.created")) == 1
+    assert len(await read_payloads(pool, "dead_letter.created")) == 1
     assert len(await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")) == 1
     for key in (names.DLQ_PREFIX, names.DLQ_INDEX_PREFIX):
         assert 0 < await redis.ttl(f"{key}{workspace_id}") <= timedelta(days=30).total_seconds()
 
 
 async def test_failed_dead_letter_event_emits_no_further_event(pool: Pool, workspace_id: UUID) -> None:
-    given_up = GivenUp("audit", workspace_id, uuid4(), 1, "dead_letter.created", "dead-letter/x", {}, None)
+    failed = FailedEvent("audit", workspace_id, uuid4(), 1, "dead_letter.created", "dead-letter/x", {}, None)
 
     async with pool.acquire() as conn, conn.transaction():
-        assert await dead_letters.write(conn, given_up, Failure(5, "no"))
+        assert await dead_letters.create(conn, failed, HandlerFailure(5, "no"))
 
-    assert await told(pool, "dead_letter.created") == []
+    assert await read_payloads(pool, "dead_letter.created") == []
 
 
 async def test_redrive_delivers_in_order_to_the_original_lane_only(
@@ -135,32 +139,36 @@ async def test_redrive_delivers_in_order_to_the_original_lane_only(
 ) -> None:
     monkeypatch.setitem(SUBSCRIPTIONS, "other", None)  # type: ignore[misc]  # A test-only lane.
     events = [cancelled(workspace_id) for _ in range(3)]
-    sink, other = Failing(), Failing("other")
-    await give_up(pool, settings, sink, events)
+    sink, other = FailingSink(), FailingSink("other")
+    await create_dead_letters(pool, settings, sink, events)
     sink.is_broken = other.is_broken = False
 
     async with running(lane(settings, sink)), running(lane(settings, other)):
-        await until(lambda: len([each for each in other.seen if each in {e.id for e in events}]) == 3)
-        asked = [await ask(pool, workspace_id, Letters(lane="audit")) for _ in range(2)]
-        await until(lambda: has_letters(pool, 3, "redriven"))
+        await until(lambda: len([item for item in other.seen if item in {e.id for e in events}]) == 3)
+        counts = [await request_redrive(pool, workspace_id, DeadLetterFilter(lane="audit")) for _ in range(2)]
+        await until(lambda: has_dead_letters(pool, 3, "redriven"))
 
-    assert asked[0] == 3
+    assert counts[0] == 3
     assert sink.seen[-3:] == [event.id for event in events]
     assert sorted(other.seen) == sorted(set(other.seen))
     assert await redis.hlen(f"{names.EVENT_STREAM}:failures:audit") == 0
-    said = await told(pool, "dead_letter.redriven")
-    assert [(each["has_succeeded"], each["sequence"]) for each in said] == [(True, 1), (True, 2), (True, 3)]
-    (act,) = await told(pool, "operator.acted")
-    assert (act["action"], act["value"]) == ("dead_letters.redrive", "3")
+    emitted = await read_payloads(pool, "dead_letter.redriven")
+    assert [(item["has_succeeded"], item["sequence"]) for item in emitted] == [
+        (True, 1),
+        (True, 2),
+        (True, 3),
+    ]
+    (action,) = await read_payloads(pool, "operator.acted")
+    assert (action["action"], action["value"]) == ("dead_letters.redrive", "3")
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE attributes ->> 'actorid' = 'key-1'") == 4
 
 
 async def test_failed_redrive_reopens_the_dead_letter(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    sink = Failing()
-    await give_up(pool, settings, sink, [cancelled(workspace_id)])
-    await ask(pool, workspace_id, Letters(type="job.cancelled"))
+    sink = FailingSink()
+    await create_dead_letters(pool, settings, sink, [cancelled(workspace_id)])
+    await request_redrive(pool, workspace_id, DeadLetterFilter(type="job.cancelled"))
 
     async def has_failed() -> bool:
         return bool(await pool.fetchval("SELECT redrives FROM dead_letters") == 1)
@@ -170,17 +178,17 @@ async def test_failed_redrive_reopens_the_dead_letter(
 
     (row,) = await pool.fetch("SELECT status, redrive_error, redriven_at FROM dead_letters")
     assert tuple(row) == ("open", "ValueError: no", None)
-    assert [each["has_succeeded"] for each in await told(pool, "dead_letter.redriven")] == [False]
+    assert [item["has_succeeded"] for item in await read_payloads(pool, "dead_letter.redriven")] == [False]
 
 
 async def test_redrive_stops_after_repeated_crashes(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    sink = Failing()
-    await give_up(pool, settings, sink, [cancelled(workspace_id)])
+    sink = FailingSink()
+    await create_dead_letters(pool, settings, sink, [cancelled(workspace_id)])
     sink.is_broken = False
     await redis.hset(f"{names.EVENT_STREAM}:redrives:audit", "1", str(MAX_ATTEMPTS))
-    await ask(pool, workspace_id, Letters(lane="audit"))
+    await request_redrive(pool, workspace_id, DeadLetterFilter(lane="audit"))
 
     async def has_redrive_error() -> bool:
         return bool(await pool.fetchval("SELECT redrive_error FROM dead_letters"))
@@ -189,30 +197,30 @@ async def test_redrive_stops_after_repeated_crashes(
         await until(has_redrive_error)
 
     assert sink.seen == []
-    assert await has_letters(pool, 1)
+    assert await has_dead_letters(pool, 1)
 
 
 async def test_redrive_timeout_does_not_stop_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class Slow(Failing):
+    class Slow(FailingSink):
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
             if any(event.sequence == 1 for event in events):
                 await conn.execute("SELECT pg_sleep(60)", timeout=0.05)
             await super().handle(conn, events)
 
-    await give_up(pool, settings, Failing(), [cancelled(workspace_id) for _ in range(2)])
+    await create_dead_letters(pool, settings, FailingSink(), [cancelled(workspace_id) for _ in range(2)])
     sink = Slow()
     sink.is_broken = False
-    await ask(pool, workspace_id, Letters(lane="audit"))
+    await request_redrive(pool, workspace_id, DeadLetterFilter(lane="audit"))
 
     new = cancelled(workspace_id)
-    async with running(relay(settings)), running(lane(settings, sink)) as driving:
-        await until(lambda: has_letters(pool, 1, "redriven"))
-        first = driving.task
+    async with running(relay(settings)), running(lane(settings, sink)) as consumer:
+        await until(lambda: has_dead_letters(pool, 1, "redriven"))
+        first = consumer.task
         await produce(pool, [new])
         await until(lambda: new.id in sink.seen)
-        assert driving.task is first
+        assert consumer.task is first
 
     (row,) = await pool.fetch("SELECT bus_seq, redrive_error FROM dead_letters WHERE status = 'open'")
     assert row["bus_seq"] == 1
@@ -222,7 +230,7 @@ async def test_redrive_timeout_does_not_stop_the_lane(
 async def test_outages_do_not_count_against_a_redrive(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class OutageSink(Failing):
+    class OutageSink(FailingSink):
         left = MAX_ATTEMPTS + 2
 
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
@@ -231,13 +239,13 @@ async def test_outages_do_not_count_against_a_redrive(
                 raise asyncpg.CannotConnectNowError("starting up")
             await super().handle(conn, events)
 
-    await give_up(pool, settings, Failing(), [cancelled(workspace_id)])
+    await create_dead_letters(pool, settings, FailingSink(), [cancelled(workspace_id)])
     sink = OutageSink()
     sink.is_broken = False
-    await ask(pool, workspace_id, Letters(lane="audit"))
+    await request_redrive(pool, workspace_id, DeadLetterFilter(lane="audit"))
 
     async with running(lane(settings, sink)):
-        await until(lambda: has_letters(pool, 1, "redriven"))
+        await until(lambda: has_dead_letters(pool, 1, "redriven"))
 
     assert sink.left == 0
     assert not await redis.exists(f"{names.EVENT_STREAM}:redrives:audit")
@@ -246,20 +254,20 @@ async def test_outages_do_not_count_against_a_redrive(
 async def test_purge_deletes_the_row_and_the_redis_copy(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    sink = Failing()
+    sink = FailingSink()
     events = [cancelled(workspace_id) for _ in range(3)]
-    await give_up(pool, settings, sink, events)
+    await create_dead_letters(pool, settings, sink, events)
     gone = await pool.fetchval("SELECT id FROM dead_letters WHERE event_id = $1", events[1].id)
 
     async with pool.acquire() as conn, conn.transaction():
-        assert await dead_letters.purge(conn, workspace_id, Letters(ids=[gone]), ACT) == 1
+        assert await dead_letters.purge(conn, workspace_id, DeadLetterFilter(ids=[gone]), AUDIT) == 1
     async with running(lane(settings, sink)):
-        await until(lambda: has_letters(pool, 0, "purging"))
+        await until(lambda: has_dead_letters(pool, 0, "purging"))
 
     left = {str(events[0].id), str(events[2].id)}
     assert {str(row["event_id"]) for row in await pool.fetch("SELECT event_id FROM dead_letters")} == left
-    letters = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
-    assert {letter[b"id"].decode() for letter in letters} == left
+    copies = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
+    assert {copy[b"id"].decode() for copy in copies} == left
 
 
 async def test_dead_letters_are_deleted_by_age_cap_or_workspace_deletion(
@@ -273,7 +281,7 @@ async def test_dead_letters_are_deleted_by_age_cap_or_workspace_deletion(
            FROM generate_series(1, 10) n""",
         workspace_id,
     )
-    monkeypatch.setattr(dead_letters, "CAP", 5)
+    monkeypatch.setattr(dead_letters, "MAX_PER_WORKSPACE", 5)
 
     async with pool.acquire() as conn:
         assert await dead_letters.prune(conn, 3) == 3
@@ -286,10 +294,10 @@ async def test_dead_letters_are_deleted_by_age_cap_or_workspace_deletion(
 
 
 async def test_dead_letter_of_a_deleted_workspace_is_not_stored(pool: Pool) -> None:
-    given_up = GivenUp("audit", uuid4(), uuid4(), 1, "job.failed", "job/x", {}, None)
+    failed = FailedEvent("audit", uuid4(), uuid4(), 1, "job.failed", "job/x", {}, None)
 
     async with pool.acquire() as conn, conn.transaction():
-        assert not await dead_letters.write(conn, given_up, Failure(5, "no", datetime.now(UTC)))
+        assert not await dead_letters.create(conn, failed, HandlerFailure(5, "no", datetime.now(UTC)))
 
 
 async def test_unroutable_entry_is_stored_once_and_redacted(
@@ -305,12 +313,12 @@ async def test_unroutable_entry_is_stored_once_and_redacted(
         found = groups.get(group.encode())
         return found is not None and found["pending"] == 0 and found["last-delivered-id"] != b"0-0"
 
-    async with running(lane(settings, Failing())), running(lane(settings, Failing("other"))):
+    async with running(lane(settings, FailingSink())), running(lane(settings, FailingSink("other"))):
         await until(lambda: is_acknowledged("audit"))
         await until(lambda: is_acknowledged("other"))
 
     (row,) = await pool.fetch("SELECT * FROM dead_letters")
     assert row["workspace_id"] is None
     assert row["fields"] == {"type": "job.abolished", "note": "***", "raw": "\ufffd\ufffd"}
-    (letter,) = await entries(redis, f"{names.DLQ_PREFIX}_unroutable")
-    assert secret.encode() not in letter.values()
+    (copy,) = await entries(redis, f"{names.DLQ_PREFIX}_unroutable")
+    assert secret.encode() not in copy.values()

@@ -19,9 +19,9 @@ from tests.support.bus.event_bus import (
     produce,
     publish,
     quick_lanes,
-    reaches,
     relay,
     running,
+    wait_for_checkpoint,
 )
 from tests.support.waiting import until
 
@@ -34,7 +34,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Unordered(AuditSink):
+class UnorderedSink(AuditSink):
     is_ordered = False
 
 
@@ -54,11 +54,11 @@ def entry(workspace_id: UUID, sequence: str) -> dict[str, str]:
     }
 
 
-async def ids_in_the_trail(pool: Pool) -> list[UUID]:
+async def audited_ids(pool: Pool) -> list[UUID]:
     return [row["event_id"] for row in await pool.fetch("SELECT event_id FROM audit_events ORDER BY bus_seq")]
 
 
-@pytest.mark.parametrize("sink", [AuditSink(), Unordered()], ids=["ordered", "unordered"])
+@pytest.mark.parametrize("sink", [AuditSink(), UnorderedSink()], ids=["ordered", "unordered"])
 @pytest.mark.parametrize("number", ["4", "7", "1000000000000", "99999999999999999999"])
 async def test_forged_sequence_number_does_not_move_the_checkpoint(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: AuditSink, number: str
@@ -67,20 +67,20 @@ async def test_forged_sequence_number_does_not_move_the_checkpoint(
     events = [cancelled(workspace_id) for _ in range(6)]
     await publish(pool, settings, events[:3])
     async with running(lane(settings, sink)):
-        await reaches(pool, 3)
+        await wait_for_checkpoint(pool, 3)
         await redis.xadd(names.EVENT_STREAM, entry(workspace_id, number))  # type: ignore[arg-type]
-        await until(lambda: _is_set_aside(redis))
+        await until(lambda: _has_unroutable(redis))
         async with running(relay(settings)):
             await produce(pool, events[3:])
-            await reaches(pool, 6)
+            await wait_for_checkpoint(pool, 6)
 
     assert await audited(pool) == [1, 2, 3, 4, 5, 6]
-    assert await ids_in_the_trail(pool) == [event.id for event in events]
+    assert await audited_ids(pool) == [event.id for event in events]
     (row,) = await pool.fetch("SELECT last_seq, read_seq, lost FROM lane_checkpoints WHERE lane = 'audit'")
     assert tuple(row) == (6, 6, 0)
 
 
-async def _is_set_aside(redis: Redis) -> bool:
+async def _has_unroutable(redis: Redis) -> bool:
     return bool(await redis.exists(names.DLQ_PREFIX + "_unroutable"))
 
 
@@ -94,12 +94,12 @@ async def test_invalid_sequence_number_does_not_block_publishing(
 
     async with running(relay(settings)), running(lane(settings)):
         await produce(pool, events[3:])
-        await reaches(pool, 6)
+        await wait_for_checkpoint(pool, 6)
 
-    assert await ids_in_the_trail(pool) == [event.id for event in events]
+    assert await audited_ids(pool) == [event.id for event in events]
 
 
-@pytest.mark.parametrize("sink", [AuditSink(), Unordered()], ids=["ordered", "unordered"])
+@pytest.mark.parametrize("sink", [AuditSink(), UnorderedSink()], ids=["ordered", "unordered"])
 @pytest.mark.parametrize(
     "change",
     [
@@ -120,16 +120,16 @@ async def test_unstorable_entry_does_not_block_the_lane(
     change: dict[bytes, bytes],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("lanes.consumer.unordered.IDLE", timedelta(milliseconds=20))
-    monkeypatch.setattr("lanes.consumer.unordered.LOOK", timedelta(0))
+    monkeypatch.setattr("lanes.consumer.unordered.RETRY_DELAY", timedelta(milliseconds=20))
+    monkeypatch.setattr("lanes.consumer.unordered.RETRY_POLL_INTERVAL", timedelta(0))
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
-    kept = await entries(redis)
-    kept[2] |= change
+    stream_entries = await entries(redis)
+    stream_entries[2] |= change
     await redis.delete(names.EVENT_STREAM)
-    for fields in kept:
+    for fields in stream_entries:
         await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # The stubs reject bytes.
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
     assert {1, 2, 4, 5} <= set(await audited(pool))

@@ -10,7 +10,7 @@ from redis.asyncio import Redis
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
-from runlane.bus.retries import Attempts
+from runlane.bus.retries import FailureTracker
 from runlane.bus.stream import LaneReader
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -24,17 +24,17 @@ from tests.support.bus.event_bus import (
     produce,
     publish,
     quick_lanes,
-    reaches,
     relay,
     running,
     sequences,
+    wait_for_checkpoint,
 )
 from tests.support.metrics import metric_value
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 FAILURES = f"{names.EVENT_STREAM}:failures:audit"
-MANY = 12_000
+TOO_MANY_FIELDS = 12_000
 """More fields than a Lua script can unpack."""
 
 
@@ -44,7 +44,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Failing(AuditSink):
+class FailingSink(AuditSink):
     """A sink that always fails on event 3."""
 
     def __init__(self, *, is_ordered: bool) -> None:
@@ -57,11 +57,11 @@ class Failing(AuditSink):
 
 
 @pytest.fixture(params=[True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
-def sink(request: pytest.FixtureRequest) -> Failing:
-    return Failing(is_ordered=bool(request.param))
+def sink(request: pytest.FixtureRequest) -> FailingSink:
+    return FailingSink(is_ordered=bool(request.param))
 
 
-async def letters(pool: Pool) -> list[tuple[int, int]]:
+async def read_dead_letters(pool: Pool) -> list[tuple[int, int]]:
     """Return the sequence number and attempt count of each dead letter."""
     rows = await pool.fetch("SELECT bus_seq, attempts FROM dead_letters ORDER BY bus_seq")
     return [(row["bus_seq"], row["attempts"]) for row in rows]
@@ -69,7 +69,7 @@ async def letters(pool: Pool) -> list[tuple[int, int]]:
 
 @pytest.mark.parametrize("prefix", [names.DLQ_PREFIX, names.DLQ_INDEX_PREFIX])
 async def test_dlq_key_of_the_wrong_type_does_not_block_the_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing, prefix: str
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: FailingSink, prefix: str
 ) -> None:
     """The row is authoritative, so the Redis copy is skipped and counted."""
     before = metric_value("bridge_dlq_refused_copies_total", lane="audit")
@@ -78,27 +78,27 @@ async def test_dlq_key_of_the_wrong_type_does_not_block_the_lane(
     config = LaneConfig(settings.database_system_url, settings.redis_url)
 
     async with running(lambda stop: run_lane(sink, config, stop)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
-    assert await letters(pool) == [(3, MAX_ATTEMPTS)]
+    assert await read_dead_letters(pool) == [(3, MAX_ATTEMPTS)]
     assert metric_value("bridge_dlq_refused_copies_total", lane="audit") == before + 1
 
 
 async def test_entry_with_thousands_of_fields_does_not_block_the_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: FailingSink
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
-    kept = await entries(redis)
-    kept[2] |= {f"a{number}".encode(): b"x" for number in range(MANY)}
+    stream_entries = await entries(redis)
+    stream_entries[2] |= {f"a{number}".encode(): b"x" for number in range(TOO_MANY_FIELDS)}
     await redis.delete(names.EVENT_STREAM)
-    for fields in kept:
+    for fields in stream_entries:
         await redis.xadd(names.EVENT_STREAM, fields)  # type: ignore[arg-type]  # The stubs reject bytes.
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
     assert sorted(await audited(pool)) == [1, 2, 4, 5]
-    assert await letters(pool) == [(3, MAX_ATTEMPTS)]
+    assert await read_dead_letters(pool) == [(3, MAX_ATTEMPTS)]
     assert not await redis.exists(f"{names.DLQ_PREFIX}{workspace_id}")
 
 
@@ -111,48 +111,48 @@ async def test_unroutable_key_of_the_wrong_type_does_not_block_the_lane(
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
 
     async with running(lane(settings)):
-        await reaches(pool, 6)
+        await wait_for_checkpoint(pool, 6)
 
     assert await pool.fetchval("SELECT count(*) FROM dead_letters WHERE workspace_id IS NULL") == 1
 
 
 @pytest.mark.parametrize("field", ["3", "3/first", "3/error", "in_flight"])
 async def test_corrupt_failure_field_does_not_block_the_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing, field: str
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: FailingSink, field: str
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
     await redis.hset(FAILURES, field, b"\xff\0 corrupt")
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
-    assert [place for place, _ in await letters(pool)] == [3]
+    assert [sequence for sequence, _ in await read_dead_letters(pool)] == [3]
 
 
 async def test_failures_key_of_the_wrong_type_does_not_block_the_lane(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: Failing
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: FailingSink
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
     await redis.set(FAILURES, "corrupt")
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
-    assert await letters(pool) == [(3, MAX_ATTEMPTS)]
+    assert await read_dead_letters(pool) == [(3, MAX_ATTEMPTS)]
 
 
-@pytest.mark.parametrize("note", [b"yesterday", b"0001-01-01T00:00:00+23:59", b"9999-12-31T23:59:59-23:59"])
-async def test_invalid_failure_time_is_discarded(redis: Redis, note: bytes) -> None:
-    await redis.hset(FAILURES, mapping={"3/first": note, "3": "5"})
+@pytest.mark.parametrize("value", [b"yesterday", b"0001-01-01T00:00:00+23:59", b"9999-12-31T23:59:59-23:59"])
+async def test_invalid_failure_time_is_discarded(redis: Redis, value: bytes) -> None:
+    await redis.hset(FAILURES, mapping={"3/first": value, "3": "5"})
 
-    assert (await Attempts(redis, "audit").story(3)).first_at is None
+    assert (await FailureTracker(redis, "audit").get_history(3)).first_at is None
 
 
 async def test_purge_leaves_a_key_of_the_wrong_type_untouched(redis: Redis, workspace_id: UUID) -> None:
     key = f"{names.DLQ_INDEX_PREFIX}{workspace_id}"
     await redis.set(key, "corrupt")
 
-    await LaneReader(redis, "audit").take_back(workspace_id, "audit/1")
+    await LaneReader(redis, "audit").delete_dead_letter(workspace_id, "audit/1")
 
     assert await redis.get(key) == b"corrupt"
 
@@ -162,10 +162,10 @@ async def test_stream_key_of_the_wrong_type_is_recreated(
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
     async with running(relay(settings)), running(lane(settings)):
-        await reaches(pool, 3)
+        await wait_for_checkpoint(pool, 3)
         await redis.set(names.EVENT_STREAM, "corrupt")
         await produce(pool, [cancelled(workspace_id) for _ in range(3)])
-        await reaches(pool, 6)
+        await wait_for_checkpoint(pool, 6)
 
     assert await audited(pool) == [1, 2, 3, 4, 5, 6]
 
@@ -179,7 +179,7 @@ async def test_stream_with_exhausted_ids_is_recreated(
 
     async with running(relay(settings)), running(lane(settings)):
         await produce(pool, [cancelled(workspace_id) for _ in range(3)])
-        await reaches(pool, 6)
+        await wait_for_checkpoint(pool, 6)
 
     assert await audited(pool) == [1, 2, 3, 4, 5, 6]
     assert (await sequences(redis))[-1] == 6

@@ -5,7 +5,7 @@ import pytest_asyncio
 from redis.asyncio import Redis
 
 from runlane.bus import stream
-from runlane.bus.stream import Published, Publisher
+from runlane.bus.stream import PublishResult, StreamPublisher
 from runlane.core import names
 from runlane.settings import Settings
 from tests.support.bus.event_bus import entries, sequences
@@ -14,68 +14,70 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 
 @pytest_asyncio.fixture
-async def publisher(redis: Redis) -> Publisher:
-    return Publisher(redis, cap=1000)
+async def publisher(redis: Redis) -> StreamPublisher:
+    return StreamPublisher(redis, cap=1000)
 
 
 def batch(first: int, last: int) -> list[tuple[int, dict[str, str]]]:
     return [(n, {"id": f"event-{n}", "sequence": f"{n:020d}"}) for n in range(first, last + 1)]
 
 
-async def test_empty_stream_accepts_nothing_without_a_base(publisher: Publisher, redis: Redis) -> None:
-    answer = await publisher.publish(batch(1, 3))
+async def test_empty_stream_accepts_nothing_without_a_base(publisher: StreamPublisher, redis: Redis) -> None:
+    result = await publisher.publish(batch(1, 3))
 
-    assert answer == Published(accepted=0, last=None, begun=False)
+    assert result == PublishResult(accepted=0, last=None, is_new_stream=False)
     assert not await redis.exists(names.EVENT_STREAM)
 
 
-async def test_empty_stream_starts_at_the_base(publisher: Publisher, redis: Redis) -> None:
-    answer = await publisher.publish(batch(41, 43), base=41)
+async def test_empty_stream_starts_at_the_base(publisher: StreamPublisher, redis: Redis) -> None:
+    result = await publisher.publish(batch(41, 43), base=41)
 
-    assert answer == Published(accepted=3, last=43, begun=True)
+    assert result == PublishResult(accepted=3, last=43, is_new_stream=True)
     assert await sequences(redis) == [41, 42, 43]
 
 
-async def test_base_is_ignored_if_the_stream_has_entries(publisher: Publisher) -> None:
+async def test_base_is_ignored_if_the_stream_has_entries(publisher: StreamPublisher) -> None:
     await publisher.publish(batch(1, 3), base=1)
 
-    answer = await publisher.publish(batch(10, 12), base=10)
+    result = await publisher.publish(batch(10, 12), base=10)
 
-    assert answer == Published(accepted=0, last=3, begun=False)
+    assert result == PublishResult(accepted=0, last=3, is_new_stream=False)
 
 
 async def test_repeated_batch_is_rejected_with_the_stream_position(
-    publisher: Publisher, redis: Redis
+    publisher: StreamPublisher, redis: Redis
 ) -> None:
     await publisher.publish(batch(1, 3), base=1)
 
-    answer = await publisher.publish(batch(1, 3))
+    result = await publisher.publish(batch(1, 3))
 
-    assert answer == Published(accepted=0, last=3, begun=False)
+    assert result == PublishResult(accepted=0, last=3, is_new_stream=False)
     assert await sequences(redis) == [1, 2, 3]
 
 
-async def test_batch_is_accepted_up_to_its_first_gap(publisher: Publisher, redis: Redis) -> None:
-    answer = await publisher.publish([*batch(1, 2), *batch(4, 5)], base=1)
+async def test_batch_is_accepted_up_to_its_first_gap(publisher: StreamPublisher, redis: Redis) -> None:
+    result = await publisher.publish([*batch(1, 2), *batch(4, 5)], base=1)
 
-    assert answer == Published(accepted=2, last=2, begun=True)
+    assert result == PublishResult(accepted=2, last=2, is_new_stream=True)
     assert await sequences(redis) == [1, 2]
 
 
-async def test_external_entries_do_not_hide_the_newest_sequence(publisher: Publisher, redis: Redis) -> None:
+async def test_external_entries_do_not_hide_the_newest_sequence(
+    publisher: StreamPublisher, redis: Redis
+) -> None:
     await publisher.publish(batch(1, 3), base=1)
     for _ in range(25):
         await redis.xadd(names.EVENT_STREAM, {"type": "external"})
 
-    newest = await publisher.newest()
-    answer = await publisher.publish(batch(4, 4))
+    newest = await publisher.get_newest()
+    result = await publisher.publish(batch(4, 4))
 
-    assert newest == stream.Newest(3, "event-3")
-    assert answer == Published(accepted=1, last=4, begun=False)
+    assert newest == stream.NewestEntry(3, "event-3")
+    assert result == PublishResult(accepted=1, last=4, is_new_stream=False)
 
 
 async def test_the_stream_is_trimmed_and_expires(redis: Redis) -> None:
-    publisher = Publisher(redis, cap=200)
+    publisher = StreamPublisher(redis, cap=200)
 
     await publisher.publish(batch(1, 1000), base=1)
 
@@ -84,16 +86,16 @@ async def test_the_stream_is_trimmed_and_expires(redis: Redis) -> None:
     assert 0 < left_ms <= stream.RETENTION.total_seconds() * 1000
 
 
-async def test_stream_is_not_deleted_if_it_has_grown(publisher: Publisher, redis: Redis) -> None:
+async def test_stream_is_not_deleted_if_it_has_grown(publisher: StreamPublisher, redis: Redis) -> None:
     await publisher.publish(batch(1, 3), base=1)
 
-    await publisher.remove(2)
+    await publisher.delete_stream(2)
     assert await sequences(redis) == [1, 2, 3]
-    await publisher.remove(3)
+    await publisher.delete_stream(3)
     assert await sequences(redis) == []
 
 
-async def test_non_ascii_text_is_published_unchanged(publisher: Publisher, redis: Redis) -> None:
+async def test_non_ascii_text_is_published_unchanged(publisher: StreamPublisher, redis: Redis) -> None:
     text = 'ключ "é" \\ \n 鍵 \U0001f511'
 
     await publisher.publish([(1, {"sequence": "1", "data": text})], base=1)

@@ -108,7 +108,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
         caller.workspace_id,
         harness.target_id,
     )
-    await summaries.turn(pool)
+    await summaries.refresh_stale(pool)
     assert await pool.fetchval("SELECT findings_high FROM target_summaries") == 1
 
     for minute in (4, 5):

@@ -15,7 +15,7 @@ from activities.job_events import build_job_events
 from benchmarks import growth
 from benchmarks.growth import Scene
 from lanes.consumer import base
-from lanes.relays.outbox import PLANNER
+from lanes.relays.outbox import PLANNER_SETTINGS
 from runlane.bus import outbox
 from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
 from runlane.doctor.results import CheckLevel
@@ -54,7 +54,7 @@ class PipelineRunner:
     conn: Connection
     dataset: Scene
     run_id: UUID
-    bound: outbox.Bound = field(default_factory=outbox.Bound)
+    bound: outbox.Watermark = field(default_factory=outbox.Watermark)
     touched: list[Counter[str]] = field(default_factory=list)
 
     async def run_iteration(self) -> None:
@@ -79,17 +79,17 @@ class PipelineRunner:
             delivery = staging.ResultSubmission(request.worker_id, request.incarnation, dispatch_id, members)
             await self._count("stage", staging.stage_results(conn, delivery))
         await self._count("finalize", self._finalize([item.dispatch_id for item in found]))
-        bus = await self._count("relay poll", outbox.bus(conn, self.bound.last_id))
-        self.bound.note_look(bus)
+        bus = await self._count("relay poll", outbox.read_snapshot(conn, self.bound.last_id))
+        self.bound.observe_snapshot(bus)
         sequenced = await self._count("relay", self._sequence())
         assert sequenced is not None
-        self.bound.note_numbers(sequenced, RELAYED)
+        self.bound.observe_batch(sequenced, RELAYED)
 
-    async def _sequence(self) -> outbox.Sequenced | None:
+    async def _sequence(self) -> outbox.SequencedBatch | None:
         """Sequence events with the relay's planner settings."""
-        for name, value in PLANNER.items():
+        for name, value in PLANNER_SETTINGS.items():
             await self.conn.execute("SELECT set_config($1, $2, true)", name, value)
-        return await outbox.sequence(self.conn, RELAYED, self.bound.last_id)
+        return await outbox.assign_sequences(self.conn, RELAYED, self.bound.last_id)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> None:
         attempts = await finalization.lock_attempts(
@@ -186,7 +186,7 @@ async def test_pools_set_idle_in_transaction_timeout(database: Database, pool: P
 async def test_lane_that_waits_for_events_keeps_no_transaction_open(
     pool: Pool, redis: Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base, "BLOCK", timedelta(seconds=20))
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(seconds=20))
     query = "SELECT state, backend_xid, backend_xmin FROM pg_stat_activity WHERE application_name = $1"
 
     async def waits() -> bool:

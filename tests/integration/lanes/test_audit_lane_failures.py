@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 from lanes.consumer import base
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
-from runlane.bus.retries import CRASHED
+from runlane.bus.retries import CRASH_ERROR
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent, Envelope
@@ -26,9 +26,9 @@ from tests.support.bus.event_bus import (
     produce,
     publish,
     quick_lanes,
-    reaches,
     relay,
     running,
+    wait_for_checkpoint,
 )
 from tests.support.waiting import until
 
@@ -43,7 +43,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Failing(AuditSink):
+class FailingSink(AuditSink):
     """An audit sink that records its input and fails a given number of times on one event."""
 
     def __init__(self, event: Envelope, times: int, error: Exception) -> None:
@@ -60,7 +60,7 @@ class Failing(AuditSink):
             raise self._error
 
 
-async def give_number_one(pool: Pool, workspace_id: UUID) -> None:
+async def assign_first_sequence(pool: Pool, workspace_id: UUID) -> None:
     """Assign sequence number 1 so that the lane accepts a forged entry."""
     await produce(pool, [cancelled(workspace_id)])
     await pool.execute("UPDATE outbox SET bus_seq = 1")
@@ -76,10 +76,10 @@ async def test_order_holds_when_an_event_fails_a_few_times(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9], MAX_ATTEMPTS - 1, ValueError("no"))
+    sink = FailingSink(events[9], MAX_ATTEMPTS - 1, ValueError("no"))
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert await audited(pool) == list(range(1, 31))
     assert await dead_letters(redis, workspace_id) == []
@@ -90,17 +90,17 @@ async def test_lane_continues_after_dead_lettering_an_event(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9], 1000, ValueError(f"refused {LONG_TOKEN}"))
+    sink = FailingSink(events[9], 1000, ValueError(f"refused {LONG_TOKEN}"))
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
-    (letter,) = await dead_letters(redis, workspace_id)
-    assert letter[b"id"].decode() == str(events[9].id)
-    assert letter[b"sequence"] == b"00000000000000000010"
-    assert letter[b"dlqlane"] == b"audit"
-    assert letter[b"dlqerror"] == b"ValueError: refused ***"
+    (copy,) = await dead_letters(redis, workspace_id)
+    assert copy[b"id"].decode() == str(events[9].id)
+    assert copy[b"sequence"] == b"00000000000000000010"
+    assert copy[b"dlqlane"] == b"audit"
+    assert copy[b"dlqerror"] == b"ValueError: refused ***"
     # Once in its batch, then five times alone.
     assert sink.seen.count(10) == 1 + MAX_ATTEMPTS
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0
@@ -112,10 +112,10 @@ async def test_single_failing_event_is_attempted_five_times(
 ) -> None:
     events = [cancelled(workspace_id)]
     await publish(pool, settings, events)
-    sink = Failing(events[0], 1000, ValueError("no"))
+    sink = FailingSink(events[0], 1000, ValueError("no"))
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 1)
+        await wait_for_checkpoint(pool, 1)
 
     assert sink.seen == [1] * MAX_ATTEMPTS
     assert len(await dead_letters(redis, workspace_id)) == 1
@@ -134,12 +134,12 @@ async def test_event_that_times_out_is_dead_lettered(
     await publish(pool, settings, events)
 
     async with running(lane(settings, Slow())):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
-    (letter,) = await dead_letters(redis, workspace_id)
-    assert letter[b"id"].decode() == str(events[9].id)
-    assert letter[b"dlqerror"].startswith(b"TimeoutError")
+    (copy,) = await dead_letters(redis, workspace_id)
+    assert copy[b"id"].decode() == str(events[9].id)
+    assert copy[b"dlqerror"].startswith(b"TimeoutError")
 
 
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
@@ -158,19 +158,19 @@ async def test_event_that_always_stalls_is_dead_lettered(
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
             await super().handle(conn, events)
             if any(event.sequence == 10 for event in events):
-                await asyncio.sleep(1.5 * base.PAUSED.total_seconds())
+                await asyncio.sleep(1.5 * base.STALL_TIMEOUT.total_seconds())
 
-    monkeypatch.setattr(base, "PAUSED", timedelta(milliseconds=400))
-    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=20))
+    monkeypatch.setattr(base, "STALL_TIMEOUT", timedelta(milliseconds=400))
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=20))
     monkeypatch.setattr(StallingSink, "is_ordered", is_ordered)
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(30)])
 
     async with running(lane(settings, StallingSink())):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
-    (letter,) = await dead_letters(redis, workspace_id)
-    assert letter[b"dlqerror"].decode() == CRASHED
+    (copy,) = await dead_letters(redis, workspace_id)
+    assert copy[b"dlqerror"].decode() == CRASH_ERROR
 
 
 async def test_redis_flush_causes_no_premature_dead_letter(
@@ -178,14 +178,14 @@ async def test_redis_flush_causes_no_premature_dead_letter(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9], 1000, ValueError("no"))
+    sink = FailingSink(events[9], 1000, ValueError("no"))
 
     async with running(relay(settings)), running(lane(settings, sink)):
         await until(lambda: sink.seen.count(10) > MAX_ATTEMPTS - 2)
         await redis.flushdb()
         before = sink.seen.count(10)
         await produce(pool, [cancelled(workspace_id)])
-        await reaches(pool, 31)
+        await wait_for_checkpoint(pool, 31)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 32)]
     assert len(await dead_letters(redis, workspace_id)) == 1
@@ -197,21 +197,21 @@ async def test_redis_rollback_causes_no_duplicates_or_dead_letters(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9], 1000, ValueError("no"))
+    sink = FailingSink(events[9], 1000, ValueError("no"))
     key = "oasm:events:failures:audit"
 
     async with running(lane(settings, sink)):
         await until(lambda: sink.seen.count(10) > 3)
     remembered = await redis.hgetall(key)
-    mended = Failing(events[9], 0, ValueError("no"))
-    async with running(lane(settings, mended)):
-        await reaches(pool, 30)
+    healthy = FailingSink(events[9], 0, ValueError("no"))
+    async with running(lane(settings, healthy)):
+        await wait_for_checkpoint(pool, 30)
     # Simulate lost writes: restore the failure counts, the in-flight mark and the group's position.
     await redis.hset(key, mapping={**remembered, b"in_flight": b"10"})  # type: ignore[dict-item]
     await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
-    async with running(lane(settings, mended)):
+    async with running(lane(settings, healthy)):
         await publish(pool, settings, [cancelled(workspace_id)])
-        await reaches(pool, 31)
+        await wait_for_checkpoint(pool, 31)
 
     assert await audited(pool) == list(range(1, 32))
     assert await dead_letters(redis, workspace_id) == []
@@ -224,9 +224,9 @@ async def test_duplicate_event_id_is_audited_once(
     event = cancelled(workspace_id)
     await publish(pool, settings, [event, event, cancelled(workspace_id)])
     async with running(lane(settings)):
-        await reaches(pool, 3)
+        await wait_for_checkpoint(pool, 3)
         await publish(pool, settings, [event])
-        await reaches(pool, 4)
+        await wait_for_checkpoint(pool, 4)
 
     assert await audited(pool) == [1, 3]
 
@@ -236,10 +236,10 @@ async def test_outage_does_not_count_against_an_event(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(5)]
     await publish(pool, settings, events)
-    sink = Failing(events[0], MAX_ATTEMPTS + 2, asyncpg.CannotConnectNowError("starting up"))
+    sink = FailingSink(events[0], MAX_ATTEMPTS + 2, asyncpg.CannotConnectNowError("starting up"))
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 5)
+        await wait_for_checkpoint(pool, 5)
 
     assert await audited(pool) == [1, 2, 3, 4, 5]
     assert await dead_letters(redis, workspace_id) == []
@@ -252,17 +252,15 @@ async def test_failing_backfilled_event_is_dead_lettered(
     await publish(pool, settings, events)
     await redis.xtrim(names.EVENT_STREAM, maxlen=5, approximate=False)
 
-    async with running(lane(settings, Failing(events[9], 1000, ValueError("no")))):
-        await reaches(pool, 30)
+    async with running(lane(settings, FailingSink(events[9], 1000, ValueError("no")))):
+        await wait_for_checkpoint(pool, 30)
 
     assert await audited(pool) == [*range(1, 10), *range(11, 31)]
-    assert [letter[b"id"].decode() for letter in await dead_letters(redis, workspace_id)] == [
-        str(events[9].id)
-    ]
+    assert [copy[b"id"].decode() for copy in await dead_letters(redis, workspace_id)] == [str(events[9].id)]
 
 
 @pytest.mark.parametrize(
-    ("change", "fault"),
+    ("change", "error"),
     [
         ({"type": "job.abolished"}, b"The event type is not in the catalog."),
         ({"workspaceid": None}, b"The entry has no workspace id."),
@@ -279,7 +277,7 @@ async def test_undecodable_entry_is_stored_as_unroutable(
     settings: Settings,
     workspace_id: UUID,
     change: dict[str, str | None],
-    fault: bytes,
+    error: bytes,
 ) -> None:
     fields: dict[str, str | None] = {
         "id": str(uuid4()),
@@ -294,7 +292,7 @@ async def test_undecodable_entry_is_stored_as_unroutable(
         "data": "{}",
         **change,
     }
-    await give_number_one(pool, workspace_id)
+    await assign_first_sequence(pool, workspace_id)
     await redis.xadd(names.EVENT_STREAM, {name: text for name, text in fields.items() if text is not None})
 
     async def is_stored() -> bool:
@@ -303,8 +301,8 @@ async def test_undecodable_entry_is_stored_as_unroutable(
     async with running(lane(settings)):
         await until(is_stored)
 
-    (letter,) = await dead_letters(redis, "_unroutable")
-    assert letter[b"dlqerror"] == fault
+    (copy,) = await dead_letters(redis, "_unroutable")
+    assert copy[b"dlqerror"] == error
     assert await audited(pool) == []
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0
 
@@ -319,7 +317,7 @@ async def test_entries_trimmed_while_pending_are_backfilled(
     await publish(pool, settings, [created(workspace_id)])
 
     async with running(lane(settings)):
-        await reaches(pool, 11)
+        await wait_for_checkpoint(pool, 11)
 
     assert await audited(pool) == list(range(1, 11))
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0

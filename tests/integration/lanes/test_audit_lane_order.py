@@ -16,14 +16,13 @@ from tests.support.bus.event_bus import (
     are_published,
     audited,
     cancelled,
-    checkpoint,
     created,
     entry_ids,
     lane,
     produce,
-    reaches,
     relay,
     running,
+    wait_for_checkpoint,
 )
 from tests.support.waiting import until
 
@@ -32,7 +31,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
 @pytest.fixture(autouse=True)
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=100))
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=100))
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
@@ -53,7 +52,7 @@ async def test_only_persisted_events_are_audited(
     await publish(pool, settings, workspace_id, 250)
 
     async with running(lane(settings)):
-        await reaches(pool, 250)
+        await wait_for_checkpoint(pool, 250)
 
     assert await audited(pool) == list(range(2, 251, 2))
     assert await pool.fetchval("SELECT count(*) FROM lane_inbox") == 0  # Ordered lanes use no inbox.
@@ -74,7 +73,7 @@ async def test_audit_row_records_the_actor_and_the_event(
     await produce(pool, [event])
 
     async with running(relay(settings)), running(lane(settings)):
-        await reaches(pool, 1)
+        await wait_for_checkpoint(pool, 1)
 
     row = await pool.fetchrow("SELECT * FROM audit_events")
     assert row is not None
@@ -100,10 +99,10 @@ async def test_destroyed_group_is_recreated_without_duplicates(
 ) -> None:
     async with running(lane(settings)):
         await publish(pool, settings, workspace_id, 100)
-        await reaches(pool, 100)
+        await wait_for_checkpoint(pool, 100)
         await redis.xgroup_destroy(names.EVENT_STREAM, "audit")
         await publish(pool, settings, workspace_id, 100)
-        await reaches(pool, 200)
+        await wait_for_checkpoint(pool, 200)
 
     assert await audited(pool) == list(range(2, 201, 2))
 
@@ -114,10 +113,10 @@ async def test_lost_stream_causes_no_missing_or_duplicate_rows(
 ) -> None:
     await publish(pool, settings, workspace_id, 300)
     async with running(lane(settings)):
-        await reaches(pool, 100)
+        await wait_for_checkpoint(pool, 100)
         await (redis.flushdb() if loss == "flush" else redis.delete(names.EVENT_STREAM))
         await publish(pool, settings, workspace_id, 100)
-        await reaches(pool, 400)
+        await wait_for_checkpoint(pool, 400)
 
     assert await audited(pool) == list(range(2, 401, 2))
 
@@ -127,12 +126,12 @@ async def test_redelivered_entries_are_only_acknowledged(
 ) -> None:
     await publish(pool, settings, workspace_id, 100)
     async with running(lane(settings)):
-        await reaches(pool, 100)
+        await wait_for_checkpoint(pool, 100)
     await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
     await publish(pool, settings, workspace_id, 2)
 
     async with running(lane(settings)):
-        await reaches(pool, 102)
+        await wait_for_checkpoint(pool, 102)
 
     assert await audited(pool) == list(range(2, 103, 2))
     assert await pending(redis) == 0
@@ -146,7 +145,7 @@ async def test_a_gap_in_the_stream_is_filled_from_the_outbox_in_order(
     await redis.xdel(names.EVENT_STREAM, *ids[:20], *ids[50:1450])
 
     async with running(lane(settings)):
-        await reaches(pool, 1500)
+        await wait_for_checkpoint(pool, 1500)
 
     assert await audited(pool) == list(range(2, 1501, 2))
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 0
@@ -158,13 +157,13 @@ async def test_events_missing_from_stream_and_outbox_are_counted_as_lost(
 ) -> None:
     async with running(lane(settings)):
         await publish(pool, settings, workspace_id, 10)
-        await reaches(pool, 10)
+        await wait_for_checkpoint(pool, 10)
     await publish(pool, settings, workspace_id, 90)
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[20:60])
     await pool.execute("DELETE FROM outbox WHERE bus_seq BETWEEN 31 AND 40 OR bus_seq BETWEEN 51 AND 55")
 
     async with running(lane(settings)):
-        await reaches(pool, 100)
+        await wait_for_checkpoint(pool, 100)
 
     lost = {*range(31, 41), *range(51, 56)}
     assert await audited(pool) == [number for number in range(2, 101, 2) if number not in lost]
@@ -179,7 +178,7 @@ async def test_new_lane_starts_at_the_oldest_retained_event(
     await redis.xtrim(names.EVENT_STREAM, maxlen=40, approximate=False)
 
     async with running(lane(settings)):
-        await reaches(pool, 100)
+        await wait_for_checkpoint(pool, 100)
 
     assert await audited(pool) == list(range(62, 101, 2))
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 0
@@ -191,9 +190,9 @@ async def test_two_instances_write_each_row_once_and_in_order(
     async with running(relay(settings)), running(lane(settings)) as first, running(lane(settings)):
         for _ in range(10):
             await produce(pool, [cancelled(workspace_id) for _ in range(100)])
-        await reaches(pool, 500)
+        await wait_for_checkpoint(pool, 500)
         await first.kill()
-        await reaches(pool, 1000)
+        await wait_for_checkpoint(pool, 1000)
 
     assert await audited(pool) == list(range(1, 1001))
 
@@ -204,7 +203,7 @@ async def test_idle_lane_writes_heartbeats(
     await publish(pool, settings, workspace_id, 1)
 
     async with running(lane(settings)):
-        await reaches(pool, 1)
+        await wait_for_checkpoint(pool, 1)
         seen = await pool.fetchval("SELECT heartbeat_at FROM lane_checkpoints")
 
         async def has_new_heartbeat() -> bool:

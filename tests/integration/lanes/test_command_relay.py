@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from lanes.relays.commands import relay_once, run_command_relay
 from lanes.runner import supervise
-from runlane.bus.checkpoints import read_bus
+from runlane.bus.checkpoints import get_bus_status
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.settings import Settings
@@ -39,11 +39,13 @@ async def test_relay_raises_when_its_listener_is_disconnected(settings: Settings
 
 
 async def test_temporal_outage_is_logged_without_tracebacks(settings: Settings) -> None:
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    unreachable = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     stop = asyncio.Event()
 
     with structlog.testing.capture_logs() as lines:
-        relay = asyncio.create_task(supervise("commands", lambda event: run_command_relay(away, event), stop))
+        relay = asyncio.create_task(
+            supervise("commands", lambda event: run_command_relay(unreachable, event), stop)
+        )
         await until(lambda: len(lines) >= 2)
         stop.set()
         await relay
@@ -78,4 +80,4 @@ async def test_unexpected_error_parks_only_the_failing_command(
     assert row["parked_at"] is not None
     assert await pool.fetchval("SELECT done_at IS NOT NULL FROM commands WHERE id = $1", good)
     async with pool.acquire() as conn:
-        assert (await read_bus(conn)).commands_parked == 1
+        assert (await get_bus_status(conn)).commands_parked == 1

@@ -12,7 +12,7 @@ from redis.asyncio import Redis
 
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.projection import ProjectionSink
-from runlane.bus.dead_letters import LetterStatus
+from runlane.bus.dead_letters import DeadLetterStatus
 from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_POLICY, BusEvent
 from runlane.settings import Settings
@@ -52,7 +52,7 @@ async def operator(api: ApiWorld) -> AsyncIterator[tuple[httpx2.AsyncClient, str
         yield http, key.plaintext
 
 
-async def of_projection(pool: Pool) -> int:
+async def projection_checkpoint(pool: Pool) -> int:
     return await pool.fetchval("SELECT last_seq FROM lane_checkpoints WHERE lane = 'projection'") or 0
 
 
@@ -78,7 +78,7 @@ async def test_paused_lane_catches_up_in_order_after_resuming(
         await produce(pool, [cancelled(caller.workspace_id) for _ in range(20)])
         await driver.restart()
         await until(lambda: _projection_has_all(pool))
-        shown = {each["lane"]: each for each in (await ops.get("/v1/platform/lanes")).json()["lanes"]}
+        shown = {item["lane"]: item for item in (await ops.get("/v1/platform/lanes")).json()["lanes"]}
         ready = (await ops.get("/readyz")).json()
         metrics = (await ops.get("/v1/platform/metrics")).text
         while_paused = await checkpoint(pool)
@@ -86,7 +86,7 @@ async def test_paused_lane_catches_up_in_order_after_resuming(
         await until(lambda: _audit_has_all(pool))
         ready_again = (await ops.get("/readyz")).json()
 
-    assert [answer.json()["changed"] for answer in (*paused, *resumed)] == [True, False, True, False]
+    assert [response.json()["changed"] for response in (*paused, *resumed)] == [True, False, True, False]
     assert while_paused == stopped_at
     assert (shown["audit"]["health"], shown["projection"]["health"]) == ("paused", "ok")
     assert (shown["audit"]["paused_by"], shown["audit"]["pause_reason"]) == ("ops", "maintenance")
@@ -94,23 +94,23 @@ async def test_paused_lane_catches_up_in_order_after_resuming(
     assert 'bridge_lane_paused{lane="audit"} 1.0' in metrics
     rows = await audited(pool)
     assert (len(set(rows)), rows) == (len(rows), sorted(rows))
-    acts = await pool.fetch(
+    actions = await pool.fetch(
         """SELECT workspace_id, data FROM audit_events
            WHERE type = 'operator.acted' AND data ->> 'action' LIKE 'lane.%' ORDER BY audit_id"""
     )
-    assert [(row["data"]["action"], row["data"]["value"], row["data"]["reason"]) for row in acts] == [
+    assert [(row["data"]["action"], row["data"]["value"], row["data"]["reason"]) for row in actions] == [
         ("lane.pause", "audit", "maintenance"),
         ("lane.resume", "audit", None),
     ]
-    assert {row["workspace_id"] for row in acts} == {caller.workspace_id}
+    assert {row["workspace_id"] for row in actions} == {caller.workspace_id}
 
 
-async def _is_at(pool: Pool, place: int) -> bool:
-    return await checkpoint(pool) >= place
+async def _is_at(pool: Pool, sequence: int) -> bool:
+    return await checkpoint(pool) >= sequence
 
 
 async def _projection_has_all(pool: Pool) -> bool:
-    return await of_projection(pool) == await last_seq(pool) > 20
+    return await projection_checkpoint(pool) == await last_seq(pool) > 20
 
 
 async def _audit_has_all(pool: Pool) -> bool:
@@ -137,14 +137,14 @@ async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
         await until(lambda: are_published(pool))
         while_paused = await checkpoint(pool)
         await ops.post(f"{path}/resume")
-        await until(lambda: _audit_has_every(pool))
+        await until(lambda: _is_drained(pool))
 
     assert while_paused == stopped_at
     assert await audited(pool) == await _to_be_audited(pool)
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints WHERE lane = 'audit'") == 0
 
 
-async def _audit_has_every(pool: Pool) -> bool:
+async def _is_drained(pool: Pool) -> bool:
     return await are_published(pool) and await _audit_has_all(pool)
 
 
@@ -154,7 +154,7 @@ async def _to_be_audited(pool: Pool) -> list[int]:
     return [row["bus_seq"] for row in rows]
 
 
-class Counting(AuditSink):
+class RecordingSink(AuditSink):
     """An audit sink that records the event types that it receives."""
 
     def __init__(self) -> None:
@@ -168,7 +168,7 @@ class Counting(AuditSink):
 async def test_redrive_waits_while_the_lane_is_paused(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    sink = Counting()
+    sink = RecordingSink()
     async with operator(api) as (ops, _), running(relay(settings)), running(lane(settings, sink)):
         await produce(pool, [cancelled(caller.workspace_id)])
         await until(lambda: _is_at(pool, 1))
@@ -176,27 +176,27 @@ async def test_redrive_waits_while_the_lane_is_paused(
         await pool.execute(LETTER, caller.workspace_id, "audit", "job.cancelled", 1)
         await caller.http.post("/v1/dead-letters/redrive", json={"lane": "audit"})
         handled = len(sink.types)
-        await asyncio.wait_for(_turns(pool), 60)
-        assert await pool.fetchval("SELECT status FROM dead_letters") == LetterStatus.ASKED
+        await asyncio.wait_for(_wait_for_polls(pool), 60)
+        assert await pool.fetchval("SELECT status FROM dead_letters") == DeadLetterStatus.REDRIVE_REQUESTED
         assert len(sink.types) == handled
         await ops.post("/v1/platform/lanes/audit/resume")
-        await until(lambda: _is_decided(pool))
+        await until(lambda: _is_redrive_finished(pool))
 
 
-async def _turns(pool: Pool) -> None:
+async def _wait_for_polls(pool: Pool) -> None:
     """Wait until the paused lane has queried the database three more times."""
     for _ in range(3):
         before = await pool.fetchval("SELECT clock_timestamp()")
-        await until(lambda before=before: _has_looked(pool, before))  # type: ignore[misc]
+        await until(lambda before=before: _has_polled(pool, before))  # type: ignore[misc]
 
 
-async def _has_looked(pool: Pool, since: object) -> bool:
+async def _has_polled(pool: Pool, since: object) -> bool:
     query = "SELECT max(query_start) > $1 FROM pg_stat_activity WHERE application_name = 'runlane-audit'"
     return bool(await pool.fetchval(query, since))
 
 
-async def _is_decided(pool: Pool) -> bool:
-    return bool(await pool.fetchval("SELECT status FROM dead_letters") != LetterStatus.ASKED)
+async def _is_redrive_finished(pool: Pool) -> bool:
+    return bool(await pool.fetchval("SELECT status FROM dead_letters") != DeadLetterStatus.REDRIVE_REQUESTED)
 
 
 async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiWorld, caller: Caller) -> None:
@@ -213,12 +213,12 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
     await redis.xadd("oasm:events", {"type": "job.abolished", "authorization": "Bearer x"})
     async with running(lane(settings)), operator(api) as (_, key), served(api.app) as url:
         await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
-        letter: UUID = await pool.fetchval("SELECT id FROM dead_letters")
+        entry_id: UUID = await pool.fetchval("SELECT id FROM dead_letters")
         terminal = Terminal(url, key, tmp_path, api.settings)
         none = await terminal.run("dlq", "purge", "--unroutable")
-        foreign = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(letter)]})
+        by_tenant = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(entry_id)]})
         purged = await terminal.run(
-            "dlq", "purge", "--unroutable", str(letter), "--reason", "a test", "--json"
+            "dlq", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
         )
         listed = await terminal.run("dlq", "list", "--unroutable", "--json")
         await until(lambda: _is_gone(pool, redis))
@@ -228,7 +228,7 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         resumed = await terminal.run("lane", "resume", "audit", "--json")
 
     assert none.code != 0
-    assert foreign.json() == {"letters": 0}
+    assert by_tenant.json() == {"letters": 0}
     assert (purged.json, listed.json) == ({"letters": 1}, {"items": []})
     assert ("audit was paused" in paused.err, "was already paused" in again.err) == (True, True)
     assert "a move" in status.out + status.err
@@ -240,7 +240,7 @@ async def _is_gone(pool: Pool, redis: Redis) -> bool:
     return left == 0 and await entries(redis, "oasm:events:dlq:_unroutable") == []
 
 
-class Stuck(ProjectionSink):
+class BlockingSink(ProjectionSink):
     """A projection sink that blocks until it is released."""
 
     def __init__(self) -> None:
@@ -255,13 +255,13 @@ class Stuck(ProjectionSink):
 async def test_blocked_sink_does_not_block_other_lanes(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
-    sink = Stuck()
+    sink = BlockingSink()
     async with running(relay(settings)), running(lane(settings)), running(lane(settings, sink)):
         await produce(pool, [cancelled(workspace_id)])
         await asyncio.wait_for(sink.began.wait(), 60)
         await produce(pool, [cancelled(workspace_id) for _ in range(300)])
         await until(lambda: _is_at(pool, 301))
-        behind = await of_projection(pool)
+        behind = await projection_checkpoint(pool)
         sink.may_end.set()
         await until(lambda: _projection_has_all(pool))
 

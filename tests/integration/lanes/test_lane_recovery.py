@@ -5,11 +5,11 @@ from uuid import UUID
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer.counters import Tally
-from lanes.consumer.ordered import OrderedLoop
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.sink import Sink
-from lanes.consumer.unordered import UnorderedLoop
-from lanes.relays.outbox import Relay
+from lanes.consumer.unordered import UnorderedConsumer
+from lanes.relays.outbox import OutboxRelay
 from runlane.bus import checkpoints, stream
 from runlane.bus.audit import AuditContext
 from runlane.core import names
@@ -27,10 +27,10 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
 
-RELAY_TURNS = 2
+RELAY_ITERATIONS = 2
 """One iteration detects the lost stream, and one refills it."""
 
-LANE_TURNS = 2
+LANE_ITERATIONS = 2
 """One iteration recreates the group, and one handles the events."""
 
 WRITTEN = {
@@ -113,15 +113,15 @@ async def test_lane_recovers_from_redis_data_loss_in_two_iterations(
     events = []
 
     async with pool.acquire() as conn:
-        relay = Relay(conn, stream.Publisher(redis, cap=CAP), cap=CAP)
-        kind = OrderedLoop if sink.is_ordered else UnorderedLoop
-        loop = kind(sink, conn, redis, Tally())
+        relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=CAP), cap=CAP)
+        kind = OrderedConsumer if sink.is_ordered else UnorderedConsumer
+        loop = kind(sink, conn, redis, LaneCounters())
         for loss, epoch in epoch_after.items():
             await redis.execute_command(*loss.split())  # type: ignore[no-untyped-call]
             events.append(cancelled(ways.workspace_id))
             await produce(pool, events[-1:])
-            for turn in [relay.turn] * RELAY_TURNS + [loop.turn] * LANE_TURNS:
-                await turn()
+            for step in [relay.run_once] * RELAY_ITERATIONS + [loop.run_once] * LANE_ITERATIONS:
+                await step()
 
             assert await written(pool, sink) == sorted(event.id for event in events), loss
             assert await pool.fetchval("SELECT epoch FROM bus_state") == epoch, loss

@@ -10,12 +10,20 @@ from redis.asyncio import Redis
 
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
-from runlane.bus.retries import Attempts
+from runlane.bus.retries import FailureTracker
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent
 from runlane.settings import Settings
-from tests.support.bus.event_bus import audited, cancelled, lane, publish, quick_lanes, reaches, running
+from tests.support.bus.event_bus import (
+    audited,
+    cancelled,
+    lane,
+    publish,
+    quick_lanes,
+    running,
+    wait_for_checkpoint,
+)
 from tests.support.waiting import until
 
 pytestmark = [
@@ -34,25 +42,25 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Held(AuditSink):
+class BlockingSink(AuditSink):
     """An audit sink that writes its rows and then blocks until it is released."""
 
     def __init__(self, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
         self.entered = asyncio.Event()
-        self.go_on = asyncio.Event()
+        self.release = asyncio.Event()
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await super().handle(conn, events)
         self.entered.set()
-        await self.go_on.wait()
+        await self.release.wait()
 
 
 async def test_cancellation_does_not_count_against_the_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, is_ordered: bool
 ) -> None:
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(3)])
-    sink = Held(is_ordered=is_ordered)
+    sink = BlockingSink(is_ordered=is_ordered)
 
     for _ in range(STOPS):
         sink.entered.clear()
@@ -61,12 +69,12 @@ async def test_cancellation_does_not_count_against_the_event(
             # Cancel only once. On a busy machine, a second cancellation would interrupt the cleanup.
             run.task.cancel()
             await until(run.task.done)
-    blamed = await Attempts(redis, sink.lane).failed_of([1, 2, 3])
-    sink.go_on.set()
+    failed = await FailureTracker(redis, sink.lane).filter_failed([1, 2, 3])
+    sink.release.set()
     async with running(lane(settings, sink)):
-        await reaches(pool, 3)
+        await wait_for_checkpoint(pool, 3)
 
-    assert not blamed
+    assert not failed
     assert await audited(pool) == [1, 2, 3]
     assert not await redis.exists(f"{names.DLQ_PREFIX}{workspace_id}")
 
@@ -76,11 +84,11 @@ async def test_graceful_stop_finishes_the_current_batch(
 ) -> None:
     for _ in range(STOPS):
         await publish(pool, settings, [cancelled(workspace_id)])
-        sink = Held(is_ordered=is_ordered)
+        sink = BlockingSink(is_ordered=is_ordered)
         async with running(lane(settings, sink)) as run:
             await until(sink.entered.is_set)
             run.stop.set()  # Equivalent to SIGTERM.
-            sink.go_on.set()
+            sink.release.set()
 
     assert await audited(pool) == list(range(1, STOPS + 1))
     assert (await redis.xpending(names.EVENT_STREAM, "audit"))["pending"] == 0

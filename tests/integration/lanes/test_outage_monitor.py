@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lanes.tasks.outage_monitor import run_watch
+from lanes.tasks.outage_monitor import run_outage_monitor
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.scanner.worker_harness import free_port
@@ -15,7 +15,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 OPEN = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at IS NULL"
-OVER = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at > started_at"
+ENDED = "SELECT count(*) = 1 FROM outages WHERE server = 'temporal' AND ended_at > started_at"
 
 
 @asynccontextmanager
@@ -43,13 +43,13 @@ async def forwarded(port: int, address: str) -> AsyncIterator[None]:
 async def test_start_and_end_of_a_temporal_outage_are_recorded(settings: Settings, pool: Pool) -> None:
     port = free_port()
     stop = asyncio.Event()
-    behind = settings.model_copy(update={"temporal_address": f"127.0.0.1:{port}"})
-    watching = asyncio.create_task(run_watch(behind, stop))
+    proxied = settings.model_copy(update={"temporal_address": f"127.0.0.1:{port}"})
+    monitor = asyncio.create_task(run_outage_monitor(proxied, stop))
 
     await until(lambda: pool.fetchval(OPEN))
     async with forwarded(port, settings.temporal_address):
-        await until(lambda: pool.fetchval(OVER))
+        await until(lambda: pool.fetchval(ENDED))
         stop.set()
-        await watching
+        await monitor
 
     assert await pool.fetchval("SELECT count(*) FROM outages") == 1

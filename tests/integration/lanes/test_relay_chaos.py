@@ -15,7 +15,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
-    Running,
+    SupervisedTask,
     are_published,
     audited,
     cancelled,
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 EVENTS = 10_000
 BATCH = 50
-MISCHIEFS = 40
+FAULT_COUNT = 40
 SEED = 20261130
 
 
@@ -72,11 +72,11 @@ async def flush(redis: Redis) -> None:
     await redis.flushdb()
 
 
-async def do_mischief(mischiefs: list[Callable[[], Awaitable[None]]]) -> None:
-    chance = random.Random(SEED)
-    for _ in range(MISCHIEFS):
-        await chance.choice(mischiefs)()
-        await asyncio.sleep(chance.uniform(0.02, 0.25))  # Let the bus make progress between faults.
+async def inject_faults(faults: list[Callable[[], Awaitable[None]]]) -> None:
+    rng = random.Random(SEED)
+    for _ in range(FAULT_COUNT):
+        await rng.choice(faults)()
+        await asyncio.sleep(rng.uniform(0.02, 0.25))  # Let the bus make progress between faults.
 
 
 async def test_every_event_is_published_and_audited_exactly_once(
@@ -87,15 +87,15 @@ async def test_every_event_is_published_and_audited_exactly_once(
         running(relay(settings)) as two,
         running(lane(settings)) as audit,
     ):
-        restarts: list[Running] = [one, two, audit]
-        mischiefs: list[Callable[[], Awaitable[None]]] = [
+        restarts: list[SupervisedTask] = [one, two, audit]
+        faults: list[Callable[[], Awaitable[None]]] = [
             *(run.restart for run in restarts),
             lambda: cut_connections(pool),
             lambda: lose_tail(redis),
             lambda: destroy_group(redis),
             lambda: flush(redis),
         ]
-        await asyncio.gather(produce_all(pool, workspace_id), do_mischief(mischiefs))
+        await asyncio.gather(produce_all(pool, workspace_id), inject_faults(faults))
 
         async def is_done() -> bool:
             return await are_published(pool) and await checkpoint(pool) == EVENTS
@@ -113,7 +113,7 @@ async def test_every_event_is_published_and_audited_exactly_once(
         " FROM outbox) o WHERE before >= bus_seq"
     )
     assert unordered == 0
-    kept = await pool.fetch("SELECT bus_seq FROM outbox WHERE type = 'job.cancelled' ORDER BY bus_seq")
-    assert await audited(pool) == [row["bus_seq"] for row in kept]
+    persisted = await pool.fetch("SELECT bus_seq FROM outbox WHERE type = 'job.cancelled' ORDER BY bus_seq")
+    assert await audited(pool) == [row["bus_seq"] for row in persisted]
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints") == 0
     assert not await redis.keys("oasm:events:dlq:*")

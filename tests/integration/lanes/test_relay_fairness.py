@@ -19,12 +19,12 @@ from tests.support.bus.event_bus import created, produce
 
 pytestmark = pytest.mark.integration
 
-MADE = 1
+CREATION_EVENTS = 1
 """Creating a workspace emits one event."""
 
 
 @pytest_asyncio.fixture
-async def neighbours(pool: Pool) -> list[UUID]:
+async def neighbors(pool: Pool) -> list[UUID]:
     async with pool.acquire() as conn, conn.transaction():
         return [await workspace_service.create_workspace(conn, f"neighbour {n}") for n in range(3)]
 
@@ -39,22 +39,22 @@ async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
     await produce(pool, [created(workspace_id) for _ in range(count)])
 
 
-class Turns:
+class Sequencer:
     """The database half of the relay's iterations."""
 
     def __init__(self, conn: Connection) -> None:
         self._conn = conn
-        self._served_to = bus_outbox.FIRST
-        self.bound = bus_outbox.Bound()
+        self._cursor = bus_outbox.MIN_WORKSPACE_ID
+        self.watermark = bus_outbox.Watermark()
 
-    async def take(self, limit: int) -> list[BusEvent]:
-        self.bound.note_look(await bus_outbox.bus(self._conn, self.bound.last_id))
+    async def next_batch(self, limit: int) -> list[BusEvent]:
+        self.watermark.observe_snapshot(await bus_outbox.read_snapshot(self._conn, self.watermark.last_id))
         async with self._conn.transaction():
-            given = await bus_outbox.sequence(self._conn, limit, self.bound.last_id, self._served_to)
-        assert given is not None
-        self.bound.note_numbers(given, limit)
-        self._served_to = given.served_to
-        return given.events
+            batch = await bus_outbox.assign_sequences(self._conn, limit, self.watermark.last_id, self._cursor)
+        assert batch is not None
+        self.watermark.observe_batch(batch, limit)
+        self._cursor = batch.workspace_cursor
+        return batch.events
 
 
 async def written(conn: Connection) -> dict[UUID, list[UUID]]:
@@ -73,30 +73,34 @@ def by_workspace(events: Sequence[BusEvent]) -> dict[UUID, list[UUID]]:
 
 
 async def test_backlog_does_not_delay_other_workspaces(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     await write(pool, workspace_id, 2_000)
-    for neighbour in neighbours:
-        await write(pool, neighbour, 5)
+    for neighbor in neighbors:
+        await write(pool, neighbor, 5)
 
-    events = await Turns(conn).take(500)
+    events = await Sequencer(conn).next_batch(500)
 
     assert len(events) == 500
     found = by_workspace(events)
-    assert {each: len(found[each]) for each in neighbours} == dict.fromkeys(neighbours, MADE + 5)
-    assert max(e.sequence for e in events if e.envelope.workspace_id != workspace_id) <= 4 * (MADE + 5)
+    assert {tenant: len(found[tenant]) for tenant in neighbors} == dict.fromkeys(
+        neighbors, CREATION_EVENTS + 5
+    )
+    assert max(e.sequence for e in events if e.envelope.workspace_id != workspace_id) <= 4 * (
+        CREATION_EVENTS + 5
+    )
 
 
 async def test_two_backlogs_share_a_batch(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     await write(pool, workspace_id, 1_000)
-    await write(pool, neighbours[0], 1_000)
+    await write(pool, neighbors[0], 1_000)
 
-    found = by_workspace(await Turns(conn).take(500))
+    found = by_workspace(await Sequencer(conn).next_batch(500))
 
-    assert 200 <= len(found[neighbours[0]]) <= 250 + MADE
-    assert len(found[workspace_id]) >= 500 / 2 - len(neighbours)
+    assert 200 <= len(found[neighbors[0]]) <= 250 + CREATION_EVENTS
+    assert len(found[workspace_id]) >= 500 / 2 - len(neighbors)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -104,18 +108,18 @@ async def test_sequencing_is_gapless_and_preserves_workspace_order(
     pool: Pool,
     conn: Connection,
     workspace_id: UUID,
-    neighbours: list[UUID],
+    neighbors: list[UUID],
     seed: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(bus_outbox, "WORKSPACES", seed + 1)
-    chance = random.Random(seed)
-    turns, events = Turns(conn), list[BusEvent]()
+    monkeypatch.setattr(bus_outbox, "WORKSPACE_PAGE_SIZE", seed + 1)
+    rng = random.Random(seed)
+    sequencer, events = Sequencer(conn), list[BusEvent]()
     for _ in range(12):
-        for each in chance.sample([workspace_id, *neighbours], 2):
-            await write(pool, each, chance.choice([1, 3, 40, 150]))
-        events += await turns.take(chance.choice([1, 2, 10, 60]))
-    while more := await turns.take(100):
+        for tenant in rng.sample([workspace_id, *neighbors], 2):
+            await write(pool, tenant, rng.choice([1, 3, 40, 150]))
+        events += await sequencer.next_batch(rng.choice([1, 2, 10, 60]))
+    while more := await sequencer.next_batch(100):
         events += more
 
     assert [event.sequence for event in events] == list(range(1, len(events) + 1))
@@ -123,30 +127,30 @@ async def test_sequencing_is_gapless_and_preserves_workspace_order(
 
 
 async def test_watermark_catches_up_after_a_backlog(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
-    turns = Turns(conn)
+    sequencer = Sequencer(conn)
     await write(pool, workspace_id, 300)
-    await write(pool, neighbours[0], 5)
-    while await turns.take(61):
+    await write(pool, neighbors[0], 5)
+    while await sequencer.next_batch(61):
         pass
     await write(pool, workspace_id, 1)
     for _ in range(3):
-        await turns.take(61)
+        await sequencer.next_batch(61)
 
-    assert turns.bound.last_id == await conn.fetchval("SELECT max(id) FROM outbox")
+    assert sequencer.watermark.last_id == await conn.fetchval("SELECT max(id) FROM outbox")
 
 
 async def test_small_batches_rotate_through_workspaces(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     """Without rotation, the workspaces with the oldest events would always come first."""
-    for each in neighbours:
-        await write(pool, each, 100)
+    for tenant in neighbors:
+        await write(pool, tenant, 100)
     await write(pool, workspace_id, 1)
-    turns = Turns(conn)
+    sequencer = Sequencer(conn)
 
-    found = [await turns.take(1) for _ in range(2 * (1 + len(neighbours)))]
+    found = [await sequencer.next_batch(1) for _ in range(2 * (1 + len(neighbors)))]
 
     assert workspace_id in {event.envelope.workspace_id for events in found for event in events}
 
@@ -154,16 +158,16 @@ async def test_small_batches_rotate_through_workspaces(
 async def test_workspaces_beyond_the_page_size_are_served(
     pool: Pool, conn: Connection, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bus_outbox, "WORKSPACES", 5)
+    monkeypatch.setattr(bus_outbox, "WORKSPACE_PAGE_SIZE", 5)
     await write(pool, workspace_id, 1_000)
     others = await add_workspaces(conn, 38)
-    for each in others:
-        await write(pool, each, 2)
-    turns = Turns(conn)
+    for tenant in others:
+        await write(pool, tenant, 2)
+    sequencer = Sequencer(conn)
 
-    found = by_workspace([event for _ in range(9) for event in await turns.take(60)])
+    found = by_workspace([event for _ in range(9) for event in await sequencer.next_batch(60)])
 
-    assert {each: len(found[each]) for each in others} == dict.fromkeys(others, 2)
+    assert {tenant: len(found[tenant]) for tenant in others} == dict.fromkeys(others, 2)
 
 
 async def test_events_of_a_deleted_workspace_are_sequenced_in_order(
@@ -174,9 +178,9 @@ async def test_events_of_a_deleted_workspace_are_sequenced_in_order(
     await write(pool, gone, 30)
     await write(pool, workspace_id, 100)
     await conn.execute("DELETE FROM workspaces WHERE id = $1", gone)
-    turns, events = Turns(conn), list[BusEvent]()
+    sequencer, events = Sequencer(conn), list[BusEvent]()
 
-    while more := await turns.take(20):
+    while more := await sequencer.next_batch(20):
         events += more
 
     assert [event.sequence for event in events] == list(range(1, len(events) + 1))
@@ -193,14 +197,14 @@ async def add_workspaces(conn: Connection, count: int) -> list[UUID]:
 
 @pytest.mark.slow
 async def test_sequencing_cost_does_not_grow_with_the_backlog(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     touched = []
     await write(pool, workspace_id, 3_000)
     for _ in range(2):
-        await write(pool, neighbours[0], 3)
+        await write(pool, neighbors[0], 3)
         await conn.execute("ANALYZE outbox")
-        touched.append(await _buffers_of_a_turn(conn))
+        touched.append(await _count_buffers(conn))
         for _ in range(9):
             await write(pool, workspace_id, 3_000)
 
@@ -215,9 +219,9 @@ async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     touched = []
     for count in (1_000, 5_000):
         others = await add_workspaces(conn, count)
-        await produce(pool, [created(each) for each in others])
+        await produce(pool, [created(tenant) for tenant in others])
         await conn.execute("ANALYZE outbox, workspaces")
-        touched.append(await _buffers_of_a_turn(conn))
+        touched.append(await _count_buffers(conn))
 
     assert touched[1] <= 1.2 * touched[0], touched
 
@@ -227,28 +231,30 @@ async def test_rows_read_from_many_backlogs_are_bounded_by_the_batch_size(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
     others = [workspace_id, *await add_workspaces(conn, 40)]
-    for each in others:
-        await write(pool, each, 2 * READ_LIMIT // len(others))
-    for each in others:
-        await write(pool, each, 200)
+    for tenant in others:
+        await write(pool, tenant, 2 * READ_LIMIT // len(others))
+    for tenant in others:
+        await write(pool, tenant, 200)
 
-    (seen,) = [part for part in parts(await _plan_of_a_turn(conn)) if part.get("Subplan Name") == "CTE seen"]
+    (seen,) = [
+        node for node in plan_nodes(await _explain_sequencing(conn)) if node.get("Subplan Name") == "CTE seen"
+    ]
 
     assert seen["Actual Rows"] <= 2 * READ_LIMIT + len(others)
 
 
 @pytest.mark.slow
 async def test_stale_statistics_do_not_cause_a_backlog_scan(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbours: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
-    while await Turns(conn).take(500):
+    while await Sequencer(conn).next_batch(500):
         pass
     await write(pool, workspace_id, 20_000)
     await conn.execute("ANALYZE outbox")
-    for each in neighbours:
-        await write(pool, each, 1)
+    for tenant in neighbors:
+        await write(pool, tenant, 1)
 
-    scans = [part for part in parts(await _plan_of_a_turn(conn)) if part.get("Relation Name")]
+    scans = [node for node in plan_nodes(await _explain_sequencing(conn)) if node.get("Relation Name")]
 
     assert sum(int(scan.get("Rows Removed by Filter", 0)) for scan in scans) == 0
 
@@ -256,26 +262,28 @@ async def test_stale_statistics_do_not_cause_a_backlog_scan(
 Plan = dict[str, Any]
 
 
-def parts(plan: Plan) -> Iterator[Plan]:
+def plan_nodes(plan: Plan) -> Iterator[Plan]:
     yield plan
     for child in plan.get("Plans", []):
-        yield from parts(child)
+        yield from plan_nodes(child)
 
 
-async def _buffers_of_a_turn(conn: Connection) -> int:
+async def _count_buffers(conn: Connection) -> int:
     """Count the buffers that the sequencing statement touches."""
-    plan = await _plan_of_a_turn(conn)
+    plan = await _explain_sequencing(conn)
     return int(plan["Shared Hit Blocks"]) + int(plan["Shared Read Blocks"])
 
 
-async def _plan_of_a_turn(conn: Connection) -> Plan:
+async def _explain_sequencing(conn: Connection) -> Plan:
     """Run the sequencing statement under EXPLAIN ANALYZE and roll it back."""
-    for name in outbox.PLANNER:
+    for name in outbox.PLANNER_SETTINGS:
         await conn.execute("SELECT set_config($1, 'off', false)", name)
     transaction = conn.transaction()
     await transaction.start()
-    sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {bus_outbox._SEQUENCE}"
-    answer = await conn.fetchval(sql, READ_LIMIT, 0, 0, bus_outbox.FIRST, bus_outbox.WORKSPACES)
+    sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {bus_outbox._ASSIGN_SEQUENCES}"
+    result = await conn.fetchval(
+        sql, READ_LIMIT, 0, 0, bus_outbox.MIN_WORKSPACE_ID, bus_outbox.WORKSPACE_PAGE_SIZE
+    )
     await transaction.rollback()
-    plan: Plan = answer[0]["Plan"]
+    plan: Plan = result[0]["Plan"]
     return plan

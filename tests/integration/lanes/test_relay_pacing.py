@@ -10,8 +10,8 @@ import pytest_asyncio
 from redis.asyncio import Redis
 
 from lanes.relays import backpressure
-from lanes.relays.backpressure import AHEAD, READ_LIMIT
-from lanes.relays.outbox import CALL_LIMIT, Relay
+from lanes.relays.backpressure import MAX_LEAD, READ_LIMIT
+from lanes.relays.outbox import PUBLISH_CHUNK_SIZE, OutboxRelay
 from runlane.bus import outbox, stream
 from runlane.db.connection import Connection, Pool
 from runlane.workspaces import service as workspace_service
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest_asyncio.fixture
-async def neighbour(pool: Pool) -> UUID:
+async def neighbor(pool: Pool) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
         return await workspace_service.create_workspace(conn, "neighbour")
 
@@ -36,14 +36,16 @@ async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
     await produce(pool, [created(workspace_id) for _ in range(count)])
 
 
-class Paced:
+class PacingHarness:
     """A manually stepped relay and a lane whose checkpoint the test sets."""
 
     def __init__(self, conn: Connection, redis: Redis, cap: int = CAP) -> None:
         self._conn = conn
-        self._relay = Relay(conn, stream.Publisher(redis, cap=cap), cap=cap)
+        self._relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=cap), cap=cap)
 
-    async def lane_is_at(self, last_seq: int, *, seconds_ago: float = 0, read_seq: int | None = None) -> None:
+    async def set_checkpoint(
+        self, last_seq: int, *, seconds_ago: float = 0, read_seq: int | None = None
+    ) -> None:
         await self._conn.execute(
             "INSERT INTO lane_checkpoints (lane, last_seq, read_seq, heartbeat_at, updated_at)"
             " VALUES ('audit', $1, $2, clock_timestamp(), clock_timestamp() - make_interval(secs => $3))"
@@ -55,121 +57,121 @@ class Paced:
         )
 
     async def run(self) -> None:
-        while await self._relay.turn():
+        while await self._relay.run_once():
             pass
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def unbounded_pacing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the relay wait for active lanes for the whole test."""
-    monkeypatch.setattr(backpressure, "LONGEST_PACE", timedelta(hours=1))
-    monkeypatch.setattr(outbox, "MOVES_WITHIN", timedelta(hours=1))
+    monkeypatch.setattr(backpressure, "MAX_PACE_TIME", timedelta(hours=1))
+    monkeypatch.setattr(outbox, "LANE_ACTIVE_WITHIN", timedelta(hours=1))
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("unbounded_pacing")
 async def test_stream_stays_close_to_active_lanes(
-    pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, neighbour: UUID
+    pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, neighbor: UUID
 ) -> None:
-    await write(pool, workspace_id, 2 * AHEAD)
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(0)
-    await paced.run()
+    await write(pool, workspace_id, 2 * MAX_LEAD)
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(0)
+    await harness.run()
     waiting = (await sequences(redis))[-1]
-    assert AHEAD <= waiting < AHEAD + READ_LIMIT
+    assert MAX_LEAD <= waiting < MAX_LEAD + READ_LIMIT
 
-    await write(pool, neighbour, 1)
-    await paced.lane_is_at(CALL_LIMIT + waiting - AHEAD)
-    await paced.run()
+    await write(pool, neighbor, 1)
+    await harness.set_checkpoint(PUBLISH_CHUNK_SIZE + waiting - MAX_LEAD)
+    await harness.run()
 
-    events = await outbox.read(conn, waiting + 1, 2 * AHEAD, READ_LIMIT)
-    assert events[-1].sequence >= AHEAD + CALL_LIMIT
-    assert neighbour in {event.envelope.workspace_id for event in events[:2]}
+    events = await outbox.read(conn, waiting + 1, 2 * MAX_LEAD, READ_LIMIT)
+    assert events[-1].sequence >= MAX_LEAD + PUBLISH_CHUNK_SIZE
+    assert neighbor in {event.envelope.workspace_id for event in events[:2]}
 
 
 @pytest.mark.slow
 async def test_relay_does_not_wait_for_an_inactive_lane(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
-    await write(pool, workspace_id, 2 * AHEAD)
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(0, seconds_ago=outbox.MOVES_WITHIN.total_seconds() + 60)
+    await write(pool, workspace_id, 2 * MAX_LEAD)
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(0, seconds_ago=outbox.LANE_ACTIVE_WITHIN.total_seconds() + 60)
 
-    await paced.run()
+    await harness.run()
 
-    assert await sequences(redis) == list(range(1, 2 * AHEAD + 1))
+    assert await sequences(redis) == list(range(1, 2 * MAX_LEAD + 1))
 
 
 @pytest.mark.slow
 async def test_wait_for_a_slow_lane_is_bounded(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backpressure, "LONGEST_PACE", timedelta(0))
-    await write(pool, workspace_id, 2 * AHEAD)
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(1)
+    monkeypatch.setattr(backpressure, "MAX_PACE_TIME", timedelta(0))
+    await write(pool, workspace_id, 2 * MAX_LEAD)
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(1)
 
-    await paced.run()
+    await harness.run()
 
-    assert await sequences(redis) == list(range(1, 2 * AHEAD + 1))
+    assert await sequences(redis) == list(range(1, 2 * MAX_LEAD + 1))
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("unbounded_pacing")
 async def test_a_small_stream_is_paced_within_its_cap(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
     await write(pool, workspace_id, 500)
-    paced = Paced(conn, redis, cap=200)
-    await paced.lane_is_at(0)
+    harness = PacingHarness(conn, redis, cap=200)
+    await harness.set_checkpoint(0)
 
-    await paced.run()
+    await harness.run()
 
     assert (await sequences(redis))[-1] == 160
     assert [size for size, _ in groupby(await sequences(redis))] == list(range(1, 161))
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("unbounded_pacing")
 async def test_pacing_follows_the_read_position_of_a_retrying_lane(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
     """The checkpoint stays before a failing event for the 2.5 minutes that its retries take."""
-    await write(pool, workspace_id, AHEAD + 100)
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(1, read_seq=AHEAD)
+    await write(pool, workspace_id, MAX_LEAD + 100)
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(1, read_seq=MAX_LEAD)
 
-    await paced.run()
+    await harness.run()
 
-    assert (await sequences(redis))[-1] == AHEAD + 100
+    assert (await sequences(redis))[-1] == MAX_LEAD + 100
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("unbounded_pacing")
 async def test_lane_far_behind_does_not_slow_the_relay(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backpressure, "AHEAD", 100)
-    monkeypatch.setattr(backpressure, "FAR", 400)
+    monkeypatch.setattr(backpressure, "MAX_LEAD", 100)
+    monkeypatch.setattr(backpressure, "MAX_PACED_LAG", 400)
     await write(pool, workspace_id, 1_000)
-    await Paced(conn, redis).run()
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(200)
+    await PacingHarness(conn, redis).run()
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(200)
     await write(pool, workspace_id, 300)
 
-    await paced.run()
+    await harness.run()
 
     assert (await sequences(redis))[-1] == 1_300
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("unbounded_pacing")
 async def test_refilling_a_lost_stream_is_not_paced(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The order of sequenced events is fixed, so delaying them would not improve fairness."""
-    monkeypatch.setattr(backpressure, "AHEAD", 100)
+    monkeypatch.setattr(backpressure, "MAX_LEAD", 100)
     await write(pool, workspace_id, 1_000)
-    await Paced(conn, redis).run()
+    await PacingHarness(conn, redis).run()
     await redis.flushdb()
-    paced = Paced(conn, redis)
-    await paced.lane_is_at(1)
+    harness = PacingHarness(conn, redis)
+    await harness.set_checkpoint(1)
 
-    await paced.run()
+    await harness.run()
 
     assert await sequences(redis) == list(range(2, 1_001))

@@ -30,7 +30,7 @@ from tests.support.bus.event_bus import (
     running,
     sequences,
 )
-from tests.support.bus.redis_servers import INSTALLED, Server, run_server
+from tests.support.bus.redis_servers import INSTALLED, RedisServer, run_server
 from tests.support.databases import Database
 from tests.support.waiting import until
 
@@ -160,7 +160,7 @@ async def test_relay_recovers_from_a_lost_connection(
 
 
 @pytest.fixture
-async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterator[Server]:
+async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterator[RedisServer]:
     """Run a private, persistent Redis server. The shared one would be restarted automatically."""
     program = str(binaries.valkey_server()) if redis_server == stack.urls.redis else INSTALLED
     async with run_server(program, tmp_path, "--appendonly", "yes", "--appendfsync", "always") as own:
@@ -168,7 +168,7 @@ async def server(redis_server: str, stack: Stack, tmp_path: Path) -> AsyncIterat
 
 
 async def test_events_written_during_a_redis_outage_are_published_afterwards(
-    pool: Pool, settings: Settings, workspace_id: UUID, server: Server
+    pool: Pool, settings: Settings, workspace_id: UUID, server: RedisServer
 ) -> None:
     starts = 0
 

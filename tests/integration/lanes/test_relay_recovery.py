@@ -31,7 +31,7 @@ async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int
         await until(lambda: are_published(pool))
 
 
-async def place_lane(pool: Pool, last_seq: int, *, seconds_ago: int = 0, lane: str = "audit") -> None:
+async def set_checkpoint(pool: Pool, last_seq: int, *, seconds_ago: int = 0, lane: str = "audit") -> None:
     """Set a lane's checkpoint and the age of its heartbeat."""
     await pool.execute(
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at)"
@@ -44,7 +44,7 @@ async def place_lane(pool: Pool, last_seq: int, *, seconds_ago: int = 0, lane: s
     )
 
 
-async def stream_ends(redis: Redis, last: int) -> None:
+async def wait_for_stream_end(redis: Redis, last: int) -> None:
     async def has_it() -> bool:
         found = await sequences(redis)
         return bool(found) and found[-1] == last
@@ -61,11 +61,11 @@ async def test_flushed_stream_restarts_after_the_slowest_live_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
-    await place_lane(pool, 30)
-    await place_lane(pool, 40, lane="other")
+    await set_checkpoint(pool, 30)
+    await set_checkpoint(pool, 40, lane="other")
     async with running(relay(settings)):
         await redis.flushdb()
-        await stream_ends(redis, 50)
+        await wait_for_stream_end(redis, 50)
 
     assert await sequences(redis) == list(range(31, 51))
     assert await epoch(pool) == 2
@@ -76,11 +76,11 @@ async def test_unread_lost_stream_is_refilled_from_the_start(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
-    await place_lane(pool, 0)
+    await set_checkpoint(pool, 0)
     await redis.delete(names.EVENT_STREAM)
 
     async with running(relay(settings)):
-        await stream_ends(redis, 50)
+        await wait_for_stream_end(redis, 50)
 
     assert await sequences(redis) == list(range(1, 51))
 
@@ -89,12 +89,12 @@ async def test_fully_handled_stream_restarts_at_the_next_sequence(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
-    await place_lane(pool, 50)
+    await set_checkpoint(pool, 50)
     await redis.flushdb()
 
     async with running(relay(settings)):
         await produce(pool, [created(workspace_id)])
-        await stream_ends(redis, 51)
+        await wait_for_stream_end(redis, 51)
 
     assert await sequences(redis) == [51]
 
@@ -106,7 +106,7 @@ async def test_lost_tail_is_republished(
     ids_before = [fields[b"id"] for fields in await entries(redis)]
     async with running(relay(settings)):
         await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[-70:])
-        await stream_ends(redis, 120)
+        await wait_for_stream_end(redis, 120)
 
     assert await sequences(redis) == list(range(1, 121))
     assert [fields[b"id"] for fields in await entries(redis)] == ids_before
@@ -119,11 +119,11 @@ async def test_stream_ahead_of_a_restored_database_is_recreated(
     await publish(pool, settings, workspace_id, 50)
     await pool.execute("DELETE FROM outbox WHERE bus_seq > 20")
     await pool.execute("UPDATE bus_state SET last_seq = 20")
-    await place_lane(pool, 10)
+    await set_checkpoint(pool, 10)
     await produce(pool, [created(workspace_id)])
 
     async with running(relay(settings)):
-        await stream_ends(redis, 21)
+        await wait_for_stream_end(redis, 21)
 
     assert await sequences(redis) == list(range(11, 22))
 
@@ -133,7 +133,7 @@ async def test_stream_with_different_event_ids_is_recreated(
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
     await pool.execute("UPDATE outbox SET event_id = uuidv7()")
-    await place_lane(pool, 0)
+    await set_checkpoint(pool, 0)
 
     async with running(relay(settings)):
         await until(lambda: _has_the_ids_of_the_outbox(pool, redis))
@@ -154,10 +154,10 @@ async def test_stream_older_than_the_outbox_is_recreated(
     await publish(pool, settings, workspace_id, 50)
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[10:])
     await pool.execute("DELETE FROM outbox WHERE bus_seq <= 30")
-    await place_lane(pool, 30)
+    await set_checkpoint(pool, 30)
 
     async with running(relay(settings)):
-        await stream_ends(redis, 50)
+        await wait_for_stream_end(redis, 50)
 
     assert await sequences(redis) == list(range(31, 51))
 
@@ -165,7 +165,7 @@ async def test_stream_older_than_the_outbox_is_recreated(
 async def test_the_relay_waits_for_the_slowest_live_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    await place_lane(pool, 0)
+    await set_checkpoint(pool, 0)
     await produce(pool, [created(workspace_id) for _ in range(300)])
 
     async def are_waiting() -> bool:
@@ -174,46 +174,46 @@ async def test_the_relay_waits_for_the_slowest_live_lane(
 
     async with running(relay(settings, cap=100)):
         await until(are_waiting)
-        await stream_ends(redis, 80)
-        await place_lane(pool, 15)
-        await stream_ends(redis, 95)
-        await place_lane(pool, 300)
-        await stream_ends(redis, 300)
+        await wait_for_stream_end(redis, 80)
+        await set_checkpoint(pool, 15)
+        await wait_for_stream_end(redis, 95)
+        await set_checkpoint(pool, 300)
+        await wait_for_stream_end(redis, 300)
 
 
 async def test_a_dead_lane_is_not_waited_for(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    await place_lane(pool, 0, seconds_ago=11 * 60)
-    await place_lane(pool, 200, lane="other")
+    await set_checkpoint(pool, 0, seconds_ago=11 * 60)
+    await set_checkpoint(pool, 200, lane="other")
     await produce(pool, [created(workspace_id) for _ in range(300)])
 
     async with running(relay(settings, cap=100)):
-        await stream_ends(redis, 280)
+        await wait_for_stream_end(redis, 280)
 
 
 async def test_lane_behind_the_start_of_the_stream_does_not_block_the_relay(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     """Such a lane catches up from the outbox at its own pace."""
-    await place_lane(pool, 0, seconds_ago=11 * 60)
+    await set_checkpoint(pool, 0, seconds_ago=11 * 60)
     await produce(pool, [created(workspace_id) for _ in range(300)])
     async with running(relay(settings, cap=100)):
-        await stream_ends(redis, 300)
-        await place_lane(pool, 10)
+        await wait_for_stream_end(redis, 300)
+        await set_checkpoint(pool, 10)
         await produce(pool, [created(workspace_id) for _ in range(50)])
-        await stream_ends(redis, 350)
+        await wait_for_stream_end(redis, 350)
 
 
 async def test_refill_ignores_a_lane_beyond_the_lag_limit(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 300)
-    await place_lane(pool, 5)
-    await place_lane(pool, 290, lane="other")
+    await set_checkpoint(pool, 5)
+    await set_checkpoint(pool, 290, lane="other")
     await redis.flushdb()
 
     async with running(relay(settings, cap=100)):
-        await stream_ends(redis, 300)
+        await wait_for_stream_end(redis, 300)
 
     assert await sequences(redis) == list(range(291, 301))

@@ -10,7 +10,7 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.consumer import base, unordered
-from lanes.consumer.base import BATCH, MAX_ATTEMPTS
+from lanes.consumer.base import BATCH_SIZE, MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -26,9 +26,9 @@ from tests.support.bus.event_bus import (
     produce,
     publish,
     quick_lanes,
-    reaches,
     relay,
     running,
+    wait_for_checkpoint,
 )
 from tests.support.waiting import until
 
@@ -42,7 +42,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Failing(AuditSink):
+class FailingSink(AuditSink):
     """An unordered audit sink that fails on the events in `failing`."""
 
     is_ordered = False
@@ -58,7 +58,7 @@ class Failing(AuditSink):
             raise ValueError("no")
 
 
-async def are_audited(pool: Pool, count: int) -> None:
+async def wait_for_audit_rows(pool: Pool, count: int) -> None:
     async def is_there() -> bool:
         return len(await audited(pool)) >= count
 
@@ -76,16 +76,16 @@ async def test_failing_event_holds_back_the_checkpoint_but_not_other_events(
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9])
+    sink = FailingSink(events[9])
 
     async with running(lane(settings, sink)):
-        await are_audited(pool, 29)
-        await reaches(pool, 9)
+        await wait_for_audit_rows(pool, 29)
+        await wait_for_checkpoint(pool, 9)
         assert await checkpoint(pool) == 9
         assert await pending(redis) == 1
         await until(lambda: sink.tries.count(events[9].id) > 3)
         sink.failing.clear()
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == list(range(1, 31))
     assert (await audited(pool))[-1] == 10
@@ -97,15 +97,15 @@ async def test_an_event_that_fails_five_times_is_dead_lettered_once(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9])
+    sink = FailingSink(events[9])
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
-    (letter,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
-    assert letter[b"id"].decode() == str(events[9].id)
-    assert letter[b"dlqerror"] == b"ValueError: no"
+    (copy,) = await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")
+    assert copy[b"id"].decode() == str(events[9].id)
+    assert copy[b"dlqerror"] == b"ValueError: no"
     # Once in its batch, then alone.
     assert sink.tries.count(events[9].id) == 1 + MAX_ATTEMPTS
     assert await redis.hlen(f"{names.EVENT_STREAM}:failures:audit") == 0
@@ -117,14 +117,14 @@ async def test_pending_retries_survive_the_loss_of_the_stream(
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9], events[20])
+    sink = FailingSink(events[9], events[20])
 
     async with running(relay(settings)), running(lane(settings, sink)):
-        await are_audited(pool, 28)
-        await reaches(pool, 9)
+        await wait_for_audit_rows(pool, 28)
+        await wait_for_checkpoint(pool, 9)
         await redis.flushdb()
         sink.failing.clear()
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == list(range(1, 31))
     handled = [event_id for event_id in sink.tries if event_id == events[15].id]
@@ -137,11 +137,11 @@ async def test_event_is_retried_after_redis_loses_its_pending_entry(
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9])
+    sink = FailingSink(events[9])
 
     async with running(lane(settings, sink)):
-        await are_audited(pool, 29)
-        await reaches(pool, 9)
+        await wait_for_audit_rows(pool, 29)
+        await wait_for_checkpoint(pool, 9)
         sink.failing.clear()
         # Simulate lost writes: nothing is pending, and the group is back at an earlier position.
         ids = await entry_ids(redis)
@@ -149,7 +149,7 @@ async def test_event_is_retried_after_redis_loses_its_pending_entry(
             pipe.xack(names.EVENT_STREAM, "audit", ids[9])
             pipe.xgroup_setid(names.EVENT_STREAM, "audit", ids[8])
             await pipe.execute()
-        await are_audited(pool, 30)
+        await wait_for_audit_rows(pool, 30)
 
     assert sorted(await audited(pool)) == list(range(1, 31))
 
@@ -157,7 +157,7 @@ async def test_event_is_retried_after_redis_loses_its_pending_entry(
 async def test_event_that_times_out_does_not_block_others(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class Slow(Failing):
+    class Slow(FailingSink):
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
             if self.failing & {event.envelope.id for event in events}:
                 await conn.execute("SELECT pg_sleep(60)", timeout=0.05)
@@ -167,7 +167,7 @@ async def test_event_that_times_out_does_not_block_others(
     await publish(pool, settings, events)
 
     async with running(lane(settings, Slow(events[9]))):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 31)]
     assert len(await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")) == 1
@@ -176,7 +176,7 @@ async def test_event_that_times_out_does_not_block_others(
 async def test_outages_do_not_count_against_earlier_events_in_the_batch(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class OutageSink(Failing):
+    class OutageSink(FailingSink):
         left = MAX_ATTEMPTS + 2
 
         async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
@@ -189,7 +189,7 @@ async def test_outages_do_not_count_against_earlier_events_in_the_batch(
     sink = OutageSink()
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sink.left == 0
     assert sorted(await audited(pool)) == list(range(1, 31))
@@ -201,14 +201,14 @@ async def test_redis_flush_causes_no_premature_dead_letter(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9])
+    sink = FailingSink(events[9])
 
     async with running(relay(settings)), running(lane(settings, sink)):
         await until(lambda: sink.tries.count(events[9].id) > MAX_ATTEMPTS - 2)
         await redis.flushdb()
         before = sink.tries.count(events[9].id)
         await produce(pool, [cancelled(workspace_id)])
-        await reaches(pool, 31)
+        await wait_for_checkpoint(pool, 31)
 
     assert sorted(await audited(pool)) == [*range(1, 10), *range(11, 32)]
     assert len(await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")) == 1
@@ -220,10 +220,10 @@ async def test_redis_rollback_duplicates_no_rows_or_dead_letters(
 ) -> None:
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    key, sink = f"{names.EVENT_STREAM}:failures:audit", Failing(events[9])
+    key, sink = f"{names.EVENT_STREAM}:failures:audit", FailingSink(events[9])
 
     async with running(lane(settings, sink)):
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
     # Simulate lost writes: old failure counts, one event in flight and nothing acknowledged.
     await redis.hset(key, mapping={"10": str(MAX_ATTEMPTS), "20": str(MAX_ATTEMPTS - 1), "in_flight": "20"})
     await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
@@ -248,8 +248,8 @@ async def test_pending_entry_with_a_non_numeric_sequence_does_not_block_the_lane
     await redis.xgroup_create(names.EVENT_STREAM, "audit", id="0")
     await redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"})  # Simulate a reader that crashed.
 
-    async with running(lane(settings, Failing())):
-        await reaches(pool, 3)
+    async with running(lane(settings, FailingSink())):
+        await wait_for_checkpoint(pool, 3)
 
     assert sorted(await audited(pool)) == [1, 2, 3]
 
@@ -260,14 +260,14 @@ async def test_event_trimmed_while_awaiting_retry_is_backfilled(
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
     events = [cancelled(workspace_id) for _ in range(30)]
     await publish(pool, settings, events)
-    sink = Failing(events[9])
+    sink = FailingSink(events[9])
 
     async with running(lane(settings, sink)):
-        await are_audited(pool, 29)
-        await reaches(pool, 9)
+        await wait_for_audit_rows(pool, 29)
+        await wait_for_checkpoint(pool, 9)
         await redis.xdel(names.EVENT_STREAM, (await entry_ids(redis))[9])
         sink.failing.clear()
-        await reaches(pool, 30)
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == list(range(1, 31))
     assert await pool.fetchval("SELECT lost FROM lane_checkpoints WHERE lane = 'audit'") == 0
@@ -279,8 +279,8 @@ async def test_trimmed_tail_is_backfilled_without_a_later_event(
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(30)])
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[20:])
 
-    async with running(lane(settings, Failing())):
-        await reaches(pool, 30)
+    async with running(lane(settings, FailingSink())):
+        await wait_for_checkpoint(pool, 30)
 
     assert sorted(await audited(pool)) == list(range(1, 31))
 
@@ -292,12 +292,12 @@ async def test_repeatedly_killed_lane_handles_each_event_once(
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(1_000)])
     events = [cancelled(workspace_id) for _ in range(3)]
 
-    async with running(lane(settings, Failing())) as driving:
+    async with running(lane(settings, FailingSink())) as consumer:
         for count in range(100, 1_000, 200):
-            await are_audited(pool, count)
-            await driving.restart()
+            await wait_for_audit_rows(pool, count)
+            await consumer.restart()
         await publish(pool, settings, events)
-        await reaches(pool, 1_003)
+        await wait_for_checkpoint(pool, 1_003)
 
     assert sorted(await audited(pool)) == list(range(1, 1_004))
     assert await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}") == []
@@ -308,32 +308,32 @@ async def test_retries_do_not_starve_new_events(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unordered, "MAX_ATTEMPTS", 1_000)
-    monkeypatch.setattr(unordered, "IDLE", timedelta(0))
-    bad = [cancelled(workspace_id) for _ in range(2 * BATCH)]
+    monkeypatch.setattr(unordered, "RETRY_DELAY", timedelta(0))
+    bad = [cancelled(workspace_id) for _ in range(2 * BATCH_SIZE)]
     await publish(pool, settings, bad)
-    sink = Failing(*bad)
+    sink = FailingSink(*bad)
 
     async with running(lane(settings, sink)):
         await until(lambda: len(set(sink.tries)) == len(bad))
-        good = [cancelled(workspace_id) for _ in range(BATCH)]
+        good = [cancelled(workspace_id) for _ in range(BATCH_SIZE)]
         await publish(pool, settings, good)
         before = len(sink.tries)
-        await are_audited(pool, BATCH)
+        await wait_for_audit_rows(pool, BATCH_SIZE)
         # Retries fill at most half of each batch, so new events do not wait for a full pass over them.
-        assert len(sink.tries) - before < 20 * BATCH
+        assert len(sink.tries) - before < 20 * BATCH_SIZE
 
 
 async def test_new_lane_skips_history_unless_from_oldest_is_set(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    class NewEventsSink(Failing):
+    class NewEventsSink(FailingSink):
         from_oldest = False
 
     await publish(pool, settings, [cancelled(workspace_id) for _ in range(10)])
     async with running(lane(settings, NewEventsSink())):
-        await reaches(pool, 10)
+        await wait_for_checkpoint(pool, 10)
         await publish(pool, settings, [cancelled(workspace_id)])
-        await reaches(pool, 11)
+        await wait_for_checkpoint(pool, 11)
 
     assert await audited(pool) == [11]
 
@@ -341,7 +341,7 @@ async def test_new_lane_skips_history_unless_from_oldest_is_set(
 async def test_two_instances_cause_no_duplicates(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    sink = Failing()
+    sink = FailingSink()
     async with (
         running(lane(settings, sink)),
         running(lane(settings, sink)) as other,
@@ -350,7 +350,7 @@ async def test_two_instances_cause_no_duplicates(
         for _ in range(10):
             await produce(pool, [cancelled(workspace_id) for _ in range(50)])
             await asyncio.wait_for(other.restart(), 10)
-        await reaches(pool, 500)
+        await wait_for_checkpoint(pool, 500)
 
     assert sorted(await audited(pool)) == list(range(1, 501))
     assert await pending(redis) == 0

@@ -39,7 +39,7 @@ pytestmark = pytest.mark.integration
 async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is_killed(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=50))
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=50))
     await add_key(pool, settings, workspace_id, "ann")
     await add_key(pool, settings, workspace_id, "ben", ["jobs:read", "notifications:read"])
     await add_key(pool, settings, workspace_id, "host", ["worker:join"])

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from lanes.sinks.projects import ProjectsSink
-from lanes.tasks.backlogs import evaluate
+from lanes.tasks.backlogs import evaluate_projects
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
@@ -146,7 +146,7 @@ async def take_in(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> 
 
 async def evaluate_all(pool: Pool) -> None:
     """Compares all assets with all projects that are due."""
-    while await evaluate(pool):
+    while await evaluate_projects(pool):
         pass
 
 
@@ -241,7 +241,7 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
                 await update_project(
                     conn, workspace_id, project_id, ProjectUpdate(version, rules=[rule]), AuditContext()
                 )
-            await asyncio.gather(evaluate(pool), evaluate(pool))
+            await asyncio.gather(evaluate_projects(pool), evaluate_projects(pool))
 
     await asyncio.gather(discover(), change(), evaluate_all(pool))
     await evaluate_all(pool)
@@ -295,7 +295,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     ]
     projects = [await make(pool, workspace_id, f"p{n}", rules) for n, rules in enumerate(domains)]
     for _ in range(4):
-        await evaluate(pool)
+        await evaluate_projects(pool)
     await pool.execute(
         """INSERT INTO projects (workspace_id, name, due_at)
            SELECT $1, 'idle' || n, now() + interval '1 day' FROM generate_series(1, 2000) n""",

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from lanes.sinks.projects import ProjectsSink
-from lanes.tasks.backlogs import evaluate
+from lanes.tasks.backlogs import evaluate_projects
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.events import BusEvent, Envelope
@@ -37,7 +37,7 @@ async def project(caller: Caller, name: str = "shop", *rules: dict[str, str]) ->
 
 async def evaluate_all(pool: Pool) -> None:
     """Compares all assets with all projects that are due."""
-    while await evaluate(pool):
+    while await evaluate_projects(pool):
         pass
 
 
@@ -174,7 +174,7 @@ async def test_all_assets_are_compared_however_often_something_changes_meanwhile
 
     for _ in range(3):
         await hand(pool, [sent(caller, "target.updated")])
-        await evaluate(pool)
+        await evaluate_projects(pool)
     shown = (await caller.http.get(tagged)).json()
     await pool.execute("UPDATE targets SET tags = '{}'")
     await hand(pool, [sent(caller, "target.updated")])
@@ -187,7 +187,7 @@ async def test_all_assets_are_compared_however_often_something_changes_meanwhile
 async def test_what_changes_behind_a_comparison_that_is_under_way_is_seen_by_the_next_one(
     caller: Caller, pool: Pool, tagged: str
 ) -> None:
-    await evaluate(pool)
+    await evaluate_projects(pool)
     await pool.execute("UPDATE targets SET tags = '{lab}'")
     await hand(pool, [sent(caller, "target.updated")])
     await evaluate_all(pool)

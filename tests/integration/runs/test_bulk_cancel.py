@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from activities.job_events import build_job_events
-from lanes.tasks.backlogs import carry_on, run_operations
+from lanes.tasks.backlogs import advance_operations, run_operations
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid, NotFound
@@ -89,7 +89,7 @@ async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches
         await dying.start()
         await advance(conn)
         await dying.rollback()
-    chunks = await asyncio.gather(*(carry_on(pool, asyncio.Event()) for _ in range(2)))
+    chunks = await asyncio.gather(*(advance_operations(pool, asyncio.Event()) for _ in range(2)))
 
     row = await pool.fetchrow("SELECT matched, changed, finished_at FROM operations")
     assert row is not None
@@ -193,10 +193,10 @@ async def test_aborted_operation_leaves_the_rest(
     assert first == again
     told = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'jobs.cancel.abort'"
     assert await pool.fetchval(told) == 1
-    assert await carry_on(pool, asyncio.Event()) == 0
+    assert await advance_operations(pool, asyncio.Event()) == 0
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 3
     done = await begin(pool, workspace_id, CancelFilter(step_id="a"))
-    await carry_on(pool, asyncio.Event())
+    await advance_operations(pool, asyncio.Event())
     with pytest.raises(Conflict) as late:
         async with pool.acquire() as conn:
             await abort(conn, workspace_id, UUID(str(done["id"])), AuditContext())

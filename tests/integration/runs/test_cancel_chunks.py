@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from activities.job_events import build_job_events
-from lanes.tasks.backlogs import carry_on
+from lanes.tasks.backlogs import advance_operations
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.core import names
@@ -60,7 +60,7 @@ async def states(pool: Pool) -> dict[str, int]:
 
 async def carry_on_to_the_end(pool: Pool) -> int:
     """Does what the lanes do; answers how many portions that took."""
-    return await carry_on(pool, asyncio.Event())
+    return await advance_operations(pool, asyncio.Event())
 
 
 async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> DispatchResult:

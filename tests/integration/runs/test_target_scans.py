@@ -76,7 +76,7 @@ async def test_each_target_of_a_closed_run_is_told_once_by_how_its_own_jobs_ende
     await close(world, RunVerb.FAIL)
     await close(world, RunVerb.FAIL)
     assert await pool.fetch(TOLD) == []
-    while await backlogs.tell(pool):
+    while await backlogs.emit_scan_events(pool):
         pass
 
     told = {row["subject"]: (row["type"].rpartition(".")[2], row["reason"]) for row in await pool.fetch(TOLD)}
@@ -104,7 +104,7 @@ async def test_run_of_many_targets_is_told_in_portions_that_a_crash_repeats_and_
         lost = {row["event_id"] for row in await conn.fetch(TOLD)}
         await transaction.rollback()
     portions = []
-    while await backlogs.tell(pool):
+    while await backlogs.emit_scan_events(pool):
         portions.append(len(await pool.fetch(TOLD)))
 
     assert portions == [2, 4, 5]
@@ -120,7 +120,7 @@ async def test_two_instances_tell_of_no_run_together(pool: Pool) -> None:
 
     async with pool.acquire() as conn, conn.transaction():
         assert await run_events.emit_scan_events(conn)
-        assert not await backlogs.tell(pool)
+        assert not await backlogs.emit_scan_events(pool)
 
     assert len(await pool.fetch(TOLD)) == 1
 
@@ -145,6 +145,6 @@ async def test_out_of_scope_job_does_not_fail_the_target_scan(pool: Pool) -> Non
     await pool.execute("UPDATE jobs SET reason = 'out_of_scope' WHERE status = 'skipped'")
 
     await close(world)
-    await backlogs.tell(pool)
+    await backlogs.emit_scan_events(pool)
 
     assert [row["type"] for row in await pool.fetch(TOLD)] == ["target.scan.completed"]

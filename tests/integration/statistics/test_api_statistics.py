@@ -30,7 +30,7 @@ async def test_statistics_and_summaries_are_those_of_the_own_workspace(
     )
 
     fresh = (await caller.http.get("/v1/workspace/summary")).json()
-    await summaries.turn(pool)
+    await summaries.refresh_stale(pool)
     found = (await caller.http.get("/v1/statistics", params={"metric": "jobs", "days": 2})).json()["items"]
     ours = (await caller.http.get("/v1/workspace/summary")).json()
     own = (await caller.http.get(f"/v1/targets/{target}/summary")).json()
@@ -70,7 +70,7 @@ async def test_summaries_are_made_anew_for_a_platform_key_only(
     async with api.anybody(key.plaintext) as ops:
         for _ in range(2):
             assert (await ops.post(path)).json() == {"marked": 1}
-    await summaries.turn(pool)
+    await summaries.refresh_stale(pool)
 
     own = (await caller.http.get(f"/v1/targets/{target}/summary")).json()
     assert (own["stale_since"], own["refreshed_at"] is not None) == (None, True)

@@ -50,10 +50,10 @@ KEPT = "SELECT assets, ports, services, findings_high AS high FROM target_summar
 
 @pytest.fixture
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(outages, "FIRST_PAUSE", timedelta(milliseconds=5))
-    monkeypatch.setattr(base, "BLOCK", timedelta(milliseconds=50))
-    monkeypatch.setattr(unordered, "IDLE", timedelta(milliseconds=100))
-    monkeypatch.setattr(unordered, "LOOK", timedelta(0))
+    monkeypatch.setattr(outages, "INITIAL_RETRY_DELAY", timedelta(milliseconds=5))
+    monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=50))
+    monkeypatch.setattr(unordered, "RETRY_DELAY", timedelta(milliseconds=100))
+    monkeypatch.setattr(unordered, "RETRY_POLL_INTERVAL", timedelta(0))
     with structlog.testing.capture_logs():
         yield
 
@@ -137,8 +137,8 @@ async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_how
         size = random.randint(1, 5)
         for start in range(0, len(events), size):
             await hand(pool, events[start : start + size])
-            await summaries.tell_of_runs(pool)
-            await summaries.turn(pool)
+            await summaries.apply_run_changes(pool)
+            await summaries.refresh_stale(pool)
     await settle(pool)
 
     assert await pool.fetchrow(KEPT, world.target_id) == await pool.fetchrow(TRUTH, world.target_id)
@@ -178,12 +178,12 @@ async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_
     await insert_run_target(pool, world.workspace_id, other, world.target_id)
     await hand(pool, [run_event(world, "started")])
     assert await pool.fetchval("SELECT count(*) FROM target_summaries") == 0
-    assert await summaries.tell_of_runs(pool) == 20
+    assert await summaries.apply_run_changes(pool) == 20
     await hand(pool, [run_event(world, "completed")])  # it begins again
     async with pool.acquire() as conn, conn.transaction():
         await statistics_summaries.queue_runs(conn, [(world.workspace_id, other)])
 
-    portions = [await summaries.tell_of_runs(pool) for _ in range(4)]
+    portions = [await summaries.apply_run_changes(pool) for _ in range(4)]
 
     assert portions == [21, 20, 10, 0]  # a small run does not wait for the end of a large one
     told = await pool.fetch("SELECT last_run_id, count(*)::int AS n FROM target_summaries GROUP BY 1")
@@ -270,9 +270,9 @@ async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> 
     )
     async with pool.acquire() as other, other.transaction():
         await other.execute("UPDATE target_summaries SET invalidations = invalidations + 1")
-        assert await summaries.turn(pool) == 0
+        assert await summaries.refresh_stale(pool) == 0
 
-    assert await summaries.turn(pool) == 1
+    assert await summaries.refresh_stale(pool) == 1
 
 
 async def test_a_snapshot_is_taken_once_a_day_of_each_workspace_and_told(pool: Pool) -> None:
@@ -287,7 +287,7 @@ async def test_a_snapshot_is_taken_once_a_day_of_each_workspace_and_told(pool: P
     assert await values(pool, world.workspace_id) == {}  # it was made today
     await pool.execute("UPDATE workspaces SET created_at = created_at - interval '1 day'")
     for _ in range(3):
-        await summaries.turn(pool)
+        await summaries.refresh_stale(pool)
 
     gauges = await values(pool, world.workspace_id)
     assert gauges.keys() == {name for name, kind in METRICS.items() if kind == "gauge"}

@@ -21,7 +21,7 @@ from lanes.consumer import base, unordered
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.relays.outbox import RelayConfig, run_relay
-from lanes.runner import Part, supervise
+from lanes.runner import BackgroundTask, supervise
 from lanes.sinks.audit import AuditSink
 from runlane.bus import outbox
 from runlane.bus.queries import count_unpublished
@@ -44,12 +44,12 @@ def quick_lanes(
     idle: timedelta | None = None,
 ) -> Iterator[None]:
     """Shorten the lanes' delays and capture their logs. `idle` is the retry delay of unordered lanes."""
-    monkeypatch.setattr(outages, "FIRST_PAUSE", timedelta(milliseconds=5))
-    monkeypatch.setattr(base, "BLOCK", block)
-    monkeypatch.setattr(base, "STANDBY", timedelta(milliseconds=20))
+    monkeypatch.setattr(outages, "INITIAL_RETRY_DELAY", timedelta(milliseconds=5))
+    monkeypatch.setattr(base, "IDLE_WAIT", block)
+    monkeypatch.setattr(base, "STANDBY_INTERVAL", timedelta(milliseconds=20))
     if idle is not None:
-        monkeypatch.setattr(unordered, "IDLE", idle)
-        monkeypatch.setattr(unordered, "LOOK", timedelta(0))
+        monkeypatch.setattr(unordered, "RETRY_DELAY", idle)
+        monkeypatch.setattr(unordered, "RETRY_POLL_INTERVAL", timedelta(0))
     with structlog.testing.capture_logs():
         yield
 
@@ -96,8 +96,8 @@ async def produce(pool: Pool, events: Sequence[Envelope]) -> None:
 
 
 @dataclass(slots=True)
-class Running:
-    part: Part
+class SupervisedTask:
+    target: BackgroundTask
     stop: asyncio.Event
     task: asyncio.Task[None]
 
@@ -110,14 +110,14 @@ class Running:
 
     async def restart(self) -> None:
         await self.kill()
-        self.task = asyncio.create_task(supervise("test", self.part, self.stop))
+        self.task = asyncio.create_task(supervise("test", self.target, self.stop))
 
 
 @asynccontextmanager
-async def running(part: Part) -> AsyncIterator[Running]:
+async def running(target: BackgroundTask) -> AsyncIterator[SupervisedTask]:
     """Run a supervised task during the block, then stop it gracefully."""
     stop = asyncio.Event()
-    run = Running(part, stop, asyncio.create_task(supervise("test", part, stop)))
+    run = SupervisedTask(target, stop, asyncio.create_task(supervise("test", target, stop)))
     try:
         yield run
     finally:
@@ -126,12 +126,12 @@ async def running(part: Part) -> AsyncIterator[Running]:
             await run.task
 
 
-def relay(settings: Settings, cap: int = CAP) -> Part:
+def relay(settings: Settings, cap: int = CAP) -> BackgroundTask:
     config = RelayConfig(settings.database_system_url, settings.redis_url, cap=cap)
     return lambda stop: run_relay(config, stop)
 
 
-def lane(settings: Settings, sink: Sink | None = None) -> Part:
+def lane(settings: Settings, sink: Sink | None = None) -> BackgroundTask:
     """Build the task of a lane, by default the audit lane."""
     config = LaneConfig(settings.database_system_url, settings.redis_url)
     return lambda stop: run_lane(sink or AuditSink(), config, stop)
@@ -177,7 +177,7 @@ async def publish(pool: Pool, settings: Settings, events: Sequence[Envelope]) ->
         await until(lambda: are_published(pool))
 
 
-async def reaches(pool: Pool, sequence: int) -> None:
+async def wait_for_checkpoint(pool: Pool, sequence: int) -> None:
     """Wait until the audit lane's checkpoint reaches a sequence number."""
 
     async def is_there() -> bool:

@@ -53,7 +53,7 @@ async def number(pool: Pool, events: Sequence[Envelope] = ()) -> None:
     has_more = True
     while has_more:
         async with pool.acquire() as conn, conn.transaction():
-            numbered = await outbox.sequence(conn, 1_000)
+            numbered = await outbox.assign_sequences(conn, 1_000)
             has_more = numbered is None or bool(numbered.events)
 
 

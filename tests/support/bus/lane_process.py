@@ -24,26 +24,26 @@ from runlane.db.connection import Connection
 from runlane.events import BusEvent
 from runlane.settings import Settings
 
-IN_THE_MIDDLE = b"in the middle\n"
-PAUSED = timedelta(milliseconds=500)
+FAULT_MARKER = b"in the middle\n"
+STALL_TIMEOUT = timedelta(milliseconds=500)
 
 
-class Deed(StrEnum):
-    END = "crash"
+class SinkFault(StrEnum):
+    CRASH = "crash"
     WAIT = "wait"
 
 
-class Planted(AuditSink):
-    def __init__(self, deed: Deed, sequence: int, *, is_ordered: bool) -> None:
+class FaultySink(AuditSink):
+    def __init__(self, fault: SinkFault, sequence: int, *, is_ordered: bool) -> None:
         self.is_ordered = is_ordered
-        self._deed = deed
+        self._fault = fault
         self._sequence = sequence
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await super().handle(conn, events)
         if any(event.sequence == self._sequence for event in events):
-            os.write(1, IN_THE_MIDDLE)
-            if self._deed is Deed.END:
+            os.write(1, FAULT_MARKER)
+            if self._fault is SinkFault.CRASH:
                 os._exit(1)
             self._sequence = 0
             sys.stdin.readline()
@@ -51,13 +51,13 @@ class Planted(AuditSink):
 
 @asynccontextmanager
 async def lane_process(
-    settings: Settings, deed: Deed, sequence: int, *, is_ordered: bool = True
+    settings: Settings, fault: SinkFault, sequence: int, *, is_ordered: bool = True
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run the process during the block, then kill it."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-m", "tests.support.bus.lane_process", settings.database_system_url, settings.redis_url),
-        *("ordered" if is_ordered else "unordered", deed, str(sequence)),
+        *("ordered" if is_ordered else "unordered", fault, str(sequence)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,
@@ -70,17 +70,17 @@ async def lane_process(
         await process.wait()
 
 
-def _main(database_url: str, redis_url: str, kind: str, deed: str, sequence: str) -> None:
-    base.PAUSED = PAUSED  # type: ignore[misc]
-    outages.FIRST_PAUSE = timedelta(milliseconds=5)  # type: ignore[misc]
-    base.BLOCK = timedelta(milliseconds=50)  # type: ignore[misc]
-    base.STANDBY = timedelta(milliseconds=20)  # type: ignore[misc]
-    unordered.IDLE = timedelta(milliseconds=100)  # type: ignore[misc]
-    unordered.LOOK = timedelta(0)  # type: ignore[misc]
-    sink = Planted(Deed(deed), int(sequence), is_ordered=kind == "ordered")
+def _main(database_url: str, redis_url: str, kind: str, fault: str, sequence: str) -> None:
+    base.STALL_TIMEOUT = STALL_TIMEOUT  # type: ignore[misc]
+    outages.INITIAL_RETRY_DELAY = timedelta(milliseconds=5)  # type: ignore[misc]
+    base.IDLE_WAIT = timedelta(milliseconds=50)  # type: ignore[misc]
+    base.STANDBY_INTERVAL = timedelta(milliseconds=20)  # type: ignore[misc]
+    unordered.RETRY_DELAY = timedelta(milliseconds=100)  # type: ignore[misc]
+    unordered.RETRY_POLL_INTERVAL = timedelta(0)  # type: ignore[misc]
+    sink = FaultySink(SinkFault(fault), int(sequence), is_ordered=kind == "ordered")
     config = LaneConfig(database_url, redis_url)
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    while Deed(deed) is Deed.END and os.fork():
+    while SinkFault(fault) is SinkFault.CRASH and os.fork():
         os.wait()
     asyncio.run(supervise("lane", lambda stop: run_lane(sink, config, stop), asyncio.Event()))
 

@@ -13,11 +13,11 @@ async def hand(pool: Pool, events: Sequence[Envelope]) -> None:
     """Hands events to the sink as a turn of the lane would: what its inbox knows goes no further."""
     async with pool.acquire() as conn, conn.transaction():
         now = await conn.fetchval("SELECT clock_timestamp()")
-        new = await checkpoints.receive(conn, "projection", list({event.id for event in events}))
+        new = await checkpoints.add_to_inbox(conn, "projection", list({event.id for event in events}))
         by_id = {event.id: event for event in events if event.id in new}
         await ProjectionSink().handle(conn, [BusEvent(event, 1, now) for event in by_id.values()])
 
 
 async def settle(pool: Pool) -> None:
-    while await summaries.tell_of_runs(pool) or await summaries.turn(pool):
+    while await summaries.apply_run_changes(pool) or await summaries.refresh_stale(pool):
         pass

@@ -17,7 +17,7 @@ INSTALLED = "redis-server"
 """The system's server, which is version 7.0 on Debian 12."""
 
 
-class Server:
+class RedisServer:
     """An unsupervised server. Once killed, it stays down until it is restarted at the same URL."""
 
     def __init__(self, program: str, folder: Path, *options: str) -> None:
@@ -33,9 +33,9 @@ class Server:
         self._process = await asyncio.create_subprocess_exec(
             *self._argv, stdout=asyncio.subprocess.DEVNULL, start_new_session=True
         )
-        await until(self._is_answering)
+        await until(self._is_ready)
 
-    async def _is_answering(self) -> bool:
+    async def _is_ready(self) -> bool:
         try:
             async with stream.connect(self.url) as client:
                 return bool(await client.ping())
@@ -55,8 +55,8 @@ def installed_server() -> str | None:
 
 
 @asynccontextmanager
-async def run_server(program: str, folder: Path, *options: str) -> AsyncIterator[Server]:
-    server = Server(program, folder, *options)
+async def run_server(program: str, folder: Path, *options: str) -> AsyncIterator[RedisServer]:
+    server = RedisServer(program, folder, *options)
     try:
         await server.start()
         yield server

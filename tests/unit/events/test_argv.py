@@ -13,7 +13,7 @@ TOKEN = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2Vj"
 
 
 @pytest.mark.parametrize(
-    ("argv", "kept"),
+    ("argv", "expected"),
     [
         (["nmap", "-p", "80,443", "--", "lab.test"], ["nmap", "-p", "80,443", "--", "lab.test"]),
         (["t", "--api-key", "abc", "-v"], ["t", "--api-key", "***", "-v"]),
@@ -31,9 +31,9 @@ TOKEN = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2Vj"
         (["m", "{no json"], ["m", "{no json"]),
     ],
 )
-def test_credentials_are_masked_in_any_argument_position(argv: list[str], kept: list[str]) -> None:
-    assert scrub_argv(argv) == kept
-    assert scrub_argv(kept) == kept
+def test_credentials_are_masked_in_any_argument_position(argv: list[str], expected: list[str]) -> None:
+    assert scrub_argv(argv) == expected
+    assert scrub_argv(expected) == expected
 
 
 @pytest.mark.parametrize("word", CREDENTIAL_WORDS)

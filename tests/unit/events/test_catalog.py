@@ -24,9 +24,9 @@ from runlane.events import (
     require_publishable,
 )
 from runlane.events.docs import render_events
-from runlane.events.leaf import NAME, RESERVED, Leaf
+from runlane.events.leaf import EVENT_NAME_PATTERN, RESERVED, Leaf
 from runlane.events.payloads import base, scanning
-from runlane.events.policy import AUDIT_ACTIONS, OWN_AUDIT_ACTIONS
+from runlane.events.policy import AUDIT_ACTIONS, EXTRA_AUDIT_ACTIONS
 from runlane.events.redaction.scrub import is_credential_name
 from tests.support.paths import ROOT
 
@@ -35,7 +35,7 @@ DOMAINS = {
     "scan", "target", "workflow", "project", "worker", "notification",
 }  # fmt: skip
 
-NO_LOOP = ("integration.delivery.", "integration.endpoint.", "notification.", "dead_letter.")
+DELIVERY_PREFIXES = ("integration.delivery.", "integration.endpoint.", "notification.", "dead_letter.")
 """Events about deliveries, which would cause a feedback loop if they were delivered."""
 
 
@@ -46,7 +46,7 @@ def test_the_path_of_a_leaf_is_its_name() -> None:
 
 
 def test_names_follow_the_grammar_and_have_a_policy() -> None:
-    assert all(NAME.fullmatch(name) for name in LEAVES)
+    assert all(EVENT_NAME_PATTERN.fullmatch(name) for name in LEAVES)
     assert EVENT_POLICY.keys() == LEAVES.keys()
 
 
@@ -54,16 +54,16 @@ def test_persisted_events_equal_the_audit_actions() -> None:
     persisted = {name for name, policy in EVENT_POLICY.items() if policy.persist}
 
     assert len(AUDIT_ACTIONS) == 45
-    assert not AUDIT_ACTIONS & OWN_AUDIT_ACTIONS
-    assert persisted - OWN_AUDIT_ACTIONS == AUDIT_ACTIONS
-    assert persisted - AUDIT_ACTIONS == OWN_AUDIT_ACTIONS
+    assert not AUDIT_ACTIONS & EXTRA_AUDIT_ACTIONS
+    assert persisted - EXTRA_AUDIT_ACTIONS == AUDIT_ACTIONS
+    assert persisted - AUDIT_ACTIONS == EXTRA_AUDIT_ACTIONS
 
 
 def test_catalog_is_rejected_if_it_differs_from_the_audit_actions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog, "OWN_AUDIT_ACTIONS", OWN_AUDIT_ACTIONS | {"job.created"})
+    monkeypatch.setattr(catalog, "EXTRA_AUDIT_ACTIONS", EXTRA_AUDIT_ACTIONS | {"job.created"})
 
     with pytest.raises(UnknownEvent, match=r"job\.created"):
-        catalog.leaves_of(EVENT_CATALOG)
+        catalog.collect_leaves(EVENT_CATALOG)
 
 
 def test_every_specified_domain_has_events() -> None:
@@ -75,7 +75,7 @@ def test_outbound_events_have_a_severity_and_cannot_loop() -> None:
     outbound = {name for name, leaf in LEAVES.items() if leaf.is_outbound}
 
     assert [name for name in outbound if EVENT_POLICY[name].severity is Severity.NONE] == []
-    assert [name for name in outbound if name.startswith(NO_LOOP)] == []
+    assert [name for name in outbound if name.startswith(DELIVERY_PREFIXES)] == []
 
 
 def test_the_tree_cannot_be_changed() -> None:
@@ -123,7 +123,7 @@ def test_every_lane_is_subscribed_to_something() -> None:
     assert is_subscribed(Lane.AUDIT, "job.created")
 
 
-MISSPELT = """
+INVALID_PROGRAM = """
 from uuid import uuid4
 from runlane.events import EVENT_CATALOG, Severity, envelope
 from runlane.events.leaf import Leaf, audited
@@ -144,9 +144,9 @@ audited("job.abolished", severity=Severity.NONE)
 @pytest.mark.slow
 def test_catalog_misuse_fails_type_checking(tmp_path: Path) -> None:
     program = tmp_path / "misspelt.py"
-    program.write_text(MISSPELT)
+    program.write_text(INVALID_PROGRAM)
 
-    answer = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(program)],
         cwd=ROOT,
         capture_output=True,
@@ -154,9 +154,9 @@ def test_catalog_misuse_fails_type_checking(tmp_path: Path) -> None:
         timeout=240,
     )
 
-    lines = [int(line.split(":")[1]) for line in answer.stdout.splitlines() if ": error:" in line]
-    assert answer.returncode == 1
-    assert set(lines) == {7, 8, 9, 11, 12, 13, 14, 15}, answer.stdout
+    lines = [int(line.split(":")[1]) for line in result.stdout.splitlines() if ": error:" in line]
+    assert result.returncode == 1
+    assert set(lines) == {7, 8, 9, 11, 12, 13, 14, 15}, result.stdout
 
 
 def test_generated_events_page_is_up_to_date() -> None:
@@ -182,7 +182,7 @@ def test_nullable_field_is_still_required() -> None:
 
 def test_audit_actions_map_to_their_event_types() -> None:
     workspace = uuid4()
-    names_of = {
+    types = {
         action: build_audit_event(AuditContext(), AuditEntry(action, workspace, f"thing/{uuid4()}")).type
         for action in AuditAction
     }
@@ -190,10 +190,8 @@ def test_audit_actions_map_to_their_event_types() -> None:
         AuditContext(), AuditEntry(AuditAction.PAUSE, workspace, f"pause/{uuid4()}", run_id=uuid4())
     )
 
-    assert names_of[AuditAction.LIMIT] == names_of[AuditAction.PAUSE] == "workspace.config.updated"
-    assert names_of[AuditAction.WORKER_DRAIN] == "worker.command.executed"
-    assert names_of[AuditAction.DEFINITION_CREATE] == "workflow.created"
-    assert (
-        names_of[AuditAction.JOB_RERUN] == names_of[AuditAction.RUN_CANCEL] == paused.type == "operator.acted"
-    )
-    assert set(names_of.values()) <= AUDIT_ACTIONS | OWN_AUDIT_ACTIONS
+    assert types[AuditAction.LIMIT] == types[AuditAction.PAUSE] == "workspace.config.updated"
+    assert types[AuditAction.WORKER_DRAIN] == "worker.command.executed"
+    assert types[AuditAction.DEFINITION_CREATE] == "workflow.created"
+    assert types[AuditAction.JOB_RERUN] == types[AuditAction.RUN_CANCEL] == paused.type == "operator.acted"
+    assert set(types.values()) <= AUDIT_ACTIONS | EXTRA_AUDIT_ACTIONS

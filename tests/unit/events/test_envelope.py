@@ -9,12 +9,12 @@ import pytest
 from runlane.core.errors import Defect, Invalid
 from runlane.events import EVENT_CATALOG, Actor, BusEvent, envelope
 from runlane.events.payloads import base, scanning
-from runlane.events.wire import decode, sequence_of, to_fields, validate
+from runlane.events.wire import decode, parse_sequence, to_fields, validate
 
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
 JOB = UUID("78bc02ee-3ad1-573a-a33f-6e6fb7de82a5")
 SUBJECT = f"job/{JOB}"
-MOMENT = datetime(2026, 11, 30, 10, 0, 0, 5, tzinfo=UTC)
+TIMESTAMP = datetime(2026, 11, 30, 10, 0, 0, 5, tzinfo=UTC)
 
 
 def failed(error: str | None, reason: str = "budget") -> scanning.JobFailed:
@@ -35,17 +35,17 @@ def test_event_id_depends_on_the_ordinal_but_not_the_payload() -> None:
 
 
 def test_data_is_plain_json() -> None:
-    made = envelope(EVENT_CATALOG.job.failed, failed(None), workspace_id=WORKSPACE, subject=SUBJECT)
+    event = envelope(EVENT_CATALOG.job.failed, failed(None), workspace_id=WORKSPACE, subject=SUBJECT)
 
-    assert made.data == {
+    assert event.data == {
         "job_id": str(JOB), "run_id": str(JOB), "step_id": "ports", "tool_id": "portprobe", "attempt": 4,
         "reason": "budget", "error": None, "failures": 4,
     }  # fmt: skip
-    assert made.attributes == {}
+    assert event.attributes == {}
 
 
 def test_cause_and_actor_become_attributes() -> None:
-    made = envelope(
+    event = envelope(
         EVENT_CATALOG.job.failed,
         failed(None),
         workspace_id=WORKSPACE,
@@ -54,13 +54,13 @@ def test_cause_and_actor_become_attributes() -> None:
         actor=Actor("key-7", "api_key"),
     )
 
-    assert made.attributes == {"cause": "run", "actorid": "key-7", "actortype": "api_key"}
+    assert event.attributes == {"cause": "run", "actorid": "key-7", "actortype": "api_key"}
 
 
 def test_hops_and_trace_context_become_attributes_when_there_are_any() -> None:
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     plain = envelope(EVENT_CATALOG.job.failed, failed(None), workspace_id=WORKSPACE, subject=SUBJECT)
-    made = envelope(
+    event = envelope(
         EVENT_CATALOG.job.failed,
         failed(None),
         workspace_id=WORKSPACE,
@@ -70,25 +70,25 @@ def test_hops_and_trace_context_become_attributes_when_there_are_any() -> None:
     )
 
     assert plain.attributes == {}
-    assert made.attributes == {"hops": "2", "actorid": "x", "actortype": "api_key", "traceparent": trace}
-    assert to_fields(BusEvent(made, 1, MOMENT))["schemaversion"] == "1"
+    assert event.attributes == {"hops": "2", "actorid": "x", "actortype": "api_key", "traceparent": trace}
+    assert to_fields(BusEvent(event, 1, TIMESTAMP))["schemaversion"] == "1"
 
 
 def test_error_is_redacted_before_truncation() -> None:
     token = "T" * 60
-    text = "x" * (base.MAX_ERROR - 30) + " " + token
+    text = "x" * (base.MAX_ERROR_LENGTH - 30) + " " + token
 
-    made = envelope(EVENT_CATALOG.job.failed, failed(text), workspace_id=WORKSPACE, subject=SUBJECT)
+    event = envelope(EVENT_CATALOG.job.failed, failed(text), workspace_id=WORKSPACE, subject=SUBJECT)
 
-    assert "T" not in str(made.data["error"])
-    assert str(made.data["error"]).endswith("***")
+    assert "T" not in str(event.data["error"])
+    assert str(event.data["error"]).endswith("***")
 
 
 def test_untrusted_text_is_sanitized_and_truncated() -> None:
     payload = failed("a\x00b\ud800c", reason="r" * 10_000)
 
     assert payload.error == "a\ufffdb\ufffdc"
-    assert len(payload.reason) == base.MAX_TEXT
+    assert len(payload.reason) == base.MAX_TEXT_LENGTH
 
 
 @pytest.mark.parametrize("subject", ["", "job 1", "job/\n", "jöb/1", "x" * 300])
@@ -108,8 +108,8 @@ def test_wrong_payload_type_is_rejected() -> None:
 
 
 def bus_event() -> BusEvent:
-    sent = envelope(EVENT_CATALOG.job.failed, failed("é"), workspace_id=WORKSPACE, subject=SUBJECT)
-    return BusEvent(sent, 7, MOMENT)
+    event = envelope(EVENT_CATALOG.job.failed, failed("é"), workspace_id=WORKSPACE, subject=SUBJECT)
+    return BusEvent(event, 7, TIMESTAMP)
 
 
 def test_an_entry_has_a_field_for_each_attribute() -> None:
@@ -155,10 +155,10 @@ def test_newer_schema_version_with_extra_fields_is_decoded() -> None:
 )
 def test_invalid_attribute_is_rejected(name: str, value: str) -> None:
     event = bus_event()
-    odd = replace(event, envelope=replace(event.envelope, attributes={name: value}))
+    invalid = replace(event, envelope=replace(event.envelope, attributes={name: value}))
 
     with pytest.raises(Defect):
-        validate(odd, to_fields(odd))
+        validate(invalid, to_fields(invalid))
 
 
 def test_naive_timestamp_is_rejected() -> None:
@@ -180,4 +180,4 @@ def test_entry_without_a_required_field_is_rejected(missing: str) -> None:
 
 @pytest.mark.parametrize("digits", [b"", b"-1", b"1.5", b"x", "²".encode(), b"1" * 21])
 def test_malformed_sequence_parses_as_none(digits: bytes) -> None:
-    assert sequence_of({b"sequence": digits}) is None
+    assert parse_sequence({b"sequence": digits}) is None

@@ -22,14 +22,14 @@ FIELDS = st.dictionaries(st.text(max_size=40), JSON, max_size=40)
 def test_any_request_is_truncated_deterministically_to_the_limit(
     changes: dict[str, object], metadata: dict[str, object]
 ) -> None:
-    limit = sizes._NOTES + 1_000
+    limit = sizes._RESERVED_BYTES + 1_000
     payload = AssetGroupPayload.model_validate(
         {"resource_id": UUID(int=1), "reason": None, "changes": changes, "metadata": metadata}
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sizes, "MAX_DATA", limit)
-        fitted = sizes.fit(payload)
-        again = sizes.fit(payload)
+        patch.setattr(sizes, "MAX_DATA_BYTES", limit)
+        fitted = sizes.truncate_payload(payload)
+        again = sizes.truncate_payload(payload)
 
         text = orjson.dumps(scrub_data(fitted.model_dump(mode="json")))
         assert len(text) <= limit

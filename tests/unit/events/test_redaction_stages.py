@@ -18,7 +18,7 @@ from temporalio.exceptions import ApplicationError
 
 from activities.failures import SafeFailureConverter
 from api import problems
-from lanes.consumer.dead_letters import describe
+from lanes.consumer.dead_letters import describe_error
 from runlane.cli.commands import processes
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import print_error
@@ -31,7 +31,7 @@ from runlane.settings import Settings
 
 ID = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
 SECRETS = ["hunter2", "ghp_16C7e42F292c6912E7710c838347Ae178B4a", "q8Zt" * 12]
-SAID = (
+MESSAGE = (
     "cannot reach postgres://runlane:hunter2@db/x with ghp_16C7e42F292c6912E7710c838347Ae178B4a "
     + "q8Zt" * 12
 )
@@ -53,16 +53,16 @@ def is_clean(text: str) -> bool:
     )
 
 
-def an_error() -> Exception:
-    error = ApplicationError(SAID, type="unavailable")
-    error.__cause__ = OSError(SAID)
+def build_error() -> Exception:
+    error = ApplicationError(MESSAGE, type="unavailable")
+    error.__cause__ = OSError(MESSAGE)
     return error
 
 
 def test_activity_failure_and_its_causes_are_redacted() -> None:
     failure = Failure()
 
-    SafeFailureConverter().to_failure(an_error(), DefaultPayloadConverter(), failure)
+    SafeFailureConverter().to_failure(build_error(), DefaultPayloadConverter(), failure)
 
     assert is_clean(failure.message)
     assert is_clean(failure.cause.message)
@@ -70,30 +70,30 @@ def test_activity_failure_and_its_causes_are_redacted() -> None:
 
 
 def test_scan_worker_responses_are_redacted() -> None:
-    said = orjson.dumps({"error": SAID.rpartition(" ")[0], "password": "hunter2", "done": 3})
-    payload = Payload(metadata={"encoding": b"json/plain"}, data=said)
+    raw = orjson.dumps({"error": MESSAGE.rpartition(" ")[0], "password": "hunter2", "done": 3})
+    payload = Payload(metadata={"encoding": b"json/plain"}, data=raw)
 
-    failure = activity_results.sanitize_failure(Failure(message=SAID, stack_trace=SAID))
-    beat, result = (
+    failure = activity_results.sanitize_failure(Failure(message=MESSAGE, stack_trace=MESSAGE))
+    heartbeat, result = (
         activity_results.sanitize_details(Payloads(payloads=[payload])),
         activity_results.sanitize_result(Payloads(payloads=[payload])),
     )
 
     assert is_clean(failure.message)
     assert is_clean(failure.stack_trace)
-    for answer in (beat, result):
-        data = orjson.loads(answer.payloads[0].data)
+    for response in (heartbeat, result):
+        data = orjson.loads(response.payloads[0].data)
         assert data.keys() == {"error", "done"}
         assert is_clean(data["error"])
 
 
 @pytest.mark.parametrize("payload", [b"no json", b'{"done": 3}', b"null"])
 def test_scan_worker_response_without_secrets_is_preserved(payload: bytes) -> None:
-    said = Payload(metadata={"encoding": b"json/plain"}, data=payload)
+    raw = Payload(metadata={"encoding": b"json/plain"}, data=payload)
 
-    (answer,) = activity_results.sanitize_result(Payloads(payloads=[said])).payloads
+    (response,) = activity_results.sanitize_result(Payloads(payloads=[raw])).payloads
 
-    assert answer.data == (payload if payload == b"no json" else orjson.dumps(orjson.loads(payload)))
+    assert response.data == (payload if payload == b"no json" else orjson.dumps(orjson.loads(payload)))
 
 
 @pytest.mark.parametrize("kind", [Unavailable, Invalid])
@@ -103,19 +103,21 @@ def test_api_error_is_redacted(kind: type[Unavailable | Invalid]) -> None:
 
     @app.get("/")
     async def _() -> None:
-        raise kind(SAID, fields={"options.password": SAID})
+        raise kind(MESSAGE, fields={"options.password": MESSAGE})
 
-    answer = TestClient(app, raise_server_exceptions=False).get("/").json()
+    response = TestClient(app, raise_server_exceptions=False).get("/").json()
 
-    assert is_clean(answer["detail"])
-    assert answer["fields"].keys() == {"options.password"}
-    assert is_clean(answer["fields"]["options.password"])
+    assert is_clean(response["detail"])
+    assert response["fields"].keys() == {"options.password"}
+    assert is_clean(response["fields"]["options.password"])
 
 
 def test_event_is_redacted() -> None:
     event = envelope(
         EVENT_CATALOG.target.created,
-        inventory.TargetCreated(target_id=ID, kind="domain", value=SAID.rpartition(" ")[0], network_id=None),
+        inventory.TargetCreated(
+            target_id=ID, kind="domain", value=MESSAGE.rpartition(" ")[0], network_id=None
+        ),
         workspace_id=ID,
         subject="target/x",
         actor=Actor(SECRETS[1], "api_key"),
@@ -125,11 +127,11 @@ def test_event_is_redacted() -> None:
 
 
 def test_dead_letter_error_is_redacted() -> None:
-    assert is_clean(describe(OSError(SAID)))
+    assert is_clean(describe_error(OSError(MESSAGE)))
 
 
 def test_cli_error_is_redacted(capsys: pytest.CaptureFixture[str]) -> None:
-    print_error(CommandError(SAID, ExitCode.UNREACHABLE))
+    print_error(CommandError(MESSAGE, ExitCode.UNREACHABLE))
 
     assert is_clean(capsys.readouterr().err)
 
@@ -137,7 +139,7 @@ def test_cli_error_is_redacted(capsys: pytest.CaptureFixture[str]) -> None:
 def test_log_line_and_its_exception_are_redacted(capsys: pytest.CaptureFixture[str]) -> None:
     configure("json", "info")
 
-    logging.getLogger("some.library").error("%s", SAID, exc_info=an_error(), extra={"token": "hunter2"})
+    logging.getLogger("some.library").error("%s", MESSAGE, exc_info=build_error(), extra={"token": "hunter2"})
 
     line = json.loads(capsys.readouterr().err)
     assert is_clean(line["event"])
@@ -149,7 +151,7 @@ def test_fatal_process_error_is_logged_redacted(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def die(_settings: Settings, _stop: asyncio.Event) -> None:
-        raise OSError(SAID)
+        raise OSError(MESSAGE)
 
     monkeypatch.setenv("RUNLANE_LOG_FORMAT", "json")
     monkeypatch.setattr("os.umask", lambda _mask: 0)
@@ -174,6 +176,6 @@ def test_setting_enables_strict_mode(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_argument_list_is_redacted() -> None:
-    argv = ["scan", "--header", f"X-Note: {SECRETS[1]}", SAID, f"https://h.test/?sig={SECRETS[0]}"]
+    argv = ["scan", "--header", f"X-Note: {SECRETS[1]}", MESSAGE, f"https://h.test/?sig={SECRETS[0]}"]
 
     assert not any(secret in " ".join(scrub_argv(argv)) for secret in SECRETS)

@@ -11,13 +11,13 @@ from pydantic import JsonValue, create_model
 
 from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
 from runlane.events.catalog import EVENT_CATALOG
-from runlane.events.compatibility import breaking_changes, shapes_of
+from runlane.events.compatibility import breaking_changes, get_shapes
 from runlane.events.leaf import RESERVED, Leaf
 from runlane.events.payloads import base, scanning
 from runlane.events.payloads.administration import NetworkPayload
-from runlane.events.schemas import ATTRIBUTES, OPTIONAL, asyncapi_document, event_schemas
+from runlane.events.schemas import ATTRIBUTES, OPTIONAL_ATTRIBUTES, asyncapi_document, event_schemas
 from runlane.events.wire import to_fields
-from tests.contracts.record import BASELINE, recorded
+from tests.contracts.record import BASELINE, load_baseline
 from tests.support.paths import ROOT
 
 WORKSPACE = UUID("01a22ba7-d81b-770c-84aa-4d540b75ff15")
@@ -31,11 +31,11 @@ def refs_in(node: JsonValue) -> Iterator[str]:
             else:
                 yield from refs_in(value)
     elif isinstance(node, list):
-        for each in node:
-            yield from refs_in(each)
+        for item in node:
+            yield from refs_in(item)
 
 
-def find(document: JsonValue, ref: str) -> JsonValue:
+def resolve_ref(document: JsonValue, ref: str) -> JsonValue:
     node = document
     for word in ref.removeprefix("#/").split("/"):
         assert isinstance(node, dict), ref
@@ -49,7 +49,7 @@ def test_every_reference_resolves(text: str) -> None:
     refs = set(refs_in(document))
 
     assert len(refs) >= len({leaf.payload for leaf in LEAVES.values()})
-    assert [ref for ref in refs if not find(document, ref)] == []
+    assert [ref for ref in refs if not resolve_ref(document, ref)] == []
 
 
 def test_schema_pairs_each_type_with_its_payload() -> None:
@@ -77,11 +77,11 @@ def test_asyncapi_document_has_the_required_structure() -> None:
         assert operation["action"] in {"send", "receive"}
         assert operation["channel"] == {"$ref": "#/channels/bus"}
         assert operation["messages"]
-        assert all(each["$ref"].startswith("#/channels/bus/messages/") for each in operation["messages"])
+        assert all(item["$ref"].startswith("#/channels/bus/messages/") for item in operation["messages"])
 
 
 def test_entry_fields_match_the_documented_attributes() -> None:
-    sent = envelope(
+    event = envelope(
         EVENT_CATALOG.network.created,
         NetworkPayload(action="network.create", resource_id=WORKSPACE, value=None, jobs=None, reason=None),
         workspace_id=WORKSPACE,
@@ -89,20 +89,20 @@ def test_entry_fields_match_the_documented_attributes() -> None:
         cause="run",
         actor=Actor("x", "api_key"),
     )
-    fields = to_fields(BusEvent(sent, 1, datetime(2026, 12, 1, tzinfo=UTC)))
+    fields = to_fields(BusEvent(event, 1, datetime(2026, 12, 1, tzinfo=UTC)))
 
     assert fields.keys() - {"data"} <= ATTRIBUTES.keys()
-    assert ATTRIBUTES.keys() - OPTIONAL <= fields.keys()
+    assert ATTRIBUTES.keys() - OPTIONAL_ATTRIBUTES <= fields.keys()
 
 
-def like(leaf: Leaf[base.Payload], **fields: object) -> Leaf[base.Payload]:
+def with_fields(leaf: Leaf[base.Payload], **fields: object) -> Leaf[base.Payload]:
     """Return a copy of the leaf whose payload has the given fields."""
     model = create_model("Like", __base__=base.Payload, **fields)  # type: ignore[call-overload]
     return replace(leaf, payload=model)
 
 
 LEAF = LEAVES["job.result.cleaned"]
-BEFORE = shapes_of([like(LEAF, ref=(str, ...), size=(int | None, None))])
+BEFORE = get_shapes([with_fields(LEAF, ref=(str, ...), size=(int | None, None))])
 
 
 @pytest.mark.parametrize(
@@ -122,11 +122,11 @@ BEFORE = shapes_of([like(LEAF, ref=(str, ...), size=(int | None, None))])
     ids=["same", "optional", "removed", "retyped", "narrowed", "required", "new"],
 )
 def test_only_incompatible_field_changes_are_reported(fields: dict[str, object], broken: list[str]) -> None:
-    assert breaking_changes(BEFORE, shapes_of([like(LEAF, **fields)])) == broken
+    assert breaking_changes(BEFORE, get_shapes([with_fields(LEAF, **fields)])) == broken
 
 
 def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
-    everything = shapes_of(LEAVES.values())
+    everything = get_shapes(LEAVES.values())
     fewer = {name: fields for name, fields in everything.items() if name != "job.created"}
 
     assert breaking_changes(everything, fewer) == ["job.created was removed"]
@@ -134,13 +134,13 @@ def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
 
 
 def test_a_reserved_event_has_no_consumer_to_break() -> None:
-    assert shapes_of([replace(LEAVES["job.created"], producer=RESERVED)]) == {}
+    assert get_shapes([replace(LEAVES["job.created"], producer=RESERVED)]) == {}
 
 
 def test_payloads_are_compatible_with_the_recorded_baseline() -> None:
     """If this fails, make the change compatible or increase `EVENT_SCHEMA_VERSION`."""
     assert BASELINE.name == f"events-v{EVENT_SCHEMA_VERSION}.json"
-    assert breaking_changes(recorded(), shapes_of(LEAVES.values())) == []
+    assert breaking_changes(load_baseline(), get_shapes(LEAVES.values())) == []
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 from runlane.events import scrub, scrub_text
-from runlane.events.redaction.scrub import CUT_MARK, MAX_DEPTH, MAX_SCANNED
+from runlane.events.redaction.scrub import MAX_DEPTH, MAX_SCAN_LENGTH, TRUNCATION_MARKER
 
 RUN = "01a22ba7-d81b-770c-84aa-4d540b75ff15"
 TOKEN = "q8Zt" * 12
@@ -179,7 +179,7 @@ def test_words_that_look_like_tokens_are_masked_inside_a_text(text: str, masked:
     assert scrub_text(text) == (text if masked is None else masked)
 
 
-class Colour(StrEnum):
+class Color(StrEnum):
     RED = "red"
 
 
@@ -196,7 +196,7 @@ def test_every_type_becomes_json() -> None:
         "uuid": UUID(RUN),
         "time": datetime(2026, 11, 30, tzinfo=UTC),
         "decimal": Decimal("1.5"),
-        "enum": Colour.RED,
+        "enum": Color.RED,
         "set": {"b", "a"},
         "tuple": (1, 2.5, True, None),
         "object": Opaque(),
@@ -255,19 +255,19 @@ def test_a_mapping_of_any_kind_is_walked() -> None:
 
 
 def test_very_long_text_is_truncated_with_a_marker() -> None:
-    long = "word " * MAX_SCANNED
+    long = "word " * MAX_SCAN_LENGTH
 
     for cut in (scrub_text(long), scrub(long)):
         assert isinstance(cut, str)
-        assert len(cut) <= MAX_SCANNED
-        assert cut.endswith(CUT_MARK)
+        assert len(cut) <= MAX_SCAN_LENGTH
+        assert cut.endswith(TRUNCATION_MARKER)
         assert scrub(cut) == scrub_text(cut) == cut
 
 
 def test_text_lengthened_by_masking_is_truncated_idempotently() -> None:
-    once = scrub_text("token=a&" * (MAX_SCANNED // 8))
+    once = scrub_text("token=a&" * (MAX_SCAN_LENGTH // 8))
 
-    assert once.endswith(CUT_MARK)
+    assert once.endswith(TRUNCATION_MARKER)
     assert scrub_text(once) == once
 
 
@@ -288,7 +288,7 @@ def test_adversarial_text_is_processed_in_linear_time(rule: Callable[[str], obje
         return time.process_time() - started
 
     def growth() -> float:
-        return cost(MAX_SCANNED) / max(cost(MAX_SCANNED // 8), 0.001)
+        return cost(MAX_SCAN_LENGTH) / max(cost(MAX_SCAN_LENGTH // 8), 0.001)
 
     # Linear growth gives 8 and quadratic growth 64. Repeating the measurement tolerates a busy machine.
     assert any(growth() <= 24 for _ in range(5))

@@ -17,15 +17,15 @@ from runlane.events.redaction.scrub import is_credential_name
 LETTERS = string.ascii_letters + string.digits
 
 
-def _drawn(seed: int, letters: str, size: int) -> str:
+def _random_text(seed: int, letters: str, size: int) -> str:
     draw = Random(seed)
     return "".join(draw.choice(letters) for _ in range(size))
 
 
-def _kinds(seed: int) -> list[str]:
+def _generate_secrets(seed: int) -> list[str]:
     """Generate one secret of each format. Hypothesis's own strings do not look random enough."""
     raw = Random(seed).randbytes(45)
-    text = _drawn(seed, LETTERS, 60)
+    text = _random_text(seed, LETTERS, 60)
     return [
         base64.urlsafe_b64encode(raw).decode(),
         base64.b64encode(raw[:31]).decode(),
@@ -38,15 +38,15 @@ def _kinds(seed: int) -> list[str]:
         f"ASIA{text[:16].upper()}",
         f"ghp_{text[:36]}",
         f"glpat-{text[:20]}",
-        f"xoxb-{_drawn(seed, string.digits, 12)}-{text[:24]}",
+        f"xoxb-{_random_text(seed, string.digits, 12)}-{text[:24]}",
         f"npm_{text[:36]}",
         f"eyJ{text[:20]}.eyJ{text[20:40]}.{text[40:]}",
-        f"{_drawn(seed, string.digits, 9)}:AA{text[:33]}",
+        f"{_random_text(seed, string.digits, 9)}:AA{text[:33]}",
         f"-----BEGIN PRIVATE KEY-----\n{text}\n-----END PRIVATE KEY-----",
     ]
 
 
-SECRETS = st.builds(lambda seed, at: _kinds(seed)[at], st.integers(0, 2**32), st.integers(0, 15))
+SECRETS = st.builds(lambda seed, at: _generate_secrets(seed)[at], st.integers(0, 2**32), st.integers(0, 15))
 SHORT_SECRETS = st.text(LETTERS + "!%+.,~^|", min_size=6, max_size=20).map(lambda text: f"Zq7{text}x")
 CREDENTIAL_NAMES = st.sampled_from(
     [
@@ -127,14 +127,14 @@ def _keys(value: object) -> list[str]:
     return []
 
 
-PLACES = st.lists(st.sampled_from(["list", "object", "key", "blanks"]), max_size=6)
+WRAPPERS = st.lists(st.sampled_from(["list", "object", "key", "blanks"]), max_size=6)
 
 
-@given(SECRETS, PLACES)
-def test_secret_is_masked_at_any_depth(secret: str, places: list[str]) -> None:
+@given(SECRETS, WRAPPERS)
+def test_secret_is_masked_at_any_depth(secret: str, wrappers: list[str]) -> None:
     value: object = secret
-    for place in places:
-        match place:
+    for wrapper in wrappers:
+        match wrapper:
             case "list":
                 value = ["a", value]
             case "object":
@@ -144,16 +144,16 @@ def test_secret_is_masked_at_any_depth(secret: str, places: list[str]) -> None:
             case _:
                 value = f" {value}\n" if isinstance(value, str) else (value,)
 
-    assert secret not in _text_of(scrub(value))
+    assert secret not in _serialize(scrub(value))
 
 
-@given(CREDENTIAL_NAMES, SHORT_SECRETS, PLACES)
-def test_everything_under_a_credential_name_is_dropped(name: str, secret: str, places: list[str]) -> None:
+@given(CREDENTIAL_NAMES, SHORT_SECRETS, WRAPPERS)
+def test_everything_under_a_credential_name_is_dropped(name: str, secret: str, wrappers: list[str]) -> None:
     value: object = {"kept": 1, name: {"deep": [secret]}}
-    for place in places:
-        value = [value] if place == "list" else {"note": value, name: secret}
+    for wrapper in wrappers:
+        value = [value] if wrapper == "list" else {"note": value, name: secret}
 
-    assert secret not in _text_of(scrub(value))
+    assert secret not in _serialize(scrub(value))
 
 
 FRAMES = st.sampled_from(
@@ -171,7 +171,7 @@ def test_value_in_a_credential_position_is_masked(before: str, secret: str, fram
     masked = scrub_text(f"said {before} {frame.format(secret)} end")
 
     assert secret not in masked
-    assert secret not in _text_of(scrub([f"{before} {frame.format(secret)}"]))
+    assert secret not in _serialize(scrub([f"{before} {frame.format(secret)}"]))
 
 
 @given(st.text(" \n,.;()", max_size=5), SECRETS, st.text(" \n,.;()", max_size=5))
@@ -182,7 +182,7 @@ def test_a_secret_is_masked_inside_a_text(before: str, secret: str, after: str) 
     assert secret not in " ".join(scrub_argv(["scan", "--note", f"{before} {secret} {after}", secret]))
 
 
-def _text_of(value: object) -> str:
+def _serialize(value: object) -> str:
     return orjson.dumps(value).decode().replace("\\n", "\n")
 
 
@@ -230,10 +230,10 @@ def test_event_data_lists_its_dropped_fields(lost: dict[str, int], kept: dict[st
 
     once = scrub_data(data)
 
-    noted = {"redactedFields": sorted(f"changes.{name}" for name in lost)} if lost else {}
+    listed = {"redactedFields": sorted(f"changes.{name}" for name in lost)} if lost else {}
     left = {name: value for name, value in kept.items() if not is_credential_name(name)}
     if left == kept:
-        assert once == {"changes": kept, "metadata": {"a": 1, **noted}}
+        assert once == {"changes": kept, "metadata": {"a": 1, **listed}}
     assert scrub_data(once) == once
 
 

@@ -58,21 +58,21 @@ def test_specified_event_is_in_the_catalog(name: str) -> None:
 def test_every_reserved_event_has_a_reason() -> None:
     reserved = {name for name, leaf in LEAVES.items() if leaf.is_reserved}
 
-    assert {name for name, leaf in LEAVES.items() if leaf.why_reserved} == reserved
+    assert {name for name, leaf in LEAVES.items() if leaf.reserved_reason} == reserved
     assert len(reserved) < 32
 
 
 def test_subscriptions_match_the_specification() -> None:
-    for lane, (documented, own) in LANES.items():
-        wanted = set().union(*(WORDS[word] for word in documented.split()))
-        assert SUBSCRIPTIONS[lane] == frozenset(wanted | own), lane
+    for lane, (documented, extra) in LANES.items():
+        specified = set().union(*(WORDS[word] for word in documented.split()))
+        assert SUBSCRIPTIONS[lane] == frozenset(specified | extra), lane
     assert SUBSCRIPTIONS[Lane.AUDIT] is None
     assert LANES.keys() | {Lane.AUDIT} == SUBSCRIPTIONS.keys()
 
 
 def test_limits_match_the_specification() -> None:
     assert base.MAX_ATTEMPTS == 5
-    assert timedelta(seconds=30) == unordered.IDLE
+    assert timedelta(seconds=30) == unordered.RETRY_DELAY
     assert Settings.model_fields["stream_max_length"].default == 100_000
     assert timedelta(days=7) == stream.RETENTION
     assert Retention().audit_days == 90

@@ -7,26 +7,26 @@ from uuid import uuid4
 
 import pytest
 
-from lanes.consumer.entries import arrive
+from lanes.consumer.entries import classify_entry
 from lanes.consumer.sink import Sink
 from lanes.runner import SINKS
-from runlane.bus.stream import Entry
+from runlane.bus.stream import StreamEntry
 from runlane.events import LEAVES, SUBSCRIPTIONS, Lane, is_subscribed
 
-DOCUMENT = {"audit", "projection", "notifications", "integrations", "projects"}
+SPECIFIED_LANES = {"audit", "projection", "notifications", "integrations", "projects"}
 MODULES = {type(sink).__module__ for sink in SINKS}
 
 
 def test_each_specified_lane_has_exactly_one_sink() -> None:
     assert [sink.lane for sink in SINKS] == [*dict.fromkeys(sink.lane for sink in SINKS)]
-    assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys() == DOCUMENT
+    assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys() == SPECIFIED_LANES
 
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
 def test_sink_accepts_some_subscribed_event(sink: Sink) -> None:
-    taken = {name for name in LEAVES if sink.accepts(name)}
+    accepted = {name for name in LEAVES if sink.accepts(name)}
 
-    assert {name for name in taken if is_subscribed(sink.lane, name)}
+    assert {name for name in accepted if is_subscribed(sink.lane, name)}
 
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
@@ -46,8 +46,8 @@ def test_data_of_skipped_events_is_not_decoded() -> None:
     workspace = str(uuid4()).encode()
     fields = {b"type": b"job.created", b"sequence": b"7", b"workspaceid": workspace, b"data": b"{no JSON"}
 
-    unwanted = arrive(Entry("1-0", fields), lambda _name: False)
-    wanted = arrive(Entry("1-0", fields), lambda _name: True)
+    skipped = classify_entry(StreamEntry("1-0", fields), lambda _name: False)
+    accepted = classify_entry(StreamEntry("1-0", fields), lambda _name: True)
 
-    assert (unwanted.sequence, unwanted.event, unwanted.fault) == (7, None, None)
-    assert wanted.fault
+    assert (skipped.sequence, skipped.event, skipped.error) == (7, None, None)
+    assert accepted.error

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import orjson
 import pytest
 
-from runlane.bus.audit_log import archive_of
+from runlane.bus.audit_log import build_archive
 from runlane.core.errors import Defect
 from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.settings import Settings
@@ -73,7 +73,7 @@ def audited(number: int) -> dict[str, object]:
 
 
 def test_audit_archive_is_reproducible_and_matches_its_manifest() -> None:
-    first, second = archive_of([audited(7), audited(8)]), archive_of([audited(7), audited(8)])
+    first, second = build_archive([audited(7), audited(8)]), build_archive([audited(7), audited(8)])
 
     assert first == second
     lines = gzip.decompress(first.body).splitlines()
@@ -87,4 +87,4 @@ def test_audit_archive_is_reproducible_and_matches_its_manifest() -> None:
 
 def test_empty_archive_is_a_defect() -> None:
     with pytest.raises(Defect):
-        archive_of([])
+        build_archive([])

@@ -11,12 +11,12 @@ import pytest
 from redis.asyncio import Redis
 
 from lanes.consumer import base, unordered
-from lanes.consumer.counters import Tallies, Tally
+from lanes.consumer.counters import LaneCounters
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
-from lanes.tasks.lane_reports import Reporter, write_reports
+from lanes.tasks.lane_reports import write_reports
 from runlane.bus import checkpoints
-from runlane.bus.stream import Overlook, Waiting, delete_idle_consumers, get_pending_summary
+from runlane.bus.stream import delete_idle_consumers, get_pending_summary
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import BusEvent
@@ -25,14 +25,13 @@ from tests.support.bus.event_bus import (
     are_published,
     audited,
     cancelled,
-    checkpoint,
     lane,
     produce,
     quick_lanes,
-    reaches,
     relay,
     running,
     sequences,
+    wait_for_checkpoint,
 )
 from tests.support.waiting import until
 
@@ -45,7 +44,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Swallowing:
+class ReplyDroppingProxy:
     """A Redis proxy that closes the connection instead of forwarding the first `times` publish replies."""
 
     def __init__(self, url: str, times: int) -> None:
@@ -63,45 +62,47 @@ class Swallowing:
             yield urlunsplit(self._server._replace(netloc=netloc))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inside, outside = await asyncio.open_connection(self._server.hostname, self._server.port)
+        upstream_reader, upstream_writer = await asyncio.open_connection(
+            self._server.hostname, self._server.port
+        )
         try:
             while request := await reader.read(65_536):
-                outside.write(request)
-                answer = await inside.read(65_536)
-                if b"EVALSHA" in request and self.left and not answer.startswith(b"-"):
+                upstream_writer.write(request)
+                reply = await upstream_reader.read(65_536)
+                if b"EVALSHA" in request and self.left and not reply.startswith(b"-"):
                     self.left -= 1
                     return
-                writer.write(answer)
+                writer.write(reply)
                 await writer.drain()
         except OSError:
             return
         finally:
-            outside.close()
+            upstream_writer.close()
             writer.close()
 
 
 async def test_lost_publish_reply_causes_no_duplicates(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
-    swallowing = Swallowing(settings.redis_url, times=3)
+    proxy = ReplyDroppingProxy(settings.redis_url, times=3)
 
-    async with swallowing.open() as url:
-        through = settings.model_copy(update={"redis_url": url})
-        async with running(relay(through)):
+    async with proxy.open() as url:
+        proxied = settings.model_copy(update={"redis_url": url})
+        async with running(relay(proxied)):
             for _ in range(6):
                 await produce(pool, [cancelled(workspace_id) for _ in range(5)])
                 await until(lambda: are_published(pool))
 
-    assert swallowing.left == 0
+    assert proxy.left == 0
     assert await sequences(redis) == list(range(1, 31))
 
 
-class Pausing(AuditSink):
+class BlockingSink(AuditSink):
     """An audit sink that blocks in its first call until it is released."""
 
     def __init__(self) -> None:
         self.is_paused = asyncio.Event()
-        self.go_on = asyncio.Event()
+        self.release = asyncio.Event()
         self.starts = 0
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
@@ -109,7 +110,7 @@ class Pausing(AuditSink):
         await super().handle(conn, events)
         if not self.is_paused.is_set():
             self.is_paused.set()
-            await self.go_on.wait()
+            await self.release.wait()
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:
@@ -122,16 +123,16 @@ async def test_stalled_instance_loses_the_lock_without_breaking_order(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await publish(pool, settings, workspace_id, 250)
-    paused = Pausing()
-    monkeypatch.setattr(base, "PAUSED", timedelta(milliseconds=300))
+    paused = BlockingSink()
+    monkeypatch.setattr(base, "STALL_TIMEOUT", timedelta(milliseconds=300))
 
     async with running(lane(settings, paused)):
         await paused.is_paused.wait()
         async with running(lane(settings)):
-            await reaches(pool, 250)
-            paused.go_on.set()
+            await wait_for_checkpoint(pool, 250)
+            paused.release.set()
             await publish(pool, settings, workspace_id, 50)
-            await reaches(pool, 300)
+            await wait_for_checkpoint(pool, 300)
 
     assert await audited(pool) == list(range(1, 301))
 
@@ -140,19 +141,19 @@ async def test_instance_that_loses_its_lock_commits_nothing(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 150)
-    robbed = Pausing()
+    evicted = BlockingSink()
 
-    async with running(lane(settings, robbed)):
-        await robbed.is_paused.wait()
+    async with running(lane(settings, evicted)):
+        await evicted.is_paused.wait()
         await pool.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND application_name = 'runlane-audit'"
         )
         async with running(lane(settings)):
-            await reaches(pool, 150)
-            robbed.go_on.set()
+            await wait_for_checkpoint(pool, 150)
+            evicted.release.set()
             await publish(pool, settings, workspace_id, 50)
-            await reaches(pool, 200)
+            await wait_for_checkpoint(pool, 200)
 
     assert await audited(pool) == list(range(1, 201))
 
@@ -161,15 +162,15 @@ async def test_lock_conflicts_and_losses_are_counted_once(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 5)
-    robbed, first_counters, second_counters = Pausing(), Tally(), Tally()
+    evicted, first_counters, second_counters = BlockingSink(), LaneCounters(), LaneCounters()
     urls = (settings.database_system_url, settings.redis_url)
     first, second = (
         LaneConfig(*urls, {"audit": first_counters}),
         LaneConfig(*urls, {"audit": second_counters}),
     )
 
-    async with running(lambda stop: run_lane(robbed, first, stop)):
-        await robbed.is_paused.wait()
+    async with running(lambda stop: run_lane(evicted, first, stop)):
+        await evicted.is_paused.wait()
         async with running(lambda stop: run_lane(AuditSink(), second, stop)):
             await until(lambda: second_counters.counts["lock_conflicts"] > 1)
             await pool.execute(
@@ -177,14 +178,14 @@ async def test_lock_conflicts_and_losses_are_counted_once(
                 " WHERE locktype = 'advisory' AND granted AND database ="
                 " (SELECT oid FROM pg_database WHERE datname = current_database())"
             )
-            robbed.go_on.set()
-            await reaches(pool, 5)
+            evicted.release.set()
+            await wait_for_checkpoint(pool, 5)
             await until(lambda: first_counters.counts["locks_lost"])
 
     for config in (first, second, first):  # A restarted report task must not report the same counts again.
         await write_reports(pool, redis, config.counters)
     async with pool.acquire() as conn:
-        (status,) = (await checkpoints.read_bus(conn)).lanes
+        (status,) = (await checkpoints.get_bus_status(conn)).lanes
     assert status.lock_conflicts > 1
     assert status.locks_lost == 1
 
@@ -192,11 +193,11 @@ async def test_lock_conflicts_and_losses_are_counted_once(
 async def test_slow_sink_is_not_run_twice_after_the_retry_delay(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Slow(Pausing):
+    class Slow(BlockingSink):
         is_ordered = False
 
-    monkeypatch.setattr(unordered, "IDLE", timedelta(0))
-    monkeypatch.setattr(unordered, "LOOK", timedelta(0))
+    monkeypatch.setattr(unordered, "RETRY_DELAY", timedelta(0))
+    monkeypatch.setattr(unordered, "RETRY_POLL_INTERVAL", timedelta(0))
     await publish(pool, settings, workspace_id, 5)
     slow, other = Slow(), Slow()
 
@@ -204,8 +205,8 @@ async def test_slow_sink_is_not_run_twice_after_the_retry_delay(
         await slow.is_paused.wait()
         async with running(lane(settings, other)) as standby:
             await standby.restart()
-            slow.go_on.set()
-            await reaches(pool, 5)
+            slow.release.set()
+            await wait_for_checkpoint(pool, 5)
 
     assert (slow.starts, other.starts) == (1, 0)
     assert await audited(pool) == [1, 2, 3, 4, 5]

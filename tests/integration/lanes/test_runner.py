@@ -11,7 +11,7 @@ import structlog.testing
 from redis.asyncio import Redis
 
 from lanes import metrics
-from lanes.consumer.base import BLOCK
+from lanes.consumer.base import IDLE_WAIT
 from lanes.runner import run_lanes, supervise
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
@@ -35,7 +35,7 @@ async def test_process_audits_events_and_closes_its_connections_on_stop(
 
     await until(are_kept)
     stop.set()
-    async with asyncio.timeout(BLOCK.total_seconds() + 3):
+    async with asyncio.timeout(IDLE_WAIT.total_seconds() + 3):
         await process
 
     assert await audited(pool) == [1, 2, 3]
