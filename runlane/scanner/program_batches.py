@@ -25,7 +25,6 @@ from runlane.scanner.tracker import BatchTracker
 from runlane.tools.adapters.adapter import (
     Adapter,
     BadTarget,
-    Conclusion,
     OutputReader,
     PerBatch,
     PerJob,
@@ -71,7 +70,7 @@ class ProgramBatch(ToolBatch):
 
     def _finish_early(self, job_id: str, early: EarlyOutcome) -> None:
         if early.outcome is Outcome.COMPLETED:
-            self._tracker.finish(job_id, Conclusion(complete=True, note=early.error))
+            self._tracker.finish(job_id, ToolOutcome(complete=True, note=early.error))
         else:
             self._tracker.fail(job_id, early.outcome, early.error)
 
@@ -79,7 +78,7 @@ class ProgramBatch(ToolBatch):
         if outcome := _FAILURE_OUTCOMES.get(result.reason):
             self._tracker.fail(job_id, outcome, append_stderr(result.error, result.stderr))
 
-    def _finish_exited(self, job_id: str, conclusion: Conclusion, result: ExecutionResult) -> None:
+    def _finish_exited(self, job_id: str, conclusion: ToolOutcome, result: ExecutionResult) -> None:
         if conclusion.failure is not None:
             conclusion = replace(conclusion, failure=append_stderr(conclusion.failure, result.stderr))
         self._tracker.finish(job_id, conclusion)
