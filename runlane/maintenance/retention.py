@@ -15,7 +15,7 @@ import asyncpg
 from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
 from runlane.bus import outbox
-from runlane.bus.audit_log import Archive
+from runlane.bus.audit_log import AuditArchive
 from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.core import names
 from runlane.db import query
@@ -88,7 +88,7 @@ async def find_old_audit_events(conn: Connection, limit: int, days: int) -> Sequ
     return rows[:old_count]
 
 
-async def delete_audit_events(conn: Connection, archive: Archive, count: int) -> None:
+async def delete_audit_events(conn: Connection, archive: AuditArchive, count: int) -> None:
     """Delete archived audit events and record the archive's location.
 
     Raises:
