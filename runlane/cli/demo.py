@@ -127,6 +127,8 @@ class _Demo:
 
     async def run(self, *, is_json: bool) -> DemoResult:
         started_at = time.monotonic()
+        if self.manifest is self._lab.manifest:
+            note("No usable browser, so screenshots are skipped. Run `runlane doctor` for the reason.")
         run_id = await asyncio.to_thread(start_scan, self._client, self.manifest, self._lab.resolver)
         # Progress goes to stderr, so that --json prints a single line on stdout.
         with open_view(is_json=False) as show:

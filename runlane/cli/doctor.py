@@ -11,6 +11,7 @@ from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.checks import Diagnostic, run_checks
 from runlane.doctor.containers import check_containers
+from runlane.doctor.host import check_toolsets
 from runlane.doctor.results import CheckLevel, CheckResult
 from runlane.doctor.temporal import check_gateway
 from runlane.embedded.urls import adopt_running_stack
@@ -23,7 +24,7 @@ SIGNS: Final = {CheckLevel.OK: "âœ“", CheckLevel.WARN: "!", CheckLevel.FAIL: "âœ
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:
     """Check the local stack, or the servers configured in the environment."""
     adopt_running_stack(state_dir)
-    more: list[Diagnostic] = [check_gateway, check_containers]
+    more: list[Diagnostic] = [check_gateway, check_containers, check_toolsets]
     if invariants:
         more.append(partial(_check_invariants, at_rest=at_rest))
     return await run_checks(Settings.load(), more)

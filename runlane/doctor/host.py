@@ -3,6 +3,7 @@
 import importlib
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -10,35 +11,34 @@ from typing import Final
 from runlane.doctor.results import CheckLevel, CheckResult
 from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
+from runlane.scanner.children import Launcher
+from runlane.scanner.tool_detection import detect_tools
 from runlane.settings import Settings, alias_conflicts, unknown_variables
-from runlane.tools import Toolset
-from runlane.tools.adapters import required_programs
+from runlane.tools import TOOLS
+from runlane.tools.adapters import ADAPTERS, required_programs
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
-OPTIONAL_TOOLS: Final = {
-    **{
-        program.name: f"the {toolset} toolset"
-        for toolset in Toolset
-        for program in required_programs(toolset)
-    },
-    "dockerd": "a private container engine for tests",
-}
-PROGRAM_ALIASES: Final = {
-    program.name: program.aliases for toolset in Toolset for program in required_programs(toolset)
-}
 MIN_FREE_BYTES: Final = 1 << 30
 VERSION_TIMEOUT_S: Final = 20
 
 
 def check_installation() -> list[CheckResult]:
-    """Check Runlane's packages, unknown environment variables and the available executables."""
-    return [
-        _check_packages(),
-        _check_variables(),
-        *_check_embedded_servers(),
-        *(_check_optional_tool(name, use) for name, use in OPTIONAL_TOOLS.items()),
-    ]
+    """Check Runlane's packages, unknown environment variables and the embedded servers."""
+    return [_check_packages(), _check_variables(), *_check_embedded_servers()]
+
+
+async def check_toolsets(_settings: Settings) -> list[CheckResult]:
+    """Run the scan worker's tool detection. Toolsets are optional, so an unusable one is not a failure."""
+    slots = {str(TOOLS[name].toolset): 1 for name in ADAPTERS}
+    with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
+        async with Launcher() as launcher:
+            tools = await detect_tools(slots, launcher, Path(work_dir))
+    details = {
+        toolset: ", ".join(tools.paths[program.name] for program in required_programs(toolset))
+        for toolset in tools.slots
+    } | {toolset: f"Disabled: {reason}" for toolset, reason in tools.disabled.items()}
+    return [CheckResult(f"optional {toolset}", CheckLevel.OK, details[toolset]) for toolset in slots]
 
 
 def check_machine(settings: Settings) -> list[CheckResult]:
@@ -105,8 +105,3 @@ def _check_executable(name: str, find: Callable[[], list[str]]) -> CheckResult:
     except (OSError, subprocess.SubprocessError) as error:
         return CheckResult(title, CheckLevel.FAIL, f"Failed to run: {error}")
     return CheckResult(title, CheckLevel.OK, f"{result.stdout.strip().splitlines()[0]} ({argv[0]})")
-
-
-def _check_optional_tool(name: str, use: str) -> CheckResult:
-    path = next(filter(None, map(shutil.which, (name, *PROGRAM_ALIASES.get(name, ())))), None)
-    return CheckResult(f"optional {name}", CheckLevel.OK, path or f"Not on PATH. Needed only for {use}.")

@@ -1,97 +1,122 @@
-"""What this host can run: a tool set is carried whole or not at all, and found out at the start."""
+"""Detection of usable toolsets at worker startup. A toolset is offered only if all of its programs work."""
 
 import asyncio
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 from uuid import uuid4
-
-import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.scanner.children import ChildSpec, Launcher
 from runlane.scanner.confinement import ResourceLimits
+from runlane.scanner.programs import ProcessExecution, ProgramHost, private_folder
 from runlane.tools import TOOLS
-from runlane.tools.adapters import ADAPTERS, required_programs
-from runlane.tools.adapters.adapter import Program
+from runlane.tools.adapters import ADAPTERS
+from runlane.tools.adapters.adapter import Adapter, Program, ToolContext
 
-log = structlog.get_logger(__name__)
+CHECK_TIMEOUT_S: Final = 20.0
+"""Time limit for one version check or self-test."""
 
-VERSION_S: Final = 20.0
-"""Seconds that a program has to say its version."""
-
-_MAX_VERSION: Final = 50
-_LIMITS: Final = ResourceLimits(
-    address_space_bytes=None
-)  # how much a program reserves is its adapter's business
+_MAX_OUTPUT_BYTES: Final = 65_536
+_MAX_VERSION_CHARS: Final = 50
+_MAX_REASON_CHARS: Final = 300
 _NOT_PRINTABLE: Final = re.compile(r"[^\x21-\x7e]")
 
 
 @dataclass(frozen=True, slots=True)
 class DetectedTools:
-    """The tool sets that were found whole."""
+    slots: dict[str, int] = field(default_factory=dict)
+    """Concurrent batches per usable toolset."""
+    paths: dict[str, str] = field(default_factory=dict)
+    """Executable paths by program name."""
+    versions: dict[str, str] = field(default_factory=dict)
+    """Versions by tool name."""
+    disabled: dict[str, str] = field(default_factory=dict)
+    """The reason and remedy for each unusable toolset."""
 
-    slots: Mapping[str, int] = field(default_factory=dict)
-    """Batches at once, by tool set."""
-    paths: Mapping[str, str] = field(default_factory=dict)
-    """Where a program is, by the name that adapters know it by."""
-    versions: Mapping[str, str] = field(default_factory=dict)
-    """Version of each tool that is made of programs."""
 
+async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
+    """Find and test the programs of each toolset in `slots`.
 
-async def detect_tools(slots: Mapping[str, int], launcher: Launcher) -> DetectedTools:
-    """Looks for the programs of each tool set on PATH and asks them for their versions.
-
-    A set with a program that is missing, does not run, or is another one of the same name is left out.
+    `work_dir` must be the folder that jobs use, because a confined program (a snap) may lack access to it.
     """
-    kept: dict[str, int] = {}
-    paths: dict[str, str] = {}
-    versions: dict[str, str] = {}
+    detected = DetectedTools()
     for toolset, count in slots.items():
-        found = {program.name: await _find(program, launcher) for program in required_programs(toolset)}
-        missing = sorted(name for name, place in found.items() if place is None)
-        if missing:
-            log.info("tool_set_left_out", toolset=toolset, missing=missing)
-            continue
-        kept[toolset] = count
-        places = {name: place for name, place in found.items() if place is not None}
-        paths |= {name: path for name, (path, _) in places.items()}
-        for tool in TOOLS.values():
-            if tool.toolset == toolset and tool.name in ADAPTERS:
-                versions[tool.name] = places[ADAPTERS[tool.name].programs[0].name][1]
-    return DetectedTools(kept, paths, versions)
+        adapters = {name: adapter for name, adapter in ADAPTERS.items() if TOOLS[name].toolset == toolset}
+        paths: dict[str, str] = {}
+        versions: dict[str, str] = {}
+        try:
+            for name, adapter in adapters.items():
+                for program in adapter.programs:
+                    names = (program.name, *program.aliases)
+                    path, version = await find_program(program, names, adapter, launcher, work_dir)
+                    paths[program.name] = path
+                    versions.setdefault(name, version)
+        except Unavailable as error:
+            detected.disabled[toolset] = error.detail
+        else:
+            detected.slots[toolset] = count
+            detected.paths.update(paths)
+            detected.versions.update(versions)
+    return detected
 
 
-async def _find(program: Program, launcher: Launcher) -> tuple[str, str] | None:
-    for name in (program.name, *program.aliases):
-        path = shutil.which(name)
-        if path is None:
-            continue
-        version = await _version_of(program, path, launcher)
-        if version is not None:
+async def find_program(
+    program: Program, names: Sequence[str], adapter: Adapter, launcher: Launcher, work_dir: Path
+) -> tuple[str, str]:
+    """Return the path and version of the first working executable among `names`.
+
+    Raises:
+        Unavailable: Every candidate is missing, is a different program or fails the self-test.
+    """
+    problems = []
+    for path in filter(None, map(shutil.which, names)):
+        try:
+            version = await _read_version(program, path, launcher)
+            await _run_self_test(program, adapter, ProgramHost(launcher, work_dir, {program.name: path}))
+        except Unavailable as error:
+            problems.append(f"{path} is unusable. {error.detail}")
+        else:
             return path, version
-        log.warning("program_not_recognised", program=name, path=path)
-    return None
+    if not problems:
+        raise Unavailable(f"{program.name} is not on PATH. Install it and restart the worker.")
+    raise Unavailable(" ".join([*problems, program.remedy]))
 
 
-async def _version_of(program: Program, path: str, launcher: Launcher) -> str | None:
+async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
     spec = ChildSpec(
         attempt=f"version/{uuid4()}",
-        timeout_s=VERSION_S,
+        timeout_s=CHECK_TIMEOUT_S,
         argv=[path, *program.version_argv[1:]],
-        output_cap_bytes=65_536,
-        limits=_LIMITS,
+        output_cap_bytes=_MAX_OUTPUT_BYTES,
+        limits=ResourceLimits(address_space_bytes=None),  # Some programs reserve far more than they use.
     )
     try:
-        async with asyncio.timeout(VERSION_S + 5), await launcher.launch(spec) as child:
+        async with asyncio.timeout(CHECK_TIMEOUT_S + 5), await launcher.launch(spec) as child:
             child.stdin.close()
-            said = b"\n".join([line async for line in child.lines()])
+            lines = [line async for line in child.lines()]
             await child.wait()
-            said += b"\n" + child.stderr_tail
-    except (Unavailable, TimeoutError) as error:
-        log.warning("version_not_told", program=program.name, error=str(error))
-        return None
-    match = re.search(program.version_pattern, said.decode(errors="replace"))
-    return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION] if match else None
+    except TimeoutError as error:
+        raise Unavailable("Its version check timed out.") from error
+    output = b"\n".join([*lines, child.stderr_tail]).decode(errors="replace")
+    match = re.search(program.version_pattern, output)
+    if match is None:
+        raise Unavailable(f"Its version output is not recognized: {output.strip()[:_MAX_REASON_CHARS]!r}.")
+    return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION_CHARS]
+
+
+async def _run_self_test(program: Program, adapter: Adapter, host: ProgramHost) -> None:
+    """Run the program's self-test, if any, under the same confinement as a job."""
+    if program.self_test is None:
+        return
+    execution = ProcessExecution(host, adapter, f"self-test/{uuid4()}", CHECK_TIMEOUT_S, _MAX_OUTPUT_BYTES)
+    async with private_folder(host.folder) as folder:
+        result = await execution.run(program.self_test(ToolContext(str(folder))), folder, lambda _: None)
+    if result.code or not result.output:
+        fatal = re.search(r"FATAL.*", result.stderr)  # A stack trace follows the line that names the cause.
+        stderr = fatal[0][:_MAX_REASON_CHARS] if fatal else result.stderr[-_MAX_REASON_CHARS:]
+        cause = result.error or f"It exited with code {result.code} and no result."
+        raise Unavailable(f"Its self-test failed. {cause} Output: {stderr!r}.")

@@ -56,11 +56,15 @@ async def run_scan_worker(
     with lock_state_folder(settings.state_dir):
         async with WorkerApi(settings.api_url) as api, Launcher() as launcher:
             mode = await _prepare_container_mode(settings, engine)
-            tools = await detect_tools(_candidate_toolsets(settings, mode), launcher)
+            work_dir = settings.state_dir / "work"
+            await asyncio.to_thread(shutil.rmtree, work_dir, ignore_errors=True)  # Left over after a crash.
+            tools = await detect_tools(_candidate_toolsets(settings, mode), launcher, work_dir)
+            for toolset, reason in tools.disabled.items():
+                log.info("toolset_disabled", toolset=toolset, reason=reason)
             if not tools.slots:
                 raise JoinFailed(
-                    f"None of the toolsets {', '.join(settings.toolsets)} is usable on this host. Install "
-                    "their programs or change RUNLANE_WORKER_TOOLSETS."
+                    f"None of the toolsets {', '.join(settings.toolsets)} is usable on this host. "
+                    + (" ".join(tools.disabled.values()) or "Check RUNLANE_WORKER_TOOLSETS.")
                 )
             settings = replace(settings, toolsets=tools.slots, tools=tools.versions)
             incarnation = str(uuid4())
@@ -70,8 +74,6 @@ async def run_scan_worker(
             log.info(
                 "worker_joined", worker_id=joined.worker_id, queues=[q.task_queue for q in joined.queues]
             )
-            work_dir = settings.state_dir / "work"
-            await asyncio.to_thread(shutil.rmtree, work_dir, ignore_errors=True)  # Left over after a crash.
             programs = ProgramHost(launcher, work_dir, tools.paths, tools.versions)
             token = CurrentToken(joined.token or "", [api.use_token])
             containers = mode.create_host(joined.worker_id, incarnation) if mode is not None else None

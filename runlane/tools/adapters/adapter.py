@@ -115,6 +115,10 @@ class Program:
     """A regular expression that captures the version and rejects unrelated programs of the same name."""
     aliases: tuple[str, ...] = ()
     """Alternative executable names."""
+    self_test: Callable[[ToolContext], Command] | None = None
+    """Builds an offline command that must write its output file for the program to count as usable."""
+    remedy: str = "Put a working version first on PATH and restart the worker."
+    """Advice for a program that is installed but unusable."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,12 @@ def take_screenshot(job: ToolJob, options: ToolOptions, context: ToolContext) ->
     ), _ScreenshotReader(url)
 
 
+def _capture_blank_page(context: ToolContext) -> Command:
+    """Build the self-test. Unlike `--version`, it needs a working sandbox and a writable private folder."""
+    job = ToolJob("self-test", "self-test.invalid", "127.0.0.1", url="about:blank")
+    return take_screenshot(job, ToolOptions(), context)[0]
+
+
 class _ScreenshotReader:
     def __init__(self, url: str) -> None:
         self._url = url
@@ -112,6 +118,11 @@ ADAPTER: Final = Adapter(
             ("chromium", "--version"),
             r"(?:Chromium|Google Chrome|HeadlessChrome)[^\d]*([\d.]+)",
             aliases=("chromium-headless-shell", "chromium-browser", "google-chrome"),
+            self_test=_capture_blank_page,
+            remedy=(
+                "Use a Chromium that is not a snap, and allow unprivileged user namespaces or install "
+                "chromium-sandbox. Then restart the worker."
+            ),
         ),
     ),
     schema={"width": integer(200, 4_000), "height": integer(200, 4_000), "page_s": integer(1, 60)},

@@ -3,9 +3,7 @@
 import asyncio
 import json
 import os
-import signal
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, cast
 from uuid import uuid4
 
@@ -13,7 +11,7 @@ import structlog
 
 from runlane.core import names
 from runlane.core.errors import Unavailable
-from runlane.core.processes import kill_marked, python_argv
+from runlane.core.processes import kill_group, kill_marked, python_argv
 from runlane.core.tasks import new_backoff
 from runlane.work.runner.ipc import (
     AttemptRequest,
@@ -137,8 +135,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._mark_lost()
         if not self._is_killed:  # Signal only once: the pid may be reused later.
             self._is_killed = True
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
+            kill_group(self.pid)
         await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
         kill_marked(names.HANDLER_MARKER_ENV, self.marker)
         code = self._transport.get_returncode()

@@ -97,32 +97,32 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
             raise errors.Unavailable("handler not set")
 
     spec = ProcessSpec("stubborn", (sys.executable, "-c", STUBBORN), ready=ready, stop_grace_s=0.2)
-    keeper = ProcessMonitor("stubborn", lambda: spec, state, log_path)
-    await keeper.start()
+    monitor = ProcessMonitor("stubborn", lambda: spec, state, log_path)
+    await monitor.start()
     record = state.processes["stubborn"]
 
-    await keeper.stop()
+    await monitor.stop()
 
     assert not record.is_alive()
 
 
 async def test_startup_failure_includes_log_tail(state: StackState, tmp_path: Path) -> None:
     spec = ProcessSpec("broken", (sys.executable, "-c", "raise SystemExit('no such table')"), ready=_never)
-    keeper = ProcessMonitor("broken", lambda: spec, state, tmp_path / "broken.log")
+    monitor = ProcessMonitor("broken", lambda: spec, state, tmp_path / "broken.log")
 
     with pytest.raises(ProcessDied, match="no such table"):
-        await keeper.start()
+        await monitor.start()
 
-    assert keeper.status().state is ProcessState.STOPPED
+    assert monitor.status().state is ProcessState.STOPPED
 
 
 async def test_missing_executable_is_named_in_error(state: StackState, tmp_path: Path) -> None:
-    keeper = ProcessMonitor(
+    monitor = ProcessMonitor(
         "ghost", lambda: ProcessSpec("ghost", ("/nonexistent/program",)), state, tmp_path / "log"
     )
 
     with pytest.raises(StackError, match="/nonexistent/program"):
-        await keeper.start()
+        await monitor.start()
 
 
 async def test_readiness_timeout_includes_last_probe_error(tmp_path: Path) -> None:
@@ -158,11 +158,11 @@ async def test_restarts_back_off_exponentially(
 
     monkeypatch.setattr(asyncio, "sleep", record_sleep)
     spec = ProcessSpec("crasher", CRASHER)
-    keeper = ProcessMonitor("crasher", lambda: spec, state, tmp_path / "crasher.log")
+    monitor = ProcessMonitor("crasher", lambda: spec, state, tmp_path / "crasher.log")
 
-    await keeper.start()
+    await monitor.start()
     await until(lambda: len([delay for delay in pauses if delay >= FIRST_DELAY_S]) >= 3)
-    await keeper.stop()
+    await monitor.stop()
 
     assert [delay for delay in pauses if delay >= FIRST_DELAY_S][:3] == [0.1, 0.2, 0.4]
 
@@ -191,23 +191,23 @@ async def test_adopted_process_is_supervised(
 async def test_unrecorded_process_is_adopted_by_command_line(state: StackState, tmp_path: Path) -> None:
     marked = ProcessSpec("sleeper", (*SLEEPER, str(tmp_path)))
     orphan = launch(marked, tmp_path / "sleeper.log")
-    keeper = ProcessMonitor("sleeper", lambda: marked, state, tmp_path / "sleeper.log")
+    monitor = ProcessMonitor("sleeper", lambda: marked, state, tmp_path / "sleeper.log")
 
-    assert await keeper.adopt()
+    assert await monitor.adopt()
 
-    assert keeper.pid == orphan.pid
-    await keeper.stop()
+    assert monitor.pid == orphan.pid
+    await monitor.stop()
     await orphan.wait()
 
 
 async def test_a_leftover_with_another_command_line_is_stopped(state: StackState, tmp_path: Path) -> None:
     old = launch(ProcessSpec("sleeper", (*SLEEPER, "old")), tmp_path / "sleeper.log")
     state.record("sleeper", old.record)
-    keeper = ProcessMonitor(
+    monitor = ProcessMonitor(
         "sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log"
     )
 
-    assert not await keeper.adopt()
+    assert not await monitor.adopt()
 
     assert await old.wait() == -signal.SIGTERM
 

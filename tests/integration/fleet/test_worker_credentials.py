@@ -122,7 +122,7 @@ async def test_duplicate_rotation_requests_leave_worker_with_valid_stored_token(
     async with joined_host(deployment) as host:
         await request_rotation(deployment, host.joined.worker_id)
         token = CurrentToken(str(host.joined.token))
-        token.follow(host.api.use_token)
+        token.listeners.append(host.api.use_token)
         rotation = TokenRotator(host.api, tmp_path, host.joined.worker_id, token)
 
         # Two heartbeats overlap when a drain starts.

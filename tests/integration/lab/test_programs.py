@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -14,6 +13,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from runlane.core.errors import Unavailable
 from runlane.lab.server import Lab
 from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
@@ -23,7 +23,7 @@ from runlane.scanner.config import ScanLimits
 from runlane.scanner.confinement import marked_processes
 from runlane.scanner.program_batches import PerJobBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
-from runlane.scanner.tool_detection import DetectedTools, detect_tools
+from runlane.scanner.tool_detection import detect_tools, find_program
 from runlane.tools import TOOLS, Category, parse_records
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.adapters.adapter import PerJob, ToolContext, ToolJob
@@ -47,34 +47,30 @@ async def launcher() -> AsyncIterator[Launcher]:
 
 
 @pytest_asyncio.fixture(scope="module")
-async def toolbox(launcher: Launcher) -> DetectedTools:
-    return await detect_tools({"probe": 1, "nmap": 1, "browser": 1}, launcher)
-
-
-@pytest_asyncio.fixture(scope="module")
 async def lab() -> AsyncIterator[Lab]:
     async with Lab.open(BASE) as lab:
         yield lab
 
 
-@pytest.fixture
-def nmap(toolbox: DetectedTools, launcher: Launcher, tmp_path: Path) -> ProgramHost:
-    return make_host("nmap", toolbox, launcher, tmp_path)
+@pytest_asyncio.fixture
+async def nmap(launcher: Launcher, tmp_path: Path) -> ProgramHost:
+    tools = await detect_tools({"nmap": 1}, launcher, tmp_path / "work")
+    if tools.disabled:
+        pytest.skip(tools.disabled["nmap"])
+    return ProgramHost(launcher, tmp_path / "work", tools.paths, tools.versions)
 
 
-@pytest.fixture(params=INSTALLED_BROWSERS or [CHROMIUM.name])
-def browser(
-    request: pytest.FixtureRequest, toolbox: DetectedTools, launcher: Launcher, tmp_path: Path
+@pytest_asyncio.fixture(scope="module", params=INSTALLED_BROWSERS or [CHROMIUM.name])
+async def browser(
+    request: pytest.FixtureRequest, launcher: Launcher, tmp_path_factory: pytest.TempPathFactory
 ) -> ProgramHost:
-    """Run the test once with service installed browser."""
-    host = make_host("browser", toolbox, launcher, tmp_path / ("longer-than-a-socket-path" * 5))
-    return replace(host, paths={CHROMIUM.name: str(shutil.which(request.param))})
-
-
-def make_host(toolset: str, toolbox: DetectedTools, launcher: Launcher, folder: Path) -> ProgramHost:
-    if toolset not in toolbox.slots:
-        pytest.skip(f"The programs of toolset {toolset} are not on PATH.")
-    return ProgramHost(launcher, folder / "work", toolbox.paths, toolbox.versions)
+    """Run the test once with each installed browser that a worker would accept."""
+    work_dir = tmp_path_factory.mktemp("browser")
+    try:
+        path, _ = await find_program(CHROMIUM, [request.param], ADAPTERS["screenshot"], launcher, work_dir)
+    except Unavailable as error:
+        pytest.skip(error.detail)
+    return ProgramHost(launcher, work_dir / ("longer-than-a-socket-path" * 5), {CHROMIUM.name: path})
 
 
 def make_batch(
@@ -318,6 +314,6 @@ async def test_toolset_with_missing_programs_is_disabled(
     other.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    toolbox = await detect_tools({"probe": 3, "nmap": 1, "nuclei": 2, "browser": 1}, launcher)
+    toolbox = await detect_tools({"probe": 3, "nmap": 1, "nuclei": 2, "browser": 1}, launcher, tmp_path)
 
     assert (dict(toolbox.slots), dict(toolbox.versions)) == ({"probe": 3}, {})

@@ -139,7 +139,7 @@ async def test_missing_program_disables_only_its_tool(
     monkeypatch.setenv("PATH", str(programs))
 
     async with Launcher() as launcher:
-        tools = await detect_tools(SLOTS, launcher)
+        tools = await detect_tools(SLOTS, launcher, programs / "work")
 
     assert set(tools.slots) == set(tools.versions) == SLOTS.keys() - {tool}
 

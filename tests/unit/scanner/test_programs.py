@@ -205,13 +205,13 @@ async def test_stage_receives_records_of_previous_stage(host: ProgramHost) -> No
 
 
 async def test_result_file_is_read_from_the_private_folder_only(host: ProgramHost) -> None:
-    write = "open('out', 'w').write('picture')"
+    write = "open('out', 'w').write('image')"
     link = "import os; os.symlink('/etc/hostname', 'out')"
 
     written = await run(make_batch(host, per_job_adapter(write, output="out"), "a"))
     linked = await run(make_batch(host, per_job_adapter(link, output="out"), "a"))
 
-    assert records(written["a"]) == [{"file": "picture"}]
+    assert records(written["a"]) == [{"file": "image"}]
     assert linked["a"].records == ()
 
 
