@@ -170,7 +170,7 @@ def hold_lock(folder: Path) -> Iterator[None]:
             holder = lock_holder(folder)
             suffix = f" (pid {holder.pid})" if holder else ""
             raise StackBusy(
-                f"Another process{suffix} is already running the stack in {folder}. Stop it with `runlane down`."
+                f"Another process{suffix} is already running the stack in {folder}. Run `runlane down`."
             ) from error
         record = ProcessRecord.from_pid(os.getpid())
         stream.truncate()

@@ -118,7 +118,7 @@ class WorkerCache:
         If the cached incarnation differs, the row is reloaded because the worker may have just restarted.
 
         Raises:
-            Fault: UNAUTHENTICATED, RESOURCE_EXHAUSTED, or UNAVAILABLE if the database is down.
+            GatewayError: UNAUTHENTICATED, RESOURCE_EXHAUSTED, or UNAVAILABLE if the database is down.
         """
         worker_id = parse_worker_id(token)
         entry = await self._get_entry(worker_id) if worker_id is not None else None
@@ -151,7 +151,7 @@ class WorkerCache:
         """Wait until the worker's control stream is open and it is not draining.
 
         Raises:
-            Fault: The poll was aborted while waiting.
+            GatewayError: The poll was aborted while waiting.
         """
         entry = self._entries[worker_id]
         poll.revalidate(entry.state)

@@ -78,10 +78,10 @@ class ProgramBatch(ToolBatch):
         if outcome := _FAILURE_OUTCOMES.get(result.reason):
             self._tracker.fail(job_id, outcome, append_stderr(result.error, result.stderr))
 
-    def _finish_exited(self, job_id: str, conclusion: ToolOutcome, result: ExecutionResult) -> None:
-        if conclusion.failure is not None:
-            conclusion = replace(conclusion, failure=append_stderr(conclusion.failure, result.stderr))
-        self._tracker.finish(job_id, conclusion)
+    def _finish_exited(self, job_id: str, outcome: ToolOutcome, result: ExecutionResult) -> None:
+        if outcome.failure is not None:
+            outcome = replace(outcome, failure=append_stderr(outcome.failure, result.stderr))
+        self._tracker.finish(job_id, outcome)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ class PerJobBatch(ProgramBatch):
             if not self._should_run(job):
                 return False
             try:
-                result, conclusion = await self._run_stage(stage, attempt, parsed)
+                result, outcome = await self._run_stage(stage, attempt, parsed)
             except BadTarget as error:
                 self._tracker.fail(job.job_id, Outcome.FATAL, str(error))
                 return False
@@ -160,8 +160,8 @@ class PerJobBatch(ProgramBatch):
                 self._finish_aborted(job.job_id, result)
                 return result.reason is ExitReason.LOST
             is_last = stage is self._mode.stages[-1]
-            if (is_last or conclusion.failure is not None) and self._tracker.is_open(job.job_id):
-                self._finish_exited(job.job_id, conclusion, result)
+            if (is_last or outcome.failure is not None) and self._tracker.is_open(job.job_id):
+                self._finish_exited(job.job_id, outcome, result)
                 return False
             parsed = self._tracker.get_records(job.job_id) if self._tracker.is_open(job.job_id) else []
         return False
@@ -298,8 +298,8 @@ class SharedProcessBatch(ProgramBatch):
                 error = append_stderr(f"The tool exited with code {result.code}.", result.stderr)
                 self._tracker.fail(job.job_id, Outcome.TOOL_FAILED, error)
             elif self._tracker.is_open(job.job_id):
-                conclusion = self._mode.conclude(job, options, self._tracker.get_records(job.job_id))
-                self._finish_exited(job.job_id, conclusion, result)
+                outcome = self._mode.conclude(job, options, self._tracker.get_records(job.job_id))
+                self._finish_exited(job.job_id, outcome, result)
         return []
 
     def _can_bisect(self, jobs: Sequence[ToolJob], deadline: float) -> bool:

@@ -38,7 +38,7 @@ _WORK_DIR: Final = Path("/tmp")  # noqa: S108  # inside the container
 
 @dataclass(frozen=True, slots=True)
 class ContainerRunner:
-    """A `Runner` that runs each job in a container."""
+    """A `ToolRunner` that runs each job in a container."""
 
     host: ContainerHost
     manifest: Manifest
@@ -62,7 +62,7 @@ class ContainerRunner:
 
 
 class ContainerExecution:
-    """The `SupervisedTask` implementation for containers."""
+    """The `ToolExecution` implementation for containers."""
 
     def __init__(
         self, host: ContainerHost, manifest: Manifest, timeout_s: float, labels: Mapping[str, str]

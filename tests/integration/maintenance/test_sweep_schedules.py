@@ -95,7 +95,7 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     assert described.policy.catchup_window == SWEEPS["jobs"].every
     (found,) = await check_sweeps(settings)
     assert {result.level for result in missing} == {found.level} == {CheckLevel.WARN}
-    assert "paused: jobs (maintenance)" in found.detail
+    assert "Paused: jobs (maintenance)" in found.detail
 
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
@@ -152,4 +152,4 @@ async def test_failed_part_fails_the_sweep_after_the_others_have_run(
     history = await handle.fetch_history()
     done = [e for e in history.events if e.HasField("activity_task_completed_event_attributes")]
     assert len(done) == len(RULES)
-    assert check.detail == "not all was done the last time: rows"
+    assert check.detail == "Last run failed: rows."
