@@ -1,5 +1,5 @@
-"""Workflows: durable orders of effects. They hold ids and cursors, never jobs; rows are the truth.
+"""Temporal workflows. They hold only ids and cursors; PostgreSQL is authoritative for all job state.
 
-This file imports nothing: the sandbox runs it before each workflow file, and what it passed through from here
-would run outside, with clocks and random numbers unguarded.
+Do not import anything here. The sandbox runs this file before each workflow module, and a module passed
+through from here would escape its determinism checks.
 """

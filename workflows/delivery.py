@@ -1,7 +1,7 @@
-"""Delivers to one endpoint for as long as something is due there. Started, or asked once more, by a command.
+"""The workflow that sends an integration's due deliveries. A command starts or nudges it.
 
-The rows decide what is due and when. What is due later has a command of its own, so this workflow never waits
-and its history stays short; it is continued anew only between two turns, when nothing is under way.
+Deliveries that are due later have their own command, so the workflow never sleeps and its history stays
+short. It continues as new only between activities.
 """
 
 from dataclasses import dataclass
@@ -16,26 +16,27 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
 
 MAX_ITERATIONS: Final = 200
-"""Turns of one execution."""
+"""Activities per execution."""
 
 ACTIVITY_TIMEOUT: Final = timedelta(minutes=2)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)
 RETRY: Final = RetryPolicy(
     initial_interval=timedelta(seconds=1), backoff_coefficient=2, maximum_interval=timedelta(seconds=30)
 )
-"""The turn is tried until PostgreSQL answers; endpoints that do not are an outcome."""
+"""Retries until PostgreSQL is available.
+
+A failing endpoint is a recorded outcome, not an activity failure.
+"""
 
 
 @dataclass
 class DeliverInput:
-    """To which endpoint."""
-
     integration_id: str
 
 
 @workflow.defn(name=names.DELIVER_WORKFLOW)
 class DeliverWorkflow:
-    """Delivers to one endpoint."""
+    """The sender for one integration."""
 
     @workflow.init
     def __init__(self, request: DeliverInput) -> None:
@@ -43,7 +44,7 @@ class DeliverWorkflow:
 
     @workflow.run
     async def run(self, request: DeliverInput) -> int:
-        """Answers how many attempts were made."""
+        """Send until no nudge is outstanding, and return this execution's number of delivery attempts."""
         attempts = iterations = 0
         while self._nudged:
             if iterations == MAX_ITERATIONS:
@@ -62,5 +63,5 @@ class DeliverWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Asks for one more turn: something is due since the last one began."""
+        """Request another iteration because more deliveries are due."""
         self._nudged = True

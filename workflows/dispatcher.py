@@ -1,7 +1,7 @@
-"""The dispatch loop that a run and its shards share: take batches, start them, settle what has ended.
+"""The dispatch loop of runs and shards: select batches, start their activities and finalize their results.
 
-At most `budget` batches are ever started by one workflow, so its history stays small and nothing has to
-continue as new with work in flight. One settle is in flight at a time; what ends meanwhile is the next group.
+A workflow starts at most `budget` batches, so its history stays small and it never has to continue as new
+with work in flight. One finalization runs at a time; batches that end meanwhile form the next group.
 """
 
 import asyncio
@@ -23,43 +23,40 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 
-# Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
+# Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
 
 REFILL_DIVISOR: Final = 4
-"""More is asked for once a quarter of the window has landed: fewer calls, and the rest keeps hosts busy."""
+"""The window is refilled once a quarter of it has ended, which saves calls while keeping workers busy."""
 
 MAX_FINALIZE_BATCHES: Final = 16
-"""Batches of one settle."""
 
 MAX_FINALIZE_JOBS: Final = 500
-"""Jobs of one settle, unless a single batch has more."""
+"""A finalization group stops growing at this many jobs. Batches are never split."""
 
 LOCKED_RECHECK_S: Final = 1.0
-"""Due jobs that were not taken though there was room are locked by somebody: look again after this."""
+"""The delay before retrying due jobs that another transaction had locked."""
 
 _DRAINED: Final = frozenset({"WorkerShutdown", "WorkerDraining"})
 
 
 @dataclass
 class DispatchLimits:
-    """How much one workflow dispatches."""
+    """Bounds on the batches that one workflow dispatches."""
 
     window: int = 16
-    """Batches of one step in flight."""
+    """Concurrent batches per step."""
     budget: int = 200
-    """Batches in the life of the workflow, retries included."""
+    """Total batches per workflow, including retries."""
     open_shards: int = 4
-    """Shards of one step open at once."""
+    """Concurrent shards per step."""
     min_batch_size: int = 1
-    """Members of a batch while as many are due."""
+    """The minimum jobs per batch, provided that enough are due."""
 
 
 @dataclass
 class RunningBatch:
-    """A batch activity that runs."""
-
     batch: BatchView
     handle: workflow.ActivityHandle[RawValue]
 
@@ -74,7 +71,7 @@ class RunIdentity:
 
 
 class Dispatcher:
-    """Drives batches of one run; owned by one workflow, woken by `changed`."""
+    """One workflow's batches. Setting `changed` wakes the workflow from `wait`."""
 
     def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
         self.changed = False
@@ -96,11 +93,11 @@ class Dispatcher:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no batch runs and none waits to be settled."""
+        """Whether no batch is running or awaiting finalization."""
         return not self._running and not self._ended and not self._finalizing
 
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
-        """Takes as many batches of these steps as there is room for, starts them, says what is left."""
+        """Start as many batches as the window and budget allow, and report each step's remaining work."""
         self.changed = False
         self._ended_since_dispatch = 0
         self._calls += 1
@@ -129,7 +126,7 @@ class Dispatcher:
     def _capacity_by_step(self, step_ids: Sequence[str]) -> dict[str, int]:
         left = self.budget_left
         capacity: dict[str, int] = {}
-        # What is left goes first to steps that had more: a step that waits for one long job must not keep it.
+        # Steps with a backlog come first, so that a step waiting on one slow job cannot reserve the budget.
         for step_id in sorted(step_ids, key=lambda step_id: step_id not in self._backlogged_steps):
             in_flight = sum(running.batch.step_id == step_id for running in self._running.values())
             capacity[step_id] = max(0, min(self._limits.window - in_flight, left))
@@ -168,7 +165,7 @@ class Dispatcher:
             self.changed = True
 
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
-        """Settles batches without waiting for their activities, which are told to stop."""
+        """Cancel batch activities and finalize the batches without waiting for them to stop."""
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)
             if running is not None:
@@ -176,19 +173,22 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Has settled what running batches have staged so far; they go on."""
+        """Finalize the results that batches have staged so far, and leave the batches running."""
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
-        """Drops every batch in hand without settling it: an adoption of the run starts from its rows."""
+        """Cancel and forget all batches without finalizing them.
+
+        Adopting the run again recovers their jobs.
+        """
         for running in self._running.values():
             _cancel_and_detach(running)
         self._running.clear()
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Settles what has ended, group by group; runs beside the main loop until it is cancelled."""
+        """Finalize ended batches in groups. Runs as a background task until the workflow ends."""
         while True:
             await workflow.wait_condition(lambda: bool(self._ended))
             group = self._next_group()
@@ -197,7 +197,7 @@ class Dispatcher:
             self._finalizing -= len(group)
             if result.retry:
                 self._finalizing += len(result.retry)
-                asyncio.create_task(self._requeue(result))  # noqa: RUF006  # counted in _unsettled
+                asyncio.create_task(self._requeue(result))  # noqa: RUF006  # counted in _finalizing
             self.changed = True
 
     def _next_group(self) -> list[EndedBatch]:
@@ -222,31 +222,33 @@ class Dispatcher:
         except ActivityError as error:
             if is_cancelled_exception(error):
                 raise
-            workflow.logger.error("settle_failed", exc_info=error)
+            workflow.logger.error("finalization_failed", exc_info=error)
             return FinalizeResult(retry=group, delay_s=policies.FINALIZE_REQUEUE_DELAY_S)
 
     async def _requeue(self, result: FinalizeResult) -> None:
         if result.delay_s > 0:
-            await workflow.sleep(result.delay_s, summary="before the next merge")
+            await workflow.sleep(result.delay_s, summary="Wait before retrying the merge")
         self._finalizing -= len(result.retry)
         self._ended += result.retry
         self.changed = True
 
-    async def wait(self, work: Sequence[StepBacklog], summary: str) -> None:
-        """Waits until something changed or the next back-off of these steps is over."""
+    async def wait(self, work: Sequence[StepBacklog]) -> None:
+        """Wait until the state changes or the earliest retry back-off of these steps expires."""
         delays = [item.next_due_s for item in work if item.next_due_s is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
         timeout = max(0.05, min(delays)) if delays else None
         try:
-            await workflow.wait_condition(lambda: self.changed, timeout=timeout, timeout_summary=summary)
+            await workflow.wait_condition(
+                lambda: self.changed, timeout=timeout, timeout_summary="Wait for jobs to become due"
+            )
         except TimeoutError:
             self.changed = True
 
     async def stop(self) -> None:
-        """Tells every running batch to stop; waits a while until their processes are dead and all is settled.
+        """Cancel all batches and wait, up to `CANCEL_WAIT`, until they have stopped and been finalized.
 
-        The settle finds nothing in progress any more and discards what was staged.
+        Their jobs are already cancelled, so finalization discards any staged results.
         """
         for running in self._running.values():
             running.handle.cancel()
@@ -254,20 +256,20 @@ class Dispatcher:
             await workflow.wait_condition(
                 lambda: self.is_idle,
                 timeout=policies.CANCEL_WAIT,
-                timeout_summary="until cancelled batches have stopped",
+                timeout_summary="Wait for cancelled batches to stop",
             )
         except TimeoutError:
             workflow.logger.warning("batches_still_stopping")
 
 
 def _cancel_and_detach(running: RunningBatch) -> None:
-    """Tells a batch to stop that nobody waits for any more; how it ends is looked at and forgotten."""
+    """Cancel a batch and consume its exception, which asyncio would otherwise log."""
     running.handle.cancel()
     running.handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
-    """How an ended activity ended. Rows decide what it means; this only colours what is missing there."""
+    """Classify how an activity ended. This affects only jobs that have no staged outcome."""
     if handle.cancelled():
         return BatchEnding.CANCELLED
     error = handle.exception()
@@ -282,7 +284,7 @@ def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
 
 
 def _parse_ending(response: object) -> BatchEnding:
-    """What a batch says of its own end. A host says it, so it may be anything: then the batch has ended."""
+    """Decode a worker's untrusted batch result. An invalid one is treated as a normal ending."""
     if not isinstance(response, RawValue):
         return BatchEnding.ENDED
     try:

@@ -1,4 +1,4 @@
-"""Time limits and retry policies of every activity, in one place."""
+"""Timeouts and retry policies of the activities of runs, shards and schedule firings."""
 
 from datetime import timedelta
 from typing import TypedDict
@@ -22,28 +22,28 @@ TRANSACTION: LocalOptions = {
         maximum_interval=timedelta(seconds=5),
     ),
 }
-"""Short transactions on rows: local, tried until PostgreSQL answers."""
+"""Options for short database transactions, which run locally and retry until PostgreSQL is available."""
 
 ADMIT_START_TO_CLOSE = timedelta(minutes=10)
 ADMIT_HEARTBEAT = timedelta(seconds=10)
-"""A turn of admission whose worker died is done by another after this, behind the step's cursor."""
+"""The time until another worker resumes an interrupted admission from the step's cursor."""
 
 FINALIZE_START_TO_CLOSE = timedelta(minutes=30)
 FINALIZE_HEARTBEAT = timedelta(seconds=10)
-"""A merge whose worker died is done by another after this; one that was only slow is met by its row locks."""
+"""The time until another worker retries a merge. Row locks make this safe if the first was only slow."""
 
 FINALIZE_RETRY = RetryPolicy(
     initial_interval=timedelta(seconds=1), backoff_coefficient=2, maximum_interval=timedelta(seconds=30)
 )
-"""The merge is tried until its servers answer; what fails on its data counts on the attempt's row instead."""
+"""Retries outages indefinitely. Failures caused by a result's data are counted on the job attempt instead."""
 
 FINALIZE_REQUEUE_DELAY_S = 30.0
-"""A settle that failed for good is a bug of ours: its batches wait this long for a mended result worker."""
+"""The delay after a non-retryable failure, which indicates a bug. Batches wait until a fix is deployed."""
 
 BATCH_RETRY = RetryPolicy(maximum_attempts=1)
-"""A batch is never retried by Temporal: its jobs go back to their rows and are dispatched anew."""
+"""Temporal never retries a batch. Its jobs return to pending and are dispatched in new batches."""
 
 BATCH_CANCELLATION = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 
 CANCEL_WAIT = timedelta(seconds=60)
-"""A cancelled workflow waits this long for its batches to say that their processes are dead."""
+"""The maximum wait for cancelled batches to confirm that their processes have stopped."""

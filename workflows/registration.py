@@ -1,4 +1,4 @@
-"""The list of workflows. No workflow file imports it."""
+"""The workflows that the core worker registers. Workflow modules must not import this one."""
 
 from workflows.delivery import DeliverWorkflow
 from workflows.run import RunWorkflow
@@ -8,4 +8,3 @@ from workflows.sweeps import SweepWorkflow
 from workflows.work_lane import WorkLane
 
 WORKFLOWS = [RunWorkflow, StepShard, SweepWorkflow, ScheduleFiringWorkflow, DeliverWorkflow, WorkLane]
-"""What the core worker registers."""

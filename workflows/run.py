@@ -1,7 +1,7 @@
-"""A run: reads its rows, opens steps as their needs complete, dispatches their jobs, closes.
+"""The workflow of a run, which opens steps as their dependencies complete and dispatches their jobs.
 
-From outside comes one signal, `nudge`: rows changed (a cancel, a lost worker), look again. The workflow is
-correct from any state of the rows, so start, restart after a termination and recovery are this same code.
+Its only signal, `nudge`, makes it reload the run, for example after a cancellation or a lost worker. It works
+from any database state, so starting, restarting and recovering a run all use the same code.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
     from workflows.shard import ShardInput, StepShard
 
-# Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
+# Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
     from workflows.dispatcher import Dispatcher, DispatchLimits, RunIdentity
@@ -43,8 +43,6 @@ TOOLS = SearchAttributeKey.for_keyword_list(names.SA_TOOLS)
 
 @dataclass
 class RunInput:
-    """Which run, and how much it dispatches."""
-
     run_id: str
     workspace_id: str
     limits: DispatchLimits = field(default_factory=DispatchLimits)
@@ -52,7 +50,7 @@ class RunInput:
 
 @dataclass
 class RunOutcome:
-    """How the run closed: a `RunStatus`."""
+    """The final `RunStatus` of a run."""
 
     run_id: str
     status: str
@@ -60,7 +58,7 @@ class RunOutcome:
 
 @workflow.defn(name=names.RUN_WORKFLOW)
 class RunWorkflow:
-    """Drives one run from its rows to its end."""
+    """The orchestrator of one run."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -76,7 +74,7 @@ class RunWorkflow:
 
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
-        """Runs the steps to the end of the run; cancelled, it cancels the rows first."""
+        """Drive the run to its end. Cancelling the workflow also cancels the run in the database."""
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         try:
             await self._load()
@@ -87,12 +85,12 @@ class RunWorkflow:
             await self._stop()
             raise
         await self._stop()
-        self._show_status()
+        workflow.upsert_search_attributes([RUN_STATUS.value_set(self._status)])
         return RunOutcome(request.run_id, self._status)
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Look at the rows: something changed there."""
+        """Request a reload because the run has changed in the database."""
         self._nudged = True
         self._dispatcher.changed = True
 
@@ -101,10 +99,10 @@ class RunWorkflow:
             await self._resync()
             if self._is_closed:
                 return
-        has_unadmitted = await self._admit()
+        await self._admit()
         work = await self._dispatcher.dispatch(self._running())
         if work.is_superseded:
-            # this workflow was reset to an earlier point: it drives the run again, from the rows of now
+            # The workflow was reset to an earlier point, so it adopts the run again in its current state.
             self._dispatcher.reset()
             self._shards.clear()
             await self._load()
@@ -112,10 +110,10 @@ class RunWorkflow:
         if work.is_closed:
             self._nudged = True
             return
-        if await self._close_finished(work) or has_unadmitted:
+        if await self._close_finished(work):
             return
         await self._open_shards(work)
-        await self._dispatcher.wait(work.steps, summary="until the next back-off is over")
+        await self._dispatcher.wait(work.steps)
 
     async def _load(self) -> None:
         info = workflow.info()
@@ -149,9 +147,8 @@ class RunWorkflow:
     def _running(self) -> list[str]:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
-    async def _admit(self) -> bool:
-        """Admits one chunk for each open step that is not fully admitted; says whether some is left."""
-        has_left = False
+    async def _admit(self) -> None:
+        """Admit one chunk of each partly admitted step, and start admitting the rest in the background."""
         for step_id in self._running():
             step = self._steps[step_id]
             if step.is_admitted or step_id in self._admitting:
@@ -163,14 +160,11 @@ class RunWorkflow:
                 **policies.TRANSACTION,
             )
             self._steps[step_id] = replace(step, is_admitted=admitted.is_done)
-            if not admitted.is_done and workflow.patched("admit-aside"):
+            if not admitted.is_done:
                 self._admit_rest(step_id)
-            else:
-                has_left = has_left or not admitted.is_done
-        return has_left
 
     def _admit_rest(self, step_id: str) -> None:
-        """Has the rest of a large step admitted beside the main loop, which starts batches meanwhile."""
+        """Admit the rest of a large step while the main loop continues to dispatch."""
         self._admitting.add(step_id)
         handle = workflow.start_activity_method(
             RunActivities.admit_rest,
@@ -190,7 +184,7 @@ class RunWorkflow:
         self._dispatcher.changed = True
 
     async def _close_finished(self, work: NextBatchesResult) -> bool:
-        """Closes steps without live jobs and moves the graph on; says whether anything moved."""
+        """Close steps that have no live jobs and advance the graph. Return whether anything changed."""
         is_live = {item.step_id: item.is_live for item in work.steps}
         finished = [s for s in self._running() if self._steps[s].is_admitted and not is_live.get(s, True)]
         for step_id in finished:
@@ -240,13 +234,14 @@ class RunWorkflow:
             summary="Finish run",
             **policies.TRANSACTION,
         )
-        # not while jobs of a cancelled step are left: whoever cancels them will nudge
+        # The run stays open while a cancelled step has live jobs. The bulk operation nudges it afterwards.
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Hands the rest of large steps to shards once this workflow's own budget is used up.
+        """Delegate large steps to shards once this workflow's batch budget is spent.
 
-        Not before all of it is admitted: shards end when nothing is due, and would come and go.
+        A step must be fully admitted first. Shards end when nothing is due and would otherwise keep
+        restarting.
         """
         if self._dispatcher.budget_left > 0:
             return
@@ -272,12 +267,12 @@ class RunWorkflow:
             ShardInput(self._identity, step_id, number, request.limits),
             id=workflow_id,
             parent_close_policy=workflow.ParentClosePolicy.TERMINATE,
-            static_summary=f"shard {number} of {step_id}",
+            static_summary=f"Shard {number} of step {step_id}",
         )
         handle.add_done_callback(lambda _: self._on_shard_done(workflow_id))
 
     def _on_shard_done(self, workflow_id: str) -> None:
-        asyncio.create_task(self._close_shard(workflow_id))  # noqa: RUF006  # its end wakes the main loop
+        asyncio.create_task(self._close_shard(workflow_id))  # noqa: RUF006  # tracked in _shards
 
     async def _close_shard(self, workflow_id: str) -> None:
         await workflow.execute_local_activity_method(
@@ -292,13 +287,13 @@ class RunWorkflow:
         )
 
     async def _stop(self) -> None:
-        """Stops what runs and waits a while for it; shards see the closed run in its rows and stop theirs."""
+        """Stop this workflow's batches, then wait for the shards, which detect the closed run themselves."""
         await self._dispatcher.stop()
         try:
             await workflow.wait_condition(
                 lambda: not self._shards,
                 timeout=policies.CANCEL_WAIT,
-                timeout_summary="until shards have stopped",
+                timeout_summary="Wait for shards to stop",
             )
         except TimeoutError:
             workflow.logger.warning("shards_still_stopping")
@@ -310,6 +305,3 @@ class RunWorkflow:
     def _show_steps(self) -> None:
         rows = "\n".join(f"| {s.step_id} | {s.tool_id} | {s.status} |" for s in self._steps.values())
         workflow.set_current_details(f"| step | tool | status |\n|-|-|-|\n{rows}")
-
-    def _show_status(self) -> None:
-        workflow.upsert_search_attributes([RUN_STATUS.value_set(self._status)])

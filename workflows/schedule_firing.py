@@ -1,7 +1,4 @@
-"""A fire of a schedule, started by Temporal: has it decided, and waits while another run of it is open.
-
-The rows decide. This workflow is how a fire that waits is called when the run before it has ended.
-"""
+"""The workflow of one schedule firing. It stays open while the firing is buffered behind an earlier run."""
 
 import asyncio
 from contextlib import suppress
@@ -17,20 +14,20 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
     from runlane.registry.automation.schedule_spec import FiringOutcome
 
-# Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
+# Not passed through, so that the sandbox also checks this module for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows.policies import TRANSACTION
 
 SCHEDULED_TIME: Final = SearchAttributeKey.for_datetime("TemporalScheduledStartTime")
-"""Temporal's own: the time that the schedule says, before any jitter or catching up."""
+"""Set by Temporal to the scheduled time, before jitter and catch-up delays."""
 
 RECHECK_INTERVAL: Final = timedelta(minutes=10)
-"""A fire that waits looks so often, should nobody call."""
+"""The fallback polling interval in case a nudge is lost."""
 
 
 @dataclass
 class FiringInput:
-    """Which schedule. `due_at` of a fire that has waited for long."""
+    """A firing. `due_at` is set for manual firings and after continue-as-new."""
 
     schedule_id: str
     due_at: datetime | None = None
@@ -38,21 +35,19 @@ class FiringInput:
 
 @workflow.defn(name=names.SCHEDULE_FIRING_WORKFLOW)
 class ScheduleFiringWorkflow:
-    """Does one fire."""
-
     @workflow.init
     def __init__(self, request: FiringInput) -> None:
         self._nudged = True
 
     @workflow.run
     async def run(self, request: FiringInput) -> DecideFiringResult:
-        """Answers what became of the fire, once that is final."""
+        """Evaluate the firing until its outcome is final, and return that outcome."""
         due_at = request.due_at or _scheduled_time()
         firing = DecideFiringInput(request.schedule_id, due_at, workflow.info().workflow_id)
         while True:
             self._nudged = False
             result: DecideFiringResult = await workflow.execute_local_activity_method(
-                ScheduleActivities.decide_firing, firing, **TRANSACTION
+                ScheduleActivities.decide_firing, firing, summary="Evaluate firing", **TRANSACTION
             )
             workflow.set_current_details(result.outcome)
             if result.outcome != FiringOutcome.BUFFERED:
@@ -64,7 +59,7 @@ class ScheduleFiringWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Asks to look at the rows: what the fire waits for has ended."""
+        """Request a re-evaluation because the earlier run ended or the schedule changed."""
         self._nudged = True
 
 

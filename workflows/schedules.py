@@ -1,7 +1,7 @@
-"""Lets Temporal have the schedules of workspaces as their rows say. Every call may be repeated.
+"""Idempotent synchronization of schedules to Temporal. Calls raise `RPCError` if Temporal is unavailable.
 
-Temporal says when; what becomes of a fire is decided by rows (`runlane/registry/automation/firings.py`). So all fires start a
-small workflow, whatever runs, and none is dropped without a word in the ledger.
+Temporal provides only the clock. Every firing starts a small workflow and the overlap policy is applied in
+`runlane.registry.automation.firings`, so skipped firings also appear in the history.
 """
 
 from collections.abc import Mapping
@@ -36,15 +36,11 @@ from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
 from workflows.starters import WORKSPACE
 
 PAUSE_NOTE: Final = "paused by its workspace"
-"""Note of a pause that a row says. One with another note is an operator's, and stays."""
+"""Marks pauses that came from the database. Pauses that an operator set in Temporal are preserved."""
 
 
 async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
-    """Makes, updates or deletes a schedule, so that it is as planned; a pause set in Temporal itself stays.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Create, update or delete a Temporal schedule to match the desired state."""
     schedule_id = names.schedule_id(desired.schedule_id)
     if desired.spec is None:
         try:
@@ -67,11 +63,7 @@ async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
 
 
 async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
-    """Starts the workflow of a fire that a person wanted and that waits; one that runs is found.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Start the workflow of a buffered manual firing, unless it is already running."""
     due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
@@ -80,19 +72,18 @@ async def start_firing_workflow(client: Client, workflow_id: str, payload: Mappi
             id=workflow_id,
             task_queue=names.CORE_QUEUE,
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-            static_summary="fire of a schedule, by hand",
+            static_summary="Manual schedule firing",
         )
 
 
 def build_schedule(desired: DesiredSchedule, timing: ScheduleTiming) -> Schedule:
-    """What the schedule of a row should be in Temporal."""
     return Schedule(
         action=ScheduleActionStartWorkflow(
             ScheduleFiringWorkflow.run,
             FiringInput(str(desired.schedule_id)),
             id=names.firing_workflow_id(desired.schedule_id),
             task_queue=names.CORE_QUEUE,
-            static_summary="fire of a schedule",
+            static_summary="Schedule firing",
             typed_search_attributes=TypedSearchAttributes(
                 [SearchAttributePair(WORKSPACE, str(desired.workspace_id))]
             ),
@@ -108,7 +99,7 @@ def build_schedule(desired: DesiredSchedule, timing: ScheduleTiming) -> Schedule
 
 
 def build_spec(timing: ScheduleTiming) -> ScheduleSpec:
-    """The times of a schedule as Temporal says them."""
+    """Translate a schedule's timing into Temporal's representation."""
     calendar = timing.calendar
     calendars = []
     if calendar is not None:

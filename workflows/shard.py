@@ -1,7 +1,6 @@
-"""A shard: dispatches batches of one large step on behalf of its run, up to a fixed budget, then ends.
+"""The child workflow that dispatches a fixed budget of a large step's batches on behalf of its run.
 
-A slow job delays only the end of its own shard. Jobs whose back-off is not over stay in their rows for the
-next shard, so a shard never waits for a clock.
+A slow job delays only its own shard. Jobs in back-off are left for a later shard, so shards use no timers.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
     from runlane.registry.jobs.finalization import BatchEnding
 
-# Ours to guard like the workflow itself: loaded anew inside the sandbox, not passed through.
+# Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
     from workflows.dispatcher import Dispatcher, DispatchLimits, RunIdentity
@@ -22,8 +21,6 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
 
 @dataclass
 class ShardInput:
-    """Which step of which run, and how much."""
-
     run: RunIdentity
     step_id: str
     number: int
@@ -32,15 +29,13 @@ class ShardInput:
 
 @dataclass
 class ShardResult:
-    """How many batches were started."""
+    """The number of batches that a shard started."""
 
     batches: int
 
 
 @workflow.defn(name=names.STEP_SHARD_WORKFLOW)
 class StepShard:
-    """Dispatches one step until its budget is used or nothing is due, and everything is settled."""
-
     @workflow.init
     def __init__(self, request: ShardInput) -> None:
         self._request = request
@@ -50,7 +45,7 @@ class StepShard:
 
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
-        """Dispatches the step's jobs; answers how much of the budget it used."""
+        """Dispatch until the budget is spent or nothing is due, and all batches are finalized."""
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         while not await self._iterate():
             pass
@@ -60,11 +55,12 @@ class StepShard:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Look at the rows: something changed there."""
+        """Request a reload because the run has changed in the database."""
         self._nudged = True
         self._dispatcher.changed = True
 
     async def _iterate(self) -> bool:
+        """Dispatch once and wait for a change. Return whether the shard is finished."""
         if self._nudged:
             await self._resync()
         work = await self._dispatcher.dispatch([self._request.step_id])
@@ -72,9 +68,9 @@ class StepShard:
             self._is_closed = True
             return True
         if self._dispatcher.is_idle:
-            # Nothing was due, the budget is used, or others hold the locks of what is: they take it.
+            # Nothing is due, the budget is spent, or other shards have locked the remaining jobs.
             return True
-        await self._dispatcher.wait([], summary="")
+        await self._dispatcher.wait([])
         return False
 
     async def _resync(self) -> None:

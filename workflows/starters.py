@@ -1,8 +1,6 @@
-"""Starts the workflow of a run: the one place that knows its id, policies and search attributes.
+"""Workflow starters, which define each workflow's id, start policies and search attributes.
 
-Starts the workflow that delivers to an endpoint: the one place that knows its policies.
-
-Starts the workflow that keeps a lane of work pumping: the one place that knows its policies.
+All of them are safe to repeat, and raise `RPCError` if Temporal is unavailable or rejects the request.
 """
 
 from dataclasses import dataclass
@@ -30,7 +28,7 @@ RUN_KIND = SearchAttributeKey.for_keyword(names.SA_RUN_KIND)
 
 @dataclass(frozen=True, slots=True)
 class RunToStart:
-    """A run's row, as far as Temporal shows it."""
+    """The attributes of a run that are shown in Temporal."""
 
     run_id: UUID
     workspace_id: UUID
@@ -39,13 +37,7 @@ class RunToStart:
 
 
 async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLimits) -> None:
-    """Starts the run's workflow, or finds it running: a second call does nothing.
-
-    A run that has ended may be started again; its workflow reads the rows and returns at once.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Start a run's workflow unless it is running. For a finished run, the workflow returns immediately."""
     await client.start_workflow(
         RunWorkflow.run,
         RunInput(str(run.run_id), str(run.workspace_id), limits),
@@ -65,12 +57,9 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLi
 
 
 async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) -> None:
-    """Has one more turn made at an endpoint, by the workflow that runs there or by a new one. Repeatable.
+    """Start or nudge an integration's delivery workflow.
 
-    Its turns take their places in the name of the workspace: they inherit the key.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
+    Its activities inherit the workspace fairness key.
     """
     await client.start_workflow(
         DeliverWorkflow.run,
@@ -80,16 +69,12 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
         priority=Priority(fairness_key=workspace_id),
         start_signal=names.NUDGE_SIGNAL,
-        static_summary="deliveries to an integration",
+        static_summary="Send deliveries to an integration",
     )
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Has a pump run on the worker of a queue, by the workflow of the lane or by a new one. Repeatable.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Request a poll activity on a worker's task queue, starting the lane's workflow if necessary."""
     await client.start_workflow(
         WorkLane.run,
         WorkLaneInput(lane),
@@ -98,5 +83,5 @@ async def request_poll(client: Client, lane: str, queue: str) -> None:
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
         start_signal=names.POLL_SIGNAL,
         start_signal_args=[queue],
-        static_summary=f"work items of the lane {lane}",
+        static_summary=f"Poll work lane {lane}",
     )

@@ -1,4 +1,4 @@
-"""The schedules of the sweeps: made when they are missing, brought up to date when they are there."""
+"""The Temporal schedules of the maintenance sweeps. Calls raise `RPCError` if Temporal is unavailable."""
 
 import asyncio
 from contextlib import suppress
@@ -27,10 +27,10 @@ from runlane.maintenance.model import DAY, SWEEPS, Sweep
 from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
 
 JITTER: Final = timedelta(minutes=10)
-"""By how much daily sweeps are spread."""
+"""Applies to sweeps that run at most once a day."""
 
 EXECUTION_TIMEOUT: Final = timedelta(hours=2)
-"""A sweep that takes longer goes on by the next one."""
+"""Work that remains after this time is left for the next sweep."""
 
 START_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.1
@@ -38,7 +38,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SweepState:
-    """A sweep as its schedule has it. `last`: workflow id of the newest sweep that was started."""
+    """The state of a sweep's schedule. `last` is the workflow id of its latest execution."""
 
     sweep: Sweep
     exists: bool
@@ -50,32 +50,19 @@ class SweepState:
 
 
 async def ensure_schedules(client: Client) -> None:
-    """Makes or updates the schedule of every sweep; a pause stays. Safe to repeat, and from several places.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Create or update all sweep schedules, preserving pauses. Safe to repeat and to call concurrently."""
     for sweep in SWEEPS.values():
         await _ensure(client, sweep)
 
 
 async def create_missing_schedules(client: Client) -> None:
-    """Makes the schedules that are missing, and leaves the others as they are.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer or refuses.
-    """
+    """Create missing sweep schedules without modifying existing ones."""
     for sweep in SWEEPS.values():
         with suppress(ScheduleAlreadyRunningError):
             await client.create_schedule(names.sweep_schedule_id(sweep.name), build_schedule(sweep))
 
 
 async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
-    """The schedule of one sweep.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer.
-    """
     try:
         found = await client.get_schedule_handle(names.sweep_schedule_id(sweep.name)).describe()
     except RPCError as error:
@@ -97,13 +84,10 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
 
 
 async def run_now(client: Client, sweep: Sweep) -> str:
-    """Has a sweep begin now, or once the one that runs has ended; answers the id of its workflow.
-
-    Also while its schedule is paused.
+    """Trigger a sweep, even if paused, after any running execution. Return its workflow id.
 
     Raises:
-        temporalio.service.RPCError: Temporal does not answer, or there is no such schedule.
-        TimeoutError: it has not begun in time.
+        TimeoutError: The sweep did not start within `START_TIMEOUT_S`.
     """
     handle = client.get_schedule_handle(names.sweep_schedule_id(sweep.name))
     before = (await handle.describe()).info.num_actions
@@ -118,21 +102,12 @@ async def run_now(client: Client, sweep: Sweep) -> str:
 
 
 async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
-    """Waits for the end of a sweep; answers what it did.
-
-    Raises:
-        temporalio.client.WorkflowFailureError: a part of it could not be done.
-        temporalio.service.RPCError: Temporal does not answer, or has forgotten it.
-    """
+    """Wait for a sweep's result. Raises `WorkflowFailureError` if any part failed."""
     return await client.get_workflow_handle_for(SweepWorkflow.run, workflow_id).result()
 
 
 async def has_failed(client: Client, state: SweepState) -> bool:
-    """Whether the newest sweep has ended without having done all its parts.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer.
-    """
+    """Return whether the sweep's latest execution ended without completing."""
     if not state.last:
         return False
     try:
@@ -145,11 +120,7 @@ async def has_failed(client: Client, state: SweepState) -> bool:
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
-    """What the newest sweep did; None while it runs, if it failed, or if Temporal has forgotten it.
-
-    Raises:
-        temporalio.service.RPCError: Temporal does not answer.
-    """
+    """Return the latest execution's result, or None if it is running, has failed or is no longer retained."""
     handle = client.get_workflow_handle_for(SweepWorkflow.run, state.last)
     try:
         if (await handle.describe()).status is not WorkflowExecutionStatus.COMPLETED:
@@ -162,11 +133,7 @@ async def get_latest_result(client: Client, state: SweepState) -> SweepResult | 
 
 
 def build_schedule(sweep: Sweep) -> Schedule:
-    """What the schedule of a sweep should be.
-
-    One at a time: two sweeps would do each other's work. After an outage one is made up for, not all that
-    were missed.
-    """
+    """Build a sweep's schedule. Executions never overlap, and only one is caught up after an outage."""
     return Schedule(
         action=ScheduleActionStartWorkflow(
             SweepWorkflow.run,
@@ -174,7 +141,7 @@ def build_schedule(sweep: Sweep) -> Schedule:
             id=names.sweep_schedule_id(sweep.name),
             task_queue=names.CORE_QUEUE,
             execution_timeout=EXECUTION_TIMEOUT,
-            static_summary=f"sweep: {sweep.description}",
+            static_summary=f"Sweep: {sweep.description}",
         ),
         spec=ScheduleSpec(
             intervals=[ScheduleIntervalSpec(every=sweep.every, offset=sweep.at)],

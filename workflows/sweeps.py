@@ -1,6 +1,6 @@
-"""A sweep: its parts one after another, each turn by turn until it is done. Started by its schedule.
+"""The workflow of a maintenance sweep, which runs its parts in order, each in resumable iterations.
 
-A part that fails does not keep the others from theirs; the workflow fails in the end, so that it is seen.
+A failing part does not block the others. The workflow fails at the end so that the failure is visible.
 """
 
 from dataclasses import dataclass, field
@@ -14,20 +14,19 @@ from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_
 with workflow.unsafe.imports_passed_through():
     from activities.sweeps import SweepActivities, SweepPartInput, SweepPartResult
     from runlane.core import names
-    from runlane.maintenance.model import SweepCounts
 
 MAX_ITERATIONS: Final = 500
-"""Turns of one part: what is left then is for the next sweep, and the history stays small."""
+"""Activities per part. Remaining work is left for the next sweep, which keeps the history small."""
 
 ACTIVITY_TIMEOUT: Final = timedelta(minutes=10)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coefficient=2, maximum_attempts=3)
-"""A server that is away for longer is met by the next sweep."""
+"""After a longer outage, the next sweep catches up."""
 
 
 @dataclass
 class SweepInput:
-    """Name of the sweep and its parts, in order: what a newer version does otherwise is not replayed."""
+    """A sweep's name and parts. Passing the parts as input keeps replay valid when the sweep is redefined."""
 
     name: str
     parts: list[str]
@@ -35,7 +34,7 @@ class SweepInput:
 
 @dataclass
 class PartReport:
-    """What one part did. `error`: why it could not go on."""
+    """The totals of one part, and the error that stopped it, if any."""
 
     examined: int = 0
     changed: int = 0
@@ -46,23 +45,19 @@ class PartReport:
 
 @dataclass
 class SweepResult:
-    """What the sweep did, by part."""
-
     name: str
     parts: dict[str, PartReport] = field(default_factory=dict)
 
 
 @workflow.defn(name=names.SWEEP_WORKFLOW)
 class SweepWorkflow:
-    """Does one sweep."""
-
     @workflow.init
     def __init__(self, request: SweepInput) -> None:
         self._result = SweepResult(request.name)
 
     @workflow.run
     async def run(self, request: SweepInput) -> SweepResult:
-        """Sweeps; fails in the end if a part could not be done."""
+        """Run all parts, then raise `sweep.incomplete` if any of them failed."""
         for part in request.parts:
             self._result.parts[part] = PartReport()
             try:
@@ -89,12 +84,12 @@ class SweepWorkflow:
                 start_to_close_timeout=ACTIVITY_TIMEOUT,
                 heartbeat_timeout=HEARTBEAT_TIMEOUT,
                 retry_policy=RETRY,
-                summary=f"{part}, turn {report.iterations + 1}",
+                summary=f"Sweep {part}, iteration {report.iterations + 1}",
             )
             report.iterations += 1
-            done = SweepCounts(report.examined, report.changed, report.failed)
-            done += SweepCounts(result.examined, result.changed, result.failed)
-            report.examined, report.changed, report.failed = done.examined, done.changed, done.failed
+            report.examined += result.examined
+            report.changed += result.changed
+            report.failed += result.failed
             if not result.cursor:
                 return
             request = SweepPartInput(part, result.cursor)

@@ -1,7 +1,7 @@
-"""Keeps the workers of a lane pumping, for all workspaces. Started, or asked for one more pump, by them.
+"""The workflow that runs poll activities on the workers of one work lane, for all workspaces.
 
-A worker asks when something is due that it has room for and nobody pumps it. So this workflow ends when
-nothing is to be done, and an idle platform costs nothing. Rows decide everything else: a pump only claims.
+A worker requests a poll when items are due, it has capacity and no poll is running on it. The workflow ends
+when there are no requests, so an idle platform costs nothing. Polls only claim items from the database.
 """
 
 import asyncio
@@ -18,13 +18,13 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
 
 MAX_POLLS: Final = 200
-"""Pumps of one execution: its history stays small."""
+"""Polls per execution, which keeps the history small."""
 
 MIN_POLLS_PER_WORKER: Final = 4
-"""Pumps of one execution for each worker that it has taken over: of very many, too."""
+"""Raises that limit for large fleets, which would otherwise reach it immediately after continue-as-new."""
 
 START_TIMEOUT: Final = timedelta(seconds=10)
-"""A worker that does not begin a pump within this is gone; one that is not asks again."""
+"""A worker that does not start its poll in time is presumed gone. A live one requests another."""
 
 POLL_TIMEOUT: Final = timedelta(seconds=90)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)
@@ -33,7 +33,7 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """Which lane, the task queues of workers to be pumped, and how many pumps one execution begins."""
+    """A lane, the task queues of the workers to poll on, and the poll limit of this execution."""
 
     lane: str
     queues: list[str] = field(default_factory=list)
@@ -42,8 +42,6 @@ class WorkLaneInput:
 
 @workflow.defn(name=names.WORK_LANE_WORKFLOW)
 class WorkLane:
-    """Keeps pumps running."""
-
     @workflow.init
     def __init__(self, request: WorkLaneInput) -> None:
         self._lane = request.lane
@@ -51,44 +49,29 @@ class WorkLane:
         self._polls: dict[str, asyncio.Task[None]] = {}
         self._started = 0
         self._max_polls = request.max_polls
-        self._hands_over = False
 
     @workflow.run
     async def run(self, request: WorkLaneInput) -> int:
-        """Answers how many pumps the last execution began."""
+        """Run polls until none is requested, and return the number that this execution started."""
         while True:
-            for queue in self._to_begin():
-                del self._requested[queue]
-                self._started += 1
-                self._polls[queue] = asyncio.create_task(self._poll(queue))
-            if self._is_full and not self._hands_over:
-                self._hands_over = workflow.patched("lane-hands-over")
-            if self._has_to_go_on():
-                # Pumps in flight go on until their workers have the next one, which takes their place.
+            if self._started < self._max_polls:
+                for queue in self._waiting():
+                    del self._requested[queue]
+                    self._started += 1
+                    self._polls[queue] = asyncio.create_task(self._poll(queue))
+            elif self._waiting():
+                # Running polls continue on their workers until the next execution's polls replace them.
                 queues = list(dict.fromkeys([*self._polls, *self._requested]))
-                most = max(self._max_polls, MIN_POLLS_PER_WORKER * len(queues))
-                workflow.continue_as_new(WorkLaneInput(self._lane, queues, most))
+                max_polls = max(self._max_polls, MIN_POLLS_PER_WORKER * len(queues))
+                workflow.continue_as_new(WorkLaneInput(self._lane, queues, max_polls))
             if not self._polls:
                 return self._started
-            await workflow.wait_condition(
-                lambda: bool(self._to_begin()) or self._has_to_go_on() or not self._polls
-            )
+            await workflow.wait_condition(lambda: bool(self._waiting()) or not self._polls)
 
     @workflow.signal(name=names.POLL_SIGNAL)
     def request_poll(self, queue: str) -> None:
-        """Asks for a pump on a worker."""
+        """Request a poll on the worker that serves `queue`."""
         self._requested[queue] = None
-
-    @property
-    def _is_full(self) -> bool:
-        return self._started >= self._max_polls
-
-    def _to_begin(self) -> list[str]:
-        return [] if self._is_full else self._waiting()
-
-    def _has_to_go_on(self) -> bool:
-        """Whether the next execution is to begin what this one may not."""
-        return self._is_full and bool(self._waiting()) and (self._hands_over or not self._polls)
 
     def _waiting(self) -> list[str]:
         return [queue for queue in self._requested if queue not in self._polls]
@@ -105,8 +88,8 @@ class WorkLane:
                 retry_policy=NO_RETRY,
             )
         except ActivityError as error:
-            # its worker is gone, or asks again as soon as it can claim
-            workflow.logger.info("a pump ended: %s", type(error.cause).__name__)
+            # The worker is gone, or it will request another poll when it can claim again.
+            workflow.logger.info("poll_failed: %s", type(error.cause).__name__)
         else:
             if result.again:
                 self._requested[queue] = None

@@ -14,9 +14,7 @@ from runlane.tools.connectors import Manifest, load_manifest, read_manifest
 
 router = APIRouter(tags=["connectors"])
 
-Slug = Annotated[
-    str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="name of a connector, as steps use it")
-]
+Slug = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="The connector's slug.")]
 
 
 @router.get("/connectors")
@@ -42,7 +40,7 @@ async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> Connect
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
 async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
-    """Shows the connector that steps of the workspace mean by a name."""
+    """Get a connector. The workspace's own takes precedence over a platform connector with the same slug."""
     row = await connectors.get_connector(access.conn, access.workspace_id, slug)
     return Connector.model_validate(row)
 

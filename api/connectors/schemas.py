@@ -12,28 +12,26 @@ from runlane.tools.connectors import MAX_SOURCE_BYTES
 
 
 class NewConnector(ReasonRequest):
-    """A connector to be added, or the new manifest of one."""
+    """A request to register a connector or replace its manifest."""
 
     manifest: Annotated[str, StringConstraints(max_length=MAX_SOURCE_BYTES)] | JsonObject = Field(
-        description="the manifest as an object, or as the text of its YAML file",
+        description="The manifest, as an object or as YAML text."
     )
 
 
 class Connector(Answer):
-    """A connector: a tool that comes as an image."""
+    """A tool that is packaged as a container image."""
 
     id: UUID
-    workspace_id: UUID | None = Field(description="null: of the platform, every workspace has it")
-    slug: str = Field(description="what steps name it by")
-    tool_id: str = Field(
-        description="what its jobs carry; another one than the slug if it is a workspace's own"
-    )
+    workspace_id: UUID | None = Field(description="Null for a platform connector.")
+    slug: str = Field(description="The name that steps use in `run`.")
+    tool_id: str = Field(description="The tool id of its jobs. Equals the slug for platform connectors.")
     version: str
     category: Category
     fans_out: FanOut
-    enabled: bool = Field(description="false: nothing new of it is begun")
+    enabled: bool = Field(description="If false, no new jobs start.")
     image: str
-    digest: str = Field(description="the only image that runs")
+    digest: str = Field(description="The digest that the image is pinned to.")
     manifest: JsonObject
     created_by: str | None
     created_at: datetime
@@ -41,12 +39,12 @@ class Connector(Answer):
 
 
 class ConnectorChanged(Connector):
-    """A connector after an act, and whether the act changed anything."""
+    """A connector, and whether the request changed it."""
 
     is_changed: bool
 
 
 class Connectors(Answer):
-    """Connectors that steps may name."""
+    """The connectors available to the caller."""
 
     items: list[Connector]

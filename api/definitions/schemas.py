@@ -10,15 +10,15 @@ from api.schemas import Answer, JsonObject, Printable, ReasonRequest, Request, S
 
 
 class NewDefinition(Request):
-    """A definition to be saved."""
+    """A request to save a definition."""
 
     definition: Annotated[str, StringConstraints(max_length=65_536)] | JsonObject = Field(
-        description="`{name, on?, jobs: {…}}`, or the same as YAML; `on` says which events start a run of it",
+        description="`{name, on?, jobs: {…}}` as an object or as YAML text. `on` lists its triggers."
     )
 
 
 class SavedDefinition(Answer):
-    """A saved definition."""
+    """The latest version of a saved definition."""
 
     id: UUID
     name: str
@@ -28,7 +28,7 @@ class SavedDefinition(Answer):
 
 
 class DefinitionVersion(Answer):
-    """What a saved definition said in one version."""
+    """One version of a saved definition."""
 
     version: int
     body: JsonObject
@@ -40,15 +40,15 @@ ProfileName = Annotated[Printable, Field(min_length=1, max_length=100)]
 
 
 class NewProfile(ReasonRequest):
-    """Options of a tool under a name."""
+    """A request to save a config profile."""
 
-    tool: StepName = Field(description="name of a tool")
+    tool: StepName = Field(description="A built-in tool's name or a connector's slug.")
     name: ProfileName
-    options: JsonObject = Field(description="as in `config` of a step; a credential as `{secret_ref: name}`")
+    options: JsonObject = Field(description="Like a step's `config`. Give secrets as `{secret_ref: NAME}`.")
 
 
 class Profile(Answer):
-    """A profile."""
+    """A named set of tool options that steps can use as defaults."""
 
     id: UUID
     tool_id: str

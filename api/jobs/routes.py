@@ -26,7 +26,7 @@ from api.jobs.schemas import (
     JobCancelled,
     JobDetail,
     JobDiagnosis,
-    JobErrorDetail,
+    JobError,
     JobQuery,
     Operation,
     RerunJob,
@@ -37,6 +37,7 @@ from api.jobs.schemas import (
 from api.openapi import binary_response
 from api.problems import problems
 from api.runs.reruns import Reruns
+from api.runs.routes import RunId
 from api.runs.schemas import NewPriority, PriorityChanged, Rerun
 from api.schemas import Items, PageOf, ReasonRequest, reason_of
 from runlane.core.errors import Conflict, NotFound
@@ -58,21 +59,25 @@ from runlane.tools.staged import TooManyBytes, filter_lines
 
 router = APIRouter(tags=["jobs"])
 
-JobId = Annotated[UUID, Path(description="id of a job")]
+MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
+"""Twice the amount of output that a scan worker retains per job."""
+
+JobId = Annotated[UUID, Path(description="The job's id.")]
+OperationId = Annotated[UUID, Path(description="The operation's id.")]
 
 
 @router.get("/jobs")
 async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
-    """Lists jobs; sorts by `created_at`, `due_at` or `priority`."""
+    """List jobs. Sort by `created_at`, `due_at` or `priority`."""
     page = await queries.list_jobs(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Job].model_validate(page, from_attributes=True)
+    return PageOf[Job].model_validate(page)
 
 
 @router.post("/jobs/cancel", status_code=202, responses=problems(NotFound, Conflict))
 async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
-    """Cancels every job that fits and has not ended, in portions; `Location` shows how far it is."""
+    """Cancel all unfinished jobs that match a filter. `Location` points to the operation's progress."""
     conn = access.conn
     filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
 
@@ -88,13 +93,13 @@ async def cancel_jobs(
 
 @router.get("/jobs/{job_id}", responses=problems(NotFound))
 async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
-    """Shows one job with its input, its attempts and its errors."""
+    """Get a job with its input, attempts and errors."""
     return JobDetail.model_validate(await queries.get_job(access.conn, access.workspace_id, job_id))
 
 
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
-    """Cancels a job, final at once. Its process dies; others of its batch go on."""
+    """Cancel a job and stop its process. The other jobs of its batch continue."""
     audit = access.act(reason_of(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
@@ -102,7 +107,7 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
 
 @router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> PriorityChanged:
-    """Gives a job that has not ended a priority; one that waits is dispatched anew in its new place."""
+    """Set the priority of an unfinished job. A pending job is requeued."""
     audit = access.act(body.reason)
     result = await priority.set_job_priority(access.conn, access.workspace_id, job_id, body.priority, audit)
     return PriorityChanged(run_id=result.run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
@@ -120,7 +125,7 @@ async def remerge_job(
     body: ReasonRequest | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Merges the kept result of a job anew whose merge had failed, as a new job; nothing is scanned."""
+    """Retry a failed merge from the job's stored result. This creates a new job but does not scan again."""
     options = body or ReasonRequest()
     conn, audit = access.conn, access.act(options.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
@@ -142,7 +147,7 @@ async def rerun_job(
     body: RerunJob | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Does a job once more that has ended: in its run if its step is open, else in a new run."""
+    """Rerun a finished job, in the same run if its step is still open and otherwise in a new run."""
     options = body or RerunJob()
     conn, audit = access.conn, access.act(options.reason)
     request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
@@ -154,22 +159,18 @@ async def rerun_job(
     )
 
 
-MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
-"""Lines of one job; twice what a scan worker keeps of it."""
-
-
 @router.get("/jobs/{job_id}/attempts", responses=problems(NotFound))
 async def list_job_attempts(access: ReadJobs, job_id: JobId) -> Items[AttemptDetail]:
-    """Lists the attempts of a job, the newest first: worker, arguments, tool version, outcome."""
+    """List a job's attempts, newest first, with their worker, arguments, tool version and outcome."""
     rows = await list_attempts(access.conn, access.workspace_id, job_id)
-    return Items[AttemptDetail].model_validate({"items": [dict(row) for row in rows]})
+    return Items[AttemptDetail].model_validate({"items": rows})
 
 
 @router.get("/jobs/{job_id}/errors", responses=problems(NotFound))
-async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDetail]:
-    """Lists the errors of a job, the last first, with what it had found until then."""
+async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobError]:
+    """List a job's errors, most recent first, with any partial output."""
     rows = await list_errors(access.conn, access.workspace_id, job_id)
-    return Items[JobErrorDetail].model_validate({"items": [dict(row) for row in rows]})
+    return Items[JobError].model_validate({"items": rows})
 
 
 @router.get(
@@ -180,15 +181,17 @@ async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobErrorDeta
 async def download_job_result(
     reader: JobReading, job_id: JobId, query: Annotated[ResultQuery, Query()]
 ) -> Response:
-    """Downloads what an attempt staged, as it is, while it is kept: lines of this job only."""
+    """Download an attempt's raw result as NDJSON. Results are deleted once they are merged."""
     async with reader.transaction() as conn:
         result = await get_stored_result(conn, reader.workspace_id, job_id, query.attempt)
     async with reader.resources.downloads:
         body = await _read_job_lines(reader, result)
+    if not body:
+        raise result_gone(job_id)
     name = f"job-{job_id}-attempt-{result.attempt}.ndjson"
     headers = {
         "Content-Disposition": f'attachment; filename="{name}"',
-        # whatever a target said is in it: no browser may take it for a page
+        # The body contains untrusted data from targets, so browsers must not render it.
         "X-Content-Type-Options": "nosniff",
         "Content-Security-Policy": "sandbox",
     }
@@ -201,55 +204,48 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
         if result.object_key is not None:
             storage = reader.resources.storage
             body = await storage.load(result.object_key, size_bytes=result.size_bytes, sha256=result.sha256)
-        lines = await asyncio.to_thread(filter_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
+        return await asyncio.to_thread(filter_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
     except (CorruptObject, TooManyBytes) as error:
-        raise Conflict("the kept result cannot be read", code="result.unreadable") from error
-    if not lines:
-        raise result_gone()
-    return lines
-
-
-RunId = Annotated[UUID, Path(description="id of a run")]
+        raise Conflict(
+            "The result is corrupt or too large. Rerun the job.", code="result.unreadable"
+        ) from error
 
 
 @router.get("/jobs/{job_id}/pending-reasons", responses=problems(NotFound))
 async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job_id: JobId) -> JobDiagnosis:
-    """Says why a job is pending: one reason, and everything that was looked at."""
+    """Explain why a job is pending, with the result of every check."""
     async with resources.system_pool.acquire() as conn:
         found = await explain_job(conn, access.workspace_id, job_id)
-    return JobDiagnosis.model_validate(found, from_attributes=True)
+    return JobDiagnosis.model_validate(found)
 
 
 @router.get("/backlog")
 async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
-    """Says which job has waited longest, for each tool set and priority: urgent ones go before all others."""
-    found = await list_backlog(access.conn, access.workspace_id)
-    return Items(items=[BacklogEntry.model_validate(each, from_attributes=True) for each in found])
+    """Get the oldest pending job for each toolset and priority."""
+    entries = await list_backlog(access.conn, access.workspace_id)
+    return Items[BacklogEntry].model_validate({"items": entries})
 
 
 @router.get("/runs/{run_id}/pending-reasons", responses=problems(NotFound))
 async def get_run_pending_reasons(
     access: ReadRuns, resources: AppResources, run_id: RunId, query: Annotated[StepQuery, Query()]
 ) -> RunDiagnosis:
-    """Says what the pending jobs of a run wait for, step by step."""
+    """Explain why a run's jobs are pending, grouped by step and reason."""
     async with resources.system_pool.acquire() as conn:
         found = await explain_run(conn, access.workspace_id, run_id, query.step)
-    return RunDiagnosis.model_validate(found, from_attributes=True)
-
-
-OperationId = Annotated[UUID, Path(description="id of an operation")]
+    return RunDiagnosis.model_validate(found)
 
 
 @router.get("/operations")
 async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
-    """Lists operations; sorts by `created_at`."""
+    """List bulk operations. Sort by `created_at`."""
     page = await bulk.list_operations(access.conn, access.workspace_id, query.page)
-    return PageOf[Operation].model_validate(page, from_attributes=True)
+    return PageOf[Operation].model_validate(page)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
-    """Shows one operation and how far it has come."""
+    """Get a bulk operation and its progress."""
     found = await bulk.get_operation(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
@@ -258,7 +254,7 @@ async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operatio
 async def abort_operation(
     access: WriteJobs, operation_id: OperationId, body: ReasonRequest | None = None
 ) -> Operation:
-    """Ends an operation before its time; what it has done stays done."""
+    """Abort a bulk operation. Jobs that it has already cancelled stay cancelled."""
     audit = access.act(reason_of(body))
     result = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
     return Operation.model_validate(result)

@@ -8,48 +8,48 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import Answer, ReasonRequest, StepName, ToolId
-from runlane.registry.lifecycle.pending_reason import PendingReason as Reason
+from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
 
 
 class PendingCheck(Answer):
-    """One thing that was looked at."""
+    """The result of checking one possible reason for a job's wait."""
 
-    reason: Reason
-    is_holding: bool
+    reason: PendingReason
+    is_blocking: bool
     text: str
 
 
 class PendingExplanation(Answer):
-    """The one reason for which jobs are pending, and every check in order."""
+    """The first blocking check, and all checks in order."""
 
-    reason: Reason
+    reason: PendingReason
     text: str
     checks: list[PendingCheck]
 
 
 class JobDiagnosis(Answer):
-    """Why a job is where it is."""
+    """A job's status in words, with an explanation if it is pending."""
 
     job_id: UUID
     run_id: UUID
     step_id: str
     status: JobStatus
     as_of: datetime | None
-    text: str = Field(description="in one sentence, also of a job that does not wait")
-    explanation: PendingExplanation | None = Field(description="of a pending job")
+    text: str = Field(description="A one-line summary, provided for every status.")
+    explanation: PendingExplanation | None = Field(description="Null unless the job is pending.")
 
 
 class PendingGroup(Answer):
-    """Pending jobs that wait for the same thing."""
+    """Jobs that are pending for the same reason."""
 
     jobs: int
     explanation: PendingExplanation
 
 
 class StepDiagnosis(Answer):
-    """Why jobs of an open step wait, the largest group first."""
+    """The pending jobs of an open step, largest group first."""
 
     step_id: str
     status: StepStatus
@@ -57,7 +57,7 @@ class StepDiagnosis(Answer):
 
 
 class RunDiagnosis(Answer):
-    """Why jobs of a run wait, for each of its open steps."""
+    """The pending jobs of each open step of a run."""
 
     run_id: UUID
     status: RunStatus
@@ -65,54 +65,19 @@ class RunDiagnosis(Answer):
 
 
 class BacklogEntry(Answer):
-    """The job of a tool set and a priority that has waited longest."""
+    """The oldest pending job of a toolset and priority."""
 
     toolset: str
     priority: Priority
     job_id: UUID
     run_id: UUID
     step_id: str
-    since: datetime = Field(description="when it was written")
+    since: datetime = Field(description="The job's creation time.")
     waited_s: float
 
 
-class AttemptDetail(Answer):
-    """One claim of a job: who ran what, and how it ended."""
-
-    attempt: int
-    worker_id: UUID
-    worker: str | None = Field(description="its name; null of a shared worker")
-    incarnation: UUID = Field(description="life of the worker that claimed the job")
-    dispatch_id: UUID
-    claimed_at: datetime
-    staged_at: datetime | None
-    ended_at: datetime | None
-    outcome: Outcome | None
-    charged: bool = Field(description="whether it counts against the retry budget")
-    staged_outcome: Outcome | None = Field(description="what its worker said")
-    staged_error: str | None
-    is_complete: bool | None
-    coverage: dict[str, object] | None
-    summary: dict[str, object] | None
-    argv: list[str] | None = Field(description="what was run, without credentials")
-    tool_version: str | None
-    result_bytes: int | None = Field(description="of the delivery that holds its result, while it is kept")
-
-
-class JobErrorDetail(Answer):
-    """An error of a job; the same one again counts up."""
-
-    attempt: int
-    outcome: str
-    message: str
-    partial: str | None = Field(description="what the tool had found until then, shortened")
-    occurrences: int
-    created_at: datetime
-    last_occurred_at: datetime
-
-
 class Job(Answer):
-    """A job in a list."""
+    """One tool invocation on one target, asset or service."""
 
     id: UUID
     run_id: UUID
@@ -127,8 +92,8 @@ class Job(Answer):
     host: str | None = Field(description="Host name, address or network that the job scans.")
     port: int | None = Field(description="Port, if the job scans a single service.")
     attempt: int
-    failures: int = Field(description="attempts charged to its retry budget")
-    free_attempts: int = Field(description="attempts that nobody is to blame for")
+    failures: int = Field(description="Attempts charged to the retry budget.")
+    free_attempts: int = Field(description="Uncharged attempts, such as those on a lost worker.")
     reason: str | None
     retry_of: UUID | None
     worker_id: UUID | None
@@ -147,19 +112,32 @@ class Attempt(Answer):
     staged_at: datetime | None
     ended_at: datetime | None
     outcome: Outcome | None
-    charged: bool
+    charged: bool = Field(description="Whether the attempt counts against the retry budget.")
     summary: dict[str, object] | None
-    argv: list[str] | None
+    argv: list[str] | None = Field(description="The command line, with credentials removed.")
     tool_version: str | None
 
 
+class AttemptDetail(Attempt):
+    """An attempt with its worker and staged result."""
+
+    worker: str | None = Field(description="The worker's name; null for a shared worker.")
+    incarnation: UUID = Field(description="Identifies the worker process that claimed the job.")
+    dispatch_id: UUID
+    staged_outcome: Outcome | None = Field(description="The outcome that the worker reported.")
+    staged_error: str | None
+    is_complete: bool | None
+    coverage: dict[str, object] | None
+    result_bytes: int | None = Field(description="The size of the stored upload that contains the result.")
+
+
 class JobError(Answer):
-    """An error of a job; the same one again counts up."""
+    """A distinct error of a job. Repeats increment `occurrences`."""
 
     attempt: int
     outcome: str
     message: str
-    partial: str | None
+    partial: str | None = Field(description="The tool's output before the error, truncated.")
     occurrences: int
     created_at: datetime
     last_occurred_at: datetime
@@ -174,72 +152,67 @@ class JobDetail(Job):
 
 
 class CancelJobs(ReasonRequest):
-    """Which jobs that have not ended are cancelled; at least one condition."""
+    """A filter for the unfinished jobs to cancel. At least one condition is required."""
 
-    run: UUID | None = Field(default=None, description="id of a run")
-    step: StepName | None = Field(default=None, description="id of a step")
-    tool: ToolId | None = Field(default=None, description="id of a tool")
-    target: UUID | None = Field(default=None, description="id of a target")
+    run: UUID | None = Field(default=None, description="Only jobs of this run.")
+    step: StepName | None = Field(default=None, description="Only jobs of this step.")
+    tool: ToolId | None = Field(default=None, description="Only jobs of this tool.")
+    target: UUID | None = Field(default=None, description="Only jobs of this target.")
     status: Literal[JobStatus.PENDING, JobStatus.IN_PROGRESS] | None = None
 
 
 class RerunJob(ReasonRequest):
-    """How a job is done once more."""
+    """A request to rerun a job."""
 
-    follow: bool = Field(
-        default=False, description="with the steps that need its step, if a new run is made for it"
-    )
+    follow: bool = Field(default=False, description="If a new run is needed, include the dependent steps.")
 
 
 class JobCancelled(Answer):
-    """What the cancel of a job did."""
+    """The result of cancelling a job."""
 
     job_id: UUID
     status: JobStatus
-    changed: bool = Field(description="false: it had been cancelled before")
+    changed: bool = Field(description="False if the job was already cancelled.")
 
 
 class Operation(Answer):
-    """One act on many jobs, and how far it has come."""
+    """A bulk action on jobs, and its progress."""
 
     id: UUID
     action: str
     filter: dict[str, str]
     reason: str | None
     created_by: str | None
-    as_of: datetime = Field(description="jobs written later are not touched")
-    matched: int = Field(description="jobs that fitted, so far")
-    changed: int = Field(description="those of them that had not ended meanwhile, and were changed")
+    as_of: datetime = Field(description="Jobs created after this time are not affected.")
+    matched: int = Field(description="The number of matching jobs found so far.")
+    changed: int = Field(description="How many of those jobs were still unfinished and have been cancelled.")
     is_aborted: bool
     finished_at: datetime | None
 
 
 class JobQuery(PageQuery):
-    """Which jobs."""
+    """Filters for listing jobs."""
 
-    run: UUID | None = Field(None, description="id of a run")
-    step: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="id of a step")
-    tool: str | None = Field(None, max_length=80, pattern=r"^[a-z0-9_-]+$", description="id of a tool")
-    status: list[JobStatus] = Field(default_factory=list, max_length=6, description="may be repeated")
+    run: UUID | None = Field(None, description="Only jobs of this run.")
+    step: StepName | None = Field(None, description="Only jobs of this step.")
+    tool: ToolId | None = Field(None, description="Only jobs of this tool.")
+    status: list[JobStatus] = Field(
+        default_factory=list, max_length=6, description="Repeat to match several."
+    )
     retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
 
     @property
     def filters(self) -> JobFilter:
-        """The filter as the query knows it."""
         return JobFilter(self.run, self.step, self.tool, self.status, self.retried)
 
 
 class ResultQuery(BaseModel):
-    """Which result."""
-
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    attempt: int | None = Field(None, ge=1, lt=2**31, description="default: the last that left something")
+    attempt: int | None = Field(None, ge=1, lt=2**31, description="Defaults to the latest with a result.")
 
 
 class StepQuery(BaseModel):
-    """Which jobs of the run."""
-
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    step: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="only of this step")
+    step: StepName | None = Field(None, description="Only jobs of this step.")

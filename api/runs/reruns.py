@@ -1,4 +1,4 @@
-"""A re-run as an answer: given once per Idempotency-Key, and its run started at once."""
+"""The idempotent response handling that the rerun and re-merge routes share."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from workflows.starters import RunToStart
 
 @dataclass(frozen=True, slots=True)
 class RerunResponder:
-    """What an answer needs besides the rows; made for each request."""
+    """A per-request dependency that performs a rerun and starts the new run's workflow."""
 
     response: Response
     background: BackgroundTasks
@@ -29,21 +29,17 @@ class RerunResponder:
         request: IdempotentRequest | None,
         action: Callable[[], Awaitable[rerun.RerunResult]],
     ) -> Rerun:
-        """Re-runs, or repeats the answer of the same request; `Location` is the run that does it.
+        """Call `action` once per idempotency key, and set `Location` to the run that performs the rerun."""
 
-        Raises:
-            InFlight, Invalid: as `runlane.db.idempotency.begin`.
-        """
-
-        async def rerun() -> Answer:
+        async def perform() -> Answer:
             result = await action()
             if (started := result.started) is not None:
                 to_start = RunToStart(result.run_id, started.workspace_id, started.name, started.kind)
                 self.background.add_task(self.resources.starter.start_soon, to_start)  # runs after the commit
-            answer = Rerun(run_id=result.run_id, job_id=result.job_id, changed=result.is_new)
-            return Answer(202, answer.model_dump(mode="json"))
+            body = Rerun(run_id=result.run_id, job_id=result.job_id, changed=result.is_new)
+            return Answer(202, body.model_dump(mode="json"))
 
-        stored = await idempotency.once(conn, request, rerun)
+        stored = await idempotency.once(conn, request, perform)
         result = Rerun.model_validate(stored.response)
         self.response.headers["Location"] = f"/v1/runs/{result.run_id}"
         return result

@@ -30,6 +30,8 @@ from api.runs.schemas import (
 from api.schemas import PageOf, ReasonRequest, reason_of
 from runlane.bus.audit import StepRef
 from runlane.core.errors import Conflict, NotFound
+from runlane.db import idempotency
+from runlane.db.idempotency import Answer
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.policies import pauses
@@ -38,43 +40,30 @@ from runlane.registry.runs import cancel, priority, rerun, start
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.plan import build_plan, draft_run
 from runlane.registry.runs.queries import get_progress
-from runlane.registry.runs.start import ROUTE, RunRequest, accept_run
+from runlane.registry.runs.start import RunRequest
 from workflows.starters import RunToStart
-
-
-async def plan_run(access: Access, resources: Resources, request: RunRequest) -> RunPlan:
-    """Says what a request would start; nothing of it stays.
-
-    Raises:
-        Refused: for the same reasons as a start.
-    """
-    draft = await draft_run(access.conn, request)
-    # shared workers belong to no workspace, so only the system role sees how many there are
-    async with resources.system_pool.acquire() as conn:
-        routes = [
-            await load_routes(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
-            for toolset in draft.toolsets
-        ]
-    return RunPlan.model_validate(build_plan(draft, routes), from_attributes=True)
-
 
 router = APIRouter(tags=["runs"])
 
-RunId = Annotated[UUID, Path(description="id of a run")]
+RunId = Annotated[UUID, Path(description="The run's id.")]
+StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", description="The step's id.")]
 
 
 @router.get("/runs")
 async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
-    """Lists runs; sorts by `created_at`, `name`, `status` or `started_by`."""
+    """List runs. Sort by `created_at`, `name`, `status` or `started_by`."""
     page = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Run].model_validate(page, from_attributes=True)
+    return PageOf[Run].model_validate(page)
 
 
 @router.post(
     "/runs",
     status_code=202,
     response_model=RunRef,
-    responses={200: {"model": RunPlan, "description": "the plan"}, **problems(NotFound, Conflict)},
+    responses={
+        200: {"model": RunPlan, "description": "The result of a dry run."},
+        **problems(NotFound, Conflict),
+    },
 )
 async def start_run(
     access: WriteRuns,
@@ -85,33 +74,42 @@ async def start_run(
     resources: AppResources,
     key: IdempotencyKey = None,
 ) -> RunRef | Response:
-    """Accepts a run: its rows are written when this answers. `Location` is where to watch it."""
+    """Start a run. It is stored durably before the response is sent, and `Location` points to it."""
+    request = RunRequest(workspace_id=access.workspace_id, created_by=access.principal.name, **dict(body))
     if query.plan:
-        plan = await plan_run(access, resources, _request(access, body))
+        plan = await _plan_run(access, resources, request)
         return JSONResponse(plan.model_dump(mode="json"))
-    accepted = await accept_run(access.conn, _request(access, body), keyed(access, ROUTE, key, body))
-    ref = RunRef.model_validate(accepted.stored.response)
-    if (run := accepted.started) is None:
+    is_replay = True
+
+    async def create() -> Answer:
+        nonlocal is_replay
+        is_replay = False
+        run = await start.resolve_request(access.conn, request)
+        run_id = (await start.start_run(access.conn, run)).run_id
+        to_start = RunToStart(run_id, run.workspace_id, run.name, run.kind)
+        background.add_task(resources.starter.start_soon, to_start)  # Runs after the commit.
+        return Answer(202, RunRef(run_id=run_id, status=RunStatus.ACCEPTED).model_dump(mode="json"))
+
+    stored = await idempotency.once(access.conn, keyed(access, "POST /v1/runs", key, body), create)
+    ref = RunRef.model_validate(stored.response)
+    if is_replay:
         response.headers["Idempotency-Replayed"] = "true"
-    else:
-        to_start = RunToStart(ref.run_id, run.workspace_id, run.name, run.kind)
-        background.add_task(resources.starter.start_soon, to_start)  # runs after the commit
     response.headers["Location"] = f"/v1/runs/{ref.run_id}"
     return ref
 
 
 @router.get("/runs/{run_id}", responses=problems(NotFound))
 async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
-    """Shows one run with its steps and its jobs counted by status."""
+    """Get a run with its steps and job counts."""
     found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.tallies)
     return RunDetail.model_validate(found)
 
 
 @router.post("/runs/{run_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunCancelled:
-    """Cancels a run, final at once, and its jobs that have not ended; results in flight are discarded.
+    """Cancel a run and its unfinished jobs, discarding results in flight. This cannot be undone.
 
-    Of more than a thousand jobs the rest follows in portions, as an operation; nothing of them is begun.
+    Jobs beyond the first 1,000 are cancelled by a background operation and cannot start in the meantime.
     """
     audit = access.act(reason_of(body))
     result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
@@ -124,7 +122,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     responses=problems(NotFound, Conflict),
 )
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
-    """Lets an open run go on: lifts its pause, and starts its workflow if it is gone. Else harmless."""
+    """Resume a paused run, and restart its workflow if it was terminated. Safe to repeat."""
     audit = access.act(reason_of(body))
     status = await start.resume_run(access.conn, access.workspace_id, run_id, audit)
     return RunRef(run_id=run_id, status=status)
@@ -132,7 +130,7 @@ async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 
 @router.post("/runs/{run_id}/pause", responses=problems(NotFound, Conflict))
 async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> Pause:
-    """Stops dispatch of a run until it is resumed; what runs is finished."""
+    """Pause a run. Running jobs finish, and no new ones start until it is resumed."""
     request = NewPause(access.workspace_id, run_id=run_id)
     result = await pauses.create_pause(access.conn, request, access.act(reason_of(body)))
     return Pause.model_validate(result.row)
@@ -140,7 +138,7 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
 
 @router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> PriorityChanged:
-    """Gives a run a priority, with all its jobs that have not ended or are still to come."""
+    """Set the priority of a run, including its unfinished and future jobs."""
     audit = access.act(body.reason)
     result = await priority.set_run_priority(access.conn, access.workspace_id, run_id, body.priority, audit)
     return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
@@ -158,7 +156,7 @@ async def rerun_run(
     body: RerunRun | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Does a run once more as a new run: whole, or from a step on with all that needs it."""
+    """Start a new run that repeats this one, either entirely or from one step onward."""
     options = body or RerunRun()
     conn, audit = access.conn, access.act(options.reason)
     request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, options)
@@ -170,28 +168,11 @@ async def rerun_run(
     )
 
 
-def _request(access: WriteRuns, body: NewRun) -> RunRequest:
-    return RunRequest(
-        workspace_id=access.workspace_id,
-        definition=body.definition,
-        targets=body.targets,
-        groups=body.groups,
-        tags=body.tags,
-        name=body.name,
-        priority=body.priority,
-        config=body.config,
-        created_by=access.principal.name,
-    )
-
-
-StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", description="id of a step")]
-
-
 @router.post("/runs/{run_id}/steps/{step_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_step(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepCancelled:
-    """Cancels a step and its jobs that have not ended. Steps that need it are skipped, others go on."""
+    """Cancel a step and its unfinished jobs. Dependent steps are skipped, and other branches continue."""
     audit = access.act(reason_of(body))
     result = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=result.jobs)
@@ -201,7 +182,7 @@ async def cancel_step(
 async def set_step_priority(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
 ) -> PriorityChanged:
-    """Gives a step a priority, and its jobs that have not ended or are still to come."""
+    """Set the priority of a step, including its unfinished and future jobs."""
     step = StepRef(access.workspace_id, run_id, step_id)
     result = await priority.set_step_priority(access.conn, step, body.priority, access.act(body.reason))
     return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
@@ -209,6 +190,17 @@ async def set_step_priority(
 
 @router.get("/runs/{run_id}/progress", responses=problems(NotFound))
 async def get_run_progress(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunProgress:
-    """Counts the jobs of a run by step and status, and estimates when each step and the run ends."""
+    """Get a run's job counts by step and status, with estimates of the remaining time."""
     found = await get_progress(access.conn, access.workspace_id, run_id, resources.tallies)
-    return RunProgress.model_validate(found, from_attributes=True)
+    return RunProgress.model_validate(found)
+
+
+async def _plan_run(access: Access, resources: Resources, request: RunRequest) -> RunPlan:
+    draft = await draft_run(access.conn, request)
+    # Shared workers belong to no workspace, so only the system role can count them.
+    async with resources.system_pool.acquire() as conn:
+        routes = [
+            await load_routes(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
+            for toolset in draft.toolsets
+        ]
+    return RunPlan.model_validate(build_plan(draft, routes))

@@ -25,32 +25,32 @@ from runlane.registry.runs.queries import RunFilter
 
 
 class NewRun(Request):
-    """What to run on which targets: those that `targets`, `groups` or `tags` name when the run starts."""
+    """A request to run a definition on the targets that `targets`, `groups` or `tags` select at its start."""
 
     definition: DefinitionSource
     targets: TargetIds = Field(default_factory=list)
     groups: GroupNames = Field(default_factory=list)
     tags: TagNames = Field(default_factory=list)
-    name: Name | None = Field(None, description="for people; default: the definition's name")
+    name: Name | None = Field(None, description="A display name. Defaults to the definition's name.")
     priority: Priority = Priority.NORMAL
     config: StepOptions = Field(default_factory=dict)
 
 
 class RunRef(Answer):
-    """A run that was accepted, or whose state was changed."""
+    """A run's id and status."""
 
     run_id: UUID
     status: RunStatus
 
 
 class RunCancelled(RunRef):
-    """What a cancel did."""
+    """The result of cancelling a run."""
 
-    jobs: int = Field(description="jobs that were cancelled; 0 when the run had been cancelled before")
+    jobs: int = Field(description="The number of jobs cancelled; 0 if the run was already cancelled.")
 
 
 class Run(Answer):
-    """A run in a list."""
+    """One execution of a definition on a set of targets."""
 
     id: UUID
     name: str
@@ -59,11 +59,11 @@ class Run(Answer):
     trigger: str
     priority: int
     rerun_of: UUID | None
-    definition_id: UUID | None = Field(description="the saved definition that it was started from")
+    definition_id: UUID | None = Field(description="The saved definition that the run was started from.")
     definition_version: int | None
-    project_id: UUID | None = Field(description="the project that it is for")
+    project_id: UUID | None = Field(description="The project that the run belongs to.")
     created_by: str | None
-    blocked_reason: str | None = Field(description="what only a person can give and the run waits for")
+    blocked_reason: str | None = Field(description="A problem that blocks the run until an operator acts.")
     created_at: datetime
     started_at: datetime | None
     closed_at: datetime | None
@@ -85,7 +85,7 @@ class Step(Answer):
 class RunDetail(Run):
     """A run with its steps, and its jobs counted by status."""
 
-    targets: list[UUID] = Field(description="the first 1,000")
+    targets: list[UUID] = Field(description="The ids of the first 1,000 targets.")
     target_values: list[str] = Field(description="Domains, addresses or networks of the first 10 targets.")
     targets_total: int
     jobs: dict[JobStatus, int]
@@ -93,60 +93,56 @@ class RunDetail(Run):
 
 
 class NewPriority(ReasonRequest):
-    """The priority from now on."""
+    """A request to change a priority."""
 
     priority: Priority
 
 
 class RerunRun(ReasonRequest):
-    """From where a run is done once more."""
+    """A request to repeat a run."""
 
-    from_step: StepName | None = Field(
-        default=None, description="this step and all that needs it; null: the whole run"
-    )
+    from_step: StepName | None = Field(default=None, description="Repeat only this step and its dependents.")
 
 
 class StepCancelled(Answer):
-    """What the cancel of a step did."""
+    """The result of cancelling a step."""
 
     run_id: UUID
     step_id: str
-    jobs: int = Field(description="jobs that were cancelled; 0 when the step had been cancelled before")
+    jobs: int = Field(description="The number of jobs cancelled; 0 if the step was already cancelled.")
 
 
 class PriorityChanged(Answer):
-    """What a change of priority did."""
+    """The result of a priority change."""
 
     run_id: UUID
     priority: Priority
-    jobs: int = Field(description="jobs that had another priority before")
-    moved: int = Field(description="those of them that wait, and are dispatched anew in their new place")
+    jobs: int = Field(description="The number of jobs whose priority changed.")
+    moved: int = Field(description="How many of those jobs were pending and have been requeued.")
 
 
 class Rerun(Answer):
-    """What does it once more."""
+    """The run and job that perform a rerun."""
 
-    run_id: UUID = Field(description="the run that does it: a new one, or the same if the step is open")
-    job_id: UUID | None = Field(description="the new job; null when a whole step or run is done once more")
-    changed: bool = Field(
-        description="false: the re-run that was wanted before has not ended, and this is it"
-    )
+    run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
+    job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")
+    changed: bool = Field(description="False if an unfinished earlier rerun was returned instead.")
 
 
 class Estimate(Answer):
-    """How long something takes yet: `left_s`, or why nobody can tell."""
+    """The estimated remaining time, or the reason why it is `unknown`."""
 
-    left_s: float | None = Field(description="seconds")
-    per_minute: float | None = Field(description="jobs that end in a minute")
+    left_s: float | None = Field(description="Remaining seconds.")
+    per_minute: float | None = Field(description="Jobs finished per minute.")
     unknown: str | None
 
 
 class StepProgress(Answer):
-    """How far a step is."""
+    """A step's job counts and remaining time."""
 
     step_id: str
     status: StepStatus
-    is_admitted: bool = Field(description="false while more jobs of it may still be written")
+    is_admitted: bool = Field(description="False while jobs are still being created.")
     total: int
     ended: int
     jobs: dict[JobStatus, int]
@@ -154,7 +150,7 @@ class StepProgress(Answer):
 
 
 class RunProgress(Answer):
-    """How far a run is."""
+    """A run's job counts and remaining time."""
 
     run_id: UUID
     status: RunStatus
@@ -169,29 +165,29 @@ class RoutePlan(Answer):
     """Jobs of a step that would go to the same queue."""
 
     task_queue: str
-    network: str | None = Field(description="internal network of the targets")
+    network: str | None = Field(description="The internal network of the targets.")
     jobs: int
-    slots: int = Field(description="of live workers that serve the queue")
+    slots: int = Field(description="Total slots of the online workers that poll the queue.")
 
 
 class StepPlan(Answer):
-    """What a step would do, as far as that is known now."""
+    """The forecast for one step, based on the current inventory."""
 
     step_id: str
     name: str
     tool_id: str
     toolset: str
     needs: list[str]
-    config: dict[str, object] = Field(description="options, those of its profile included")
+    config: dict[str, object] = Field(description="The effective options, including the config profile's.")
     jobs: int
-    is_exact: bool = Field(description="false if earlier steps may find more, or there are more than counted")
-    skipped: dict[str, int] = Field(description="jobs that would be skipped at once, by reason")
+    is_exact: bool = Field(description="False if `jobs` is only a lower bound.")
+    skipped: dict[str, int] = Field(description="Jobs that would be skipped immediately, by reason.")
     routes: list[RoutePlan]
-    missing: list[str] = Field(description="what no live worker serves")
+    missing: list[str] = Field(description="Descriptions of missing workers and disabled tools.")
 
 
 class RunPlan(Answer):
-    """What a request would start. Nothing was written."""
+    """The result of a dry run."""
 
     name: str
     jobs: int
@@ -200,24 +196,23 @@ class RunPlan(Answer):
 
 
 class RunQuery(PageQuery):
-    """Which runs."""
+    """Filters for listing runs."""
 
-    status: list[RunStatus] = Field(default_factory=list, max_length=5, description="may be repeated")
-    kind: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="kind of run")
-    name: Printable | None = Field(None, max_length=200, description="a part of the name, in any case")
-    started_by: Printable | None = Field(None, max_length=200, description="name of whoever started it")
-    since: Moment | None = Field(None, description="created at this moment or later")
-    until: Moment | None = Field(None, description="created before this moment")
+    status: list[RunStatus] = Field(
+        default_factory=list, max_length=5, description="Repeat to match several."
+    )
+    kind: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="The kind of run.")
+    name: Printable | None = Field(None, max_length=200, description="A case-insensitive part of the name.")
+    started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
+    since: Moment | None = Field(None, description="Only runs created at or after this time.")
+    until: Moment | None = Field(None, description="Only runs created before this time.")
 
     @property
     def filters(self) -> RunFilter:
-        """The filter as the query knows it."""
         return RunFilter(self.status, self.kind, self.name, self.started_by, self.since, self.until)
 
 
 class StartQuery(BaseModel):
-    """Whether to start."""
-
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    plan: bool = Field(default=False, description="only say what the run would do; nothing is written")
+    plan: bool = Field(default=False, description="Return a dry-run plan instead of starting the run.")

@@ -1,6 +1,6 @@
-"""The immediate try to start a run's workflow: the common case waits for no relay.
+"""The fast path that starts a run's workflow without waiting for the command relay.
 
-The command row is written with the run, so whatever fails here is made up for by the command relay.
+A start command is stored with the run, so the relay recovers from any failure here.
 """
 
 import asyncio
@@ -19,13 +19,13 @@ from workflows.dispatcher import DispatchLimits
 from workflows.starters import RunToStart, start_run_workflow
 
 START_TIMEOUT: Final = timedelta(seconds=5)
-"""After this the relay has the run; holding on to it would pile up tries while Temporal is away."""
+"""Prevents tasks from piling up while Temporal is unavailable."""
 
 log = structlog.get_logger(__name__)
 
 
 class RunStarter:
-    """Starts workflows in the background of requests; `close()` gives up those that are not done."""
+    """A set of background tasks that start run workflows."""
 
     def __init__(self, client: Client, pool: Pool, limits: DispatchLimits) -> None:
         self._client = client
@@ -34,13 +34,13 @@ class RunStarter:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start_soon(self, run: RunToStart) -> None:
-        """Begins a try and returns at once. The run's rows must be committed."""
+        """Start the workflow in the background. The run must already be committed."""
         task = asyncio.create_task(self._start(run), name=f"start-{run.run_id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Gives up what is not done."""
+        """Cancel unfinished starts, leaving them to the relay."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -54,6 +54,6 @@ class RunStarter:
                 await start_run_workflow(self._client, replace(run, summary=summary), self._limits)
                 async with self._pool.acquire() as conn:
                     await commands.mark_started(conn, run.run_id)
-        # RuntimeError: a client that never connected says so with it.
+        # A Temporal client that has never connected raises RuntimeError.
         except (RPCError, RuntimeError, *DRIVER_ERRORS) as error:
             log.warning("start_left_to_relay", run_id=str(run.run_id), error=str(error)[:200])

@@ -16,26 +16,24 @@ from runlane.registry.automation import firings, schedules
 
 router = APIRouter(tags=["schedules"])
 
-ScheduleId = Annotated[UUID, Path(description="id of a schedule")]
+ScheduleId = Annotated[UUID, Path(description="The schedule's id.")]
 
 ROUTE = "POST /v1/schedules"
-CREATED = 201
-FIRED = 200
 
 
-@router.post("/schedules", status_code=CREATED, responses=problems(Conflict))
+@router.post("/schedules", status_code=201, responses=problems(Conflict))
 async def create_schedule(
     access: WriteRuns, body: NewSchedule, response: Response, key: IdempotencyKey = None
 ) -> Schedule:
-    """Makes a schedule. What is wrong with it is said all at once."""
+    """Create a schedule. All validation errors are reported at once."""
     conn = access.conn
     request = schedules.NewSchedule(access.workspace_id, body.name, body.run, body.spec)
 
-    async def make() -> Answer:
+    async def create() -> Answer:
         schedule = await schedules.create_schedule(conn, request, access.act(None))
-        return Answer(CREATED, Schedule.model_validate(schedule).model_dump(mode="json"))
+        return Answer(201, Schedule.model_validate(schedule).model_dump(mode="json"))
 
-    stored = await once(conn, keyed(access, ROUTE, key, body), make)
+    stored = await once(conn, keyed(access, ROUTE, key, body), create)
     schedule = Schedule.model_validate(stored.response)
     response.headers["Location"] = f"/v1/schedules/{schedule.id}"
     response.headers["ETag"] = etag(schedule.version)
@@ -44,24 +42,21 @@ async def create_schedule(
 
 @router.get("/schedules")
 async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
-    """Lists schedules; sorts by `created_at` or `name`."""
+    """List schedules. Sort by `created_at` or `name`."""
     page = await schedules.list_schedules(access.conn, access.workspace_id, query.page)
-    return PageOf[Schedule].model_validate(page, from_attributes=True)
+    return PageOf[Schedule].model_validate(page)
 
 
 @router.get("/schedules/{schedule_id}", responses=problems(NotFound))
 async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
-    """Shows one schedule and when it fires next."""
+    """Get a schedule and its next firing times."""
     row = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
     schedule = Schedule.model_validate(row)
     response.headers["ETag"] = etag(schedule.version)
     return schedule
 
 
-@router.patch(
-    "/schedules/{schedule_id}",
-    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
-)
+@router.patch("/schedules/{schedule_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired))
 async def update_schedule(
     access: WriteRuns,
     schedule_id: ScheduleId,
@@ -69,7 +64,7 @@ async def update_schedule(
     response: Response,
     if_match: IfMatch = None,
 ) -> Schedule:
-    """Changes what a schedule starts, when, or its name; its runs go on. `If-Match` is its `ETag`."""
+    """Update a schedule without affecting its open runs. Send its `ETag` in `If-Match`."""
     request = schedules.ScheduleChanges(version_in(if_match), body.name, body.run, body.spec)
     row = await schedules.update_schedule(
         access.conn, access.workspace_id, schedule_id, request, access.act(None)
@@ -83,14 +78,14 @@ async def update_schedule(
 async def trigger_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None, key: IdempotencyKey = None
 ) -> ScheduleFiring:
-    """Fires a schedule now, also a paused one; answers what became of it, as the ledger has it."""
+    """Trigger a schedule now, even if it is paused. Its overlap policy applies."""
     request, conn = body or ReasonRequest(), access.conn
 
-    async def make() -> Answer:
+    async def trigger() -> Answer:
         firing = await firings.fire_now(conn, access.workspace_id, schedule_id, access.act(request.reason))
-        return Answer(FIRED, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
+        return Answer(200, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
 
-    stored = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, request), make)
+    stored = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, request), trigger)
     return ScheduleFiring.model_validate(stored.response)
 
 
@@ -98,17 +93,16 @@ async def trigger_schedule(
 async def list_schedule_firings(
     access: ReadRuns, schedule_id: ScheduleId, query: Paging
 ) -> PageOf[ScheduleFiring]:
-    """Lists what became of each fire: ran, skipped, buffered or missed, and why; sorts by `due_at`."""
-    await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
-    page = await schedules.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
-    return PageOf[ScheduleFiring].model_validate(page, from_attributes=True)
+    """List a schedule's firings with their outcome: ran, skipped, buffered or missed. Sort by `due_at`."""
+    page = await firings.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
+    return PageOf[ScheduleFiring].model_validate(page)
 
 
 @router.post("/schedules/{schedule_id}/pause", responses=problems(NotFound))
 async def pause_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
-    """Lets a schedule fire no more until it is resumed; its runs go on."""
+    """Pause a schedule. Its open runs continue."""
     audit = access.act(reason_of(body))
     row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
@@ -118,7 +112,7 @@ async def pause_schedule(
 async def resume_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
-    """Lets a schedule fire again from now on; what was due meanwhile is not made up for."""
+    """Resume a schedule. Firings that were due during the pause are not caught up."""
     audit = access.act(reason_of(body))
     row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
@@ -126,7 +120,7 @@ async def resume_schedule(
 
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
-    """Deletes a schedule; its runs go on."""
+    """Delete a schedule. Its open runs continue."""
     audit = access.act(reason)
     row = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)

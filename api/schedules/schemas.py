@@ -39,57 +39,55 @@ Cron = Annotated[
     Printable,
     StringConstraints(max_length=200),
     Field(
-        description="minute, hour, day of month, month, day of week; all must fit; or @daily and the like",
+        description="A five-field cron expression, or a shorthand such as `@daily`.",
         examples=["30 2 * * 1-5"],
     ),
 ]
-EverySeconds = Annotated[int, Field(ge=MIN_EVERY_S, le=MAX_EVERY_S, description="seconds")]
+EverySeconds = Annotated[int, Field(ge=MIN_EVERY_S, le=MAX_EVERY_S, description="The interval in seconds.")]
 ZoneName = Annotated[
     Printable,
     StringConstraints(max_length=64),
-    Field(description="of the cron expression", examples=["Europe/Berlin"]),
+    Field(description="The time zone of the cron expression.", examples=["Europe/Berlin"]),
 ]
-JitterSeconds = Annotated[int, Field(ge=0, le=MAX_JITTER_S, description="a fire is late by up to this")]
+JitterSeconds = Annotated[int, Field(ge=0, le=MAX_JITTER_S, description="Maximum random delay in seconds.")]
 CatchUpSeconds = Annotated[
     int,
     Field(
         ge=MIN_CATCH_UP_S,
         le=MAX_CATCH_UP_S,
-        description="after an outage, fires are made up for that are not older than this",
+        description="After an outage, firings up to this many seconds old are caught up.",
     ),
 ]
 
 _RUN_FIELDS: Final = {"definition", "targets", "groups", "tags", "config", "priority"}
-"""Fields that say what a fire starts; all but the name say when."""
+"""The fields of the run template. All others except `name` define the timing."""
 
 
 class NewSchedule(NewRun):
-    """What to run when. Either `cron` or `every_s`."""
+    """A request to create a schedule. Set exactly one of `cron` and `every_s`."""
 
     name: ScheduleName
     cron: Cron | None = None
     every_s: EverySeconds | None = None
     time_zone: ZoneName = "UTC"
     jitter_s: JitterSeconds = DEFAULT_JITTER_S
-    overlap: Overlap = Field(
-        default=Overlap.SKIP, description="what becomes of a fire while a run of the schedule is open"
-    )
+    overlap: Overlap = Field(default=Overlap.SKIP, description="Applies while an earlier run is open.")
     catch_up_s: CatchUpSeconds = DEFAULT_CATCH_UP_S
-    ends_at: Moment | None = Field(default=None, description="no fire after this moment")
+    ends_at: Moment | None = Field(default=None, description="The schedule does not fire after this time.")
 
     @property
     def run(self) -> dict[str, object]:
-        """What a fire starts, as it is kept."""
+        """The run template in its stored form."""
         return self.model_dump(mode="json", include=_RUN_FIELDS)
 
     @property
     def spec(self) -> dict[str, object]:
-        """When it fires, as it is kept."""
+        """The timing in its stored form."""
         return self.model_dump(mode="json", exclude={"name", *_RUN_FIELDS})
 
 
 class ScheduleUpdate(Request):
-    """What is to be changed; what is left out stays. Of `cron` and `every_s`, one takes the other's place."""
+    """A partial update of a schedule. Setting `cron` clears `every_s`, and vice versa."""
 
     name: ScheduleName | None = None
     definition: DefinitionSource | None = None
@@ -104,16 +102,16 @@ class ScheduleUpdate(Request):
     jitter_s: JitterSeconds | None = None
     overlap: Overlap | None = None
     catch_up_s: CatchUpSeconds | None = None
-    ends_at: Moment | None = Field(default=None, description="null: it goes on for ever")
+    ends_at: Moment | None = Field(default=None, description="Send null to remove the end time.")
 
     @property
     def run(self) -> dict[str, object]:
-        """What of its run is changed."""
+        """The changed fields of the run template."""
         return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
     def spec(self) -> dict[str, object]:
-        """What of its times is changed."""
+        """The changed fields of the timing."""
         fields = {
             name: value
             for name, value in self._provided_fields().items()
@@ -130,7 +128,7 @@ class ScheduleUpdate(Request):
 
 
 class ScheduleSpec(Answer):
-    """When a schedule fires."""
+    """The timing of a schedule."""
 
     cron: str | None
     every_s: int | None
@@ -142,7 +140,7 @@ class ScheduleSpec(Answer):
 
 
 class ScheduledRun(Answer):
-    """What a fire starts."""
+    """The template of the runs that a schedule starts."""
 
     definition: str | JsonObject
     targets: list[UUID]
@@ -153,26 +151,26 @@ class ScheduledRun(Answer):
 
 
 class Schedule(Answer):
-    """A schedule."""
+    """A recurring run."""
 
     id: UUID
     name: str
     spec: ScheduleSpec
     run: ScheduledRun
-    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    version: int = Field(description="Incremented on every change, and also sent as the `ETag`.")
     created_by: str | None
     created_at: datetime
     paused_at: datetime | None
     deleted_at: datetime | None
-    next_fires: list[datetime] = Field(description="nominal times, without jitter; none while it is paused")
+    next_firings: list[datetime] = Field(description="Upcoming times without jitter; empty while paused.")
 
 
 class ScheduleFiring(Answer):
-    """A fire of a schedule, as the ledger has it."""
+    """An entry of a schedule's firing history."""
 
-    due_at: datetime = Field(description="nominal time")
+    due_at: datetime = Field(description="The scheduled time, without jitter.")
     outcome: FiringOutcome
     reason: str | None
     run_id: UUID | None
-    requested_by: str | None = Field(description="who wanted it now; null: the clock")
+    requested_by: str | None = Field(description="The user who triggered the firing manually, if any.")
     recorded_at: datetime

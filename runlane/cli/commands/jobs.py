@@ -190,7 +190,7 @@ def explain(job: JobId, as_json: JsonFlag = False) -> None:
     if found["explanation"] is not None:
         for check in get_field(get_field(found, "explanation", Json), "checks", list[Json]):
             print(
-                "  ✗" if check["is_holding"] else "  ✓",
+                "  ✗" if check["is_blocking"] else "  ✓",
                 f"{check['reason']:<18} {escape_controls(check['text'])}",
             )
 

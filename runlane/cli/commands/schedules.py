@@ -35,7 +35,7 @@ app = typer.Typer(no_args_is_help=True, help="Schedule recurring scans.")
 PATH: Final = "/v1/schedules"
 COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("CRON", "spec.cron"),
-    Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_fires"),
+    Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_firings"),
     Column("PAUSED", "paused_at"), Column("BY", "created_by"),
 )  # fmt: skip
 HISTORY_COLUMNS = (
@@ -193,6 +193,6 @@ def _print(found: Json, as_json: bool) -> None:
         [
             *shown,
             ("PAUSED", found["paused_at"]),
-            ("NEXT", ", ".join(get_field(found, "next_fires", list[str]))),
+            ("NEXT", ", ".join(get_field(found, "next_firings", list[str]))),
         ]
     )

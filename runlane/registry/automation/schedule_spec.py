@@ -1,11 +1,10 @@
-"""Schedules of a workspace: when they fire, and what becomes of a fire. Pure.
+"""Pure rules for schedules: cron parsing, firing times and the overlap policy.
 
-A schedule has a cron expression in a time zone, or an interval. The calendar is ours and is told to Temporal
-field by field, so that both mean the same times: five fields, all of which must fit. Day of month and day of
-week exclude each other, because some programs join them by "or" and others by "and".
+Cron expressions are parsed here and passed to Temporal field by field, so that both compute the same times.
+Day of month and day of week cannot be combined, because cron implementations disagree on the meaning.
 
-Where clocks change, a time that does not exist is passed over. One that occurs twice is listed twice;
-Temporal fires at one of the two or at both, so neither is ever said to be missed.
+At daylight saving changes, a nonexistent local time is skipped and an ambiguous one is listed twice.
+Temporal may fire at either or both, so an ambiguous time is never reported as missed.
 """
 
 import re
@@ -13,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -23,16 +22,14 @@ MAX_JITTER_S: Final = 3_600
 MIN_CATCH_UP_S: Final = 60
 MAX_CATCH_UP_S: Final = 7 * 86_400
 DEFAULT_JITTER_S: Final = 60
-"""Many schedules say midnight: each is late by a share of this that its id decides."""
+"""Spreads out the many schedules that fire at the same time, such as midnight."""
 DEFAULT_CATCH_UP_S: Final = 3_600
-MAX_SCHEDULES: Final = 200
-"""Schedules of one workspace."""
 
 MISSED_GRACE_S: Final = 120
-"""A fire that is not in the ledger so long after its last chance was missed."""
+"""Time after the catch-up window and jitter until an unrecorded firing counts as missed."""
 
 _SEARCH_DAYS: Final = 8 * 366
-"""How far a calendar is searched: 29 February may be eight years away."""
+"""The search horizon for the next firing. February 29 can be eight years away."""
 
 _FIELD: Final = re.compile(r"(\*|[0-9a-z]{1,3})(?:-([0-9a-z]{1,3}))?(?:/([0-9]{1,2}))?\Z")
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -47,7 +44,7 @@ _SHORTHANDS: Final = {
 
 
 class Overlap(StrEnum):
-    """What becomes of a fire while a run of the same schedule is open."""
+    """The policy for a firing that is due while a run of the same schedule is open."""
 
     SKIP = "skip"
     BUFFER_ONE = "buffer_one"
@@ -56,7 +53,7 @@ class Overlap(StrEnum):
 
 
 class FiringOutcome(StrEnum):
-    """What became of a fire, as in `schedule_firings.outcome`."""
+    """The outcome of a schedule firing."""
 
     RAN = "ran"
     SKIPPED = "skipped"
@@ -66,7 +63,7 @@ class FiringOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Calendar:
-    """The minutes, hours, days and months at which to fire; weekdays from Sunday, 0."""
+    """The allowed values of each cron field. Weekday 0 is Sunday."""
 
     minutes: tuple[int, ...]
     hours: tuple[int, ...]
@@ -77,7 +74,7 @@ class Calendar:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleTiming:
-    """When a schedule fires: by a calendar, or every so many seconds. `phase_s` is part of an interval."""
+    """A schedule's timing: a calendar, or an interval of `every_s` seconds offset by `phase_s`."""
 
     calendar: Calendar | None
     every_s: int
@@ -89,7 +86,7 @@ class ScheduleTiming:
     ends_at: datetime | None
 
     def next_firing(self, after: datetime) -> datetime | None:
-        """The first nominal time after this one; None: never again."""
+        """Return the first scheduled time later than `after`, or None if there is none."""
         if self.calendar is None:
             number = (int(after.timestamp()) - self.phase_s) // self.every_s + 1
             found: datetime | None = datetime.fromtimestamp(number * self.every_s + self.phase_s, UTC)
@@ -98,7 +95,7 @@ class ScheduleTiming:
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def is_ambiguous(self, moment: datetime) -> bool:
-        """Whether clocks show the time of this moment twice."""
+        """Return whether a cron time occurs twice because clocks are set back."""
         local = moment.astimezone(ZoneInfo(self.time_zone))
         return (
             self.calendar is not None
@@ -106,38 +103,34 @@ class ScheduleTiming:
         )
 
     def next_firings(self, after: datetime, count: int) -> list[datetime]:
-        """The next so many nominal times, or as many as there are."""
+        """Return up to `count` scheduled times later than `after`."""
         found: list[datetime] = []
         while len(found) < count and (following := self.next_firing(after)) is not None:
             found.append(after := following)
         return found
 
 
-def parse_timing(spec: Mapping[str, object], schedule_id: UUID) -> ScheduleTiming:
-    """Reads the form that is kept on the row. Intervals of different schedules begin at different moments.
-
-    Raises:
-        ValueError: it is not of that form; `validate_spec` says why.
-    """
-    cron, every_s, ends_at = spec.get("cron"), int(str(spec.get("every_s") or 0)), spec.get("ends_at")
+def parse_timing(spec: Mapping[str, Any], schedule_id: UUID) -> ScheduleTiming:
+    """Parse a validated `schedules.spec`. The id determines the phase, which staggers equal intervals."""
+    cron, every_s, ends_at = spec.get("cron"), spec.get("every_s") or 0, spec.get("ends_at")
     return ScheduleTiming(
-        calendar=parse_cron(str(cron)) if cron is not None else None,
+        calendar=parse_cron(cron) if cron is not None else None,
         every_s=every_s,
         phase_s=schedule_id.int % every_s if every_s else 0,
-        time_zone=str(spec["time_zone"]),
-        jitter_s=int(str(spec["jitter_s"])),
-        overlap=Overlap(str(spec["overlap"])),
-        catch_up_s=int(str(spec["catch_up_s"])),
-        ends_at=datetime.fromisoformat(str(ends_at)) if ends_at is not None else None,
+        time_zone=spec["time_zone"],
+        jitter_s=spec["jitter_s"],
+        overlap=Overlap(spec["overlap"]),
+        catch_up_s=spec["catch_up_s"],
+        ends_at=datetime.fromisoformat(ends_at) if ends_at is not None else None,
     )
 
 
 def validate_spec(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
-    """Everything that is wrong with when a schedule should fire, by field."""
+    """Return a message for each invalid timing field."""
     errors: dict[str, str] = {}
     cron, every_s = spec.get("cron"), spec.get("every_s")
     if (cron is None) is (every_s is None):
-        errors["cron"] = "either a cron expression or every_s is required"
+        errors["cron"] = "Set exactly one of `cron` and `every_s`."
     if cron is not None:
         try:
             parse_cron(str(cron))
@@ -146,26 +139,24 @@ def validate_spec(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
     zone = str(spec["time_zone"])
     try:
         ZoneInfo(zone)
-    except (KeyError, ValueError, OSError):  # not there, not a name, a folder
-        errors["time_zone"] = "unknown time zone"
+    except (KeyError, ValueError, OSError):  # unknown, malformed, or a directory of the zone database
+        errors["time_zone"] = f"Unknown time zone {zone[:64]!r}. Use an IANA name such as 'Europe/Berlin'."
     if not errors and parse_timing(spec, UUID(int=0)).next_firing(now) is None:
-        errors["ends_at" if spec.get("ends_at") else "cron"] = "it would never fire"
+        errors["ends_at" if spec.get("ends_at") else "cron"] = (
+            "The schedule would never fire. Check its dates."
+        )
     return errors
 
 
 def parse_cron(expression: str) -> Calendar:
-    """Reads a cron expression of five fields, or one like @daily.
-
-    Raises:
-        ValueError: it is none; the text says why.
-    """
+    """Parse a five-field cron expression or a shorthand such as `@daily`, or raise `ValueError`."""
     text = expression.strip().lower()
     fields = _SHORTHANDS.get(text, text).split()
     if len(fields) != 5:
-        raise ValueError("five fields are required: minute, hour, day of month, month, day of week")
+        raise ValueError(f"Expected five fields (minute, hour, day, month, weekday), but got {len(fields)}.")
     minute, hour, day, month, weekday = fields
     if day != "*" and weekday != "*":
-        raise ValueError("day of month or day of week may be said, not both")
+        raise ValueError("Restrict either the day of month or the day of week, not both.")
     return Calendar(
         minutes=_parse_field("minute", minute, 0, 59),
         hours=_parse_field("hour", hour, 0, 23),
@@ -180,12 +171,14 @@ def parse_cron(expression: str) -> Calendar:
 def _parse_field(
     name: str, field: str, minimum: int, maximum: int, words: tuple[str, ...] = ()
 ) -> tuple[int, ...]:
-    """The values of one field: a list of `*`, `a`, `a-b`, each with `/step`."""
+    """Expand a comma-separated list of `*`, `a` or `a-b`, each with an optional `/step`."""
     found: set[int] = set()
     for part in field.split(","):
         match = _FIELD.match(part)
         if match is None:
-            raise ValueError(f"{name}: {part[:20]!r} cannot be read")
+            raise ValueError(
+                f"Invalid {name} {part[:20]!r}. Use *, a value or a range, with an optional /step."
+            )
         first, last, step = match.groups()
         if first == "*":
             low, high = minimum, maximum
@@ -193,7 +186,7 @@ def _parse_field(
             low = _parse_value(name, first, minimum, words)
             high = _parse_value(name, last, minimum, words) if last else (maximum if step else low)
         if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
-            raise ValueError(f"{name}: {part[:20]!r} is not within {minimum} to {maximum}")
+            raise ValueError(f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}.")
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))
 
@@ -203,7 +196,7 @@ def _parse_value(name: str, text: str, minimum: int, words: tuple[str, ...]) -> 
         return int(text)
     if text in words:
         return words.index(text) + minimum
-    raise ValueError(f"{name}: {text[:20]!r} cannot be read")
+    raise ValueError(f"Invalid {name} {text[:20]!r}. Use a number.")
 
 
 def _next_match(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:
@@ -228,7 +221,7 @@ def _has_day(calendar: Calendar, day: date) -> bool:
 
 
 def _instants_in_hour(minutes: Iterable[int], zone: ZoneInfo, day: date, hour: int) -> list[datetime]:
-    """The minutes of an hour in order, those that occur twice twice, those that do not exist left out."""
+    """Convert local minutes to sorted UTC times: two for an ambiguous time and none for a nonexistent one."""
     both = (time(hour, minute, fold=fold) for fold in (0, 1) for minute in minutes)
     moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in both}
     return sorted(value for value in moments if value.astimezone(zone).hour == hour)
@@ -236,14 +229,14 @@ def _instants_in_hour(minutes: Iterable[int], zone: ZoneInfo, day: date, hour: i
 
 @dataclass(frozen=True, slots=True)
 class FiringDecision:
-    """What to do with a fire. `reason`: why it does not run now."""
+    """The outcome that the overlap policy selects, with a reason unless the firing runs."""
 
     outcome: FiringOutcome
     reason: str | None = None
 
 
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
-    """What becomes of a fire. `waiting`: other fires of the schedule that are buffered."""
+    """Decide whether a firing runs, is skipped or is buffered. `waiting` counts other buffered firings."""
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")
     if open_runs == 0 or overlap in {Overlap.ALLOW, Overlap.CANCEL_OTHER}:
@@ -251,5 +244,5 @@ def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting:
     if overlap is Overlap.SKIP:
         return FiringDecision(FiringOutcome.SKIPPED, "a run of the schedule is open")
     if waiting:
-        return FiringDecision(FiringOutcome.SKIPPED, "a run of the schedule is open, and another fire waits")
+        return FiringDecision(FiringOutcome.SKIPPED, "a run is open and another firing is already buffered")
     return FiringDecision(FiringOutcome.BUFFERED, "a run of the schedule is open")

@@ -1,38 +1,47 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Runs that events start: all saved definitions of the workspace that name the event, and whose filter fits.
+"""Runs that are triggered by events.
 
-Events are gathered for a moment (`runlane.registry.definitions.trigger_queue`), so that an import of many targets is one run of
-each definition and not thousands. A command for each definition, made by the relay, is due later and takes
-what was gathered with the start; a run that has no room among the open runs of its workspace waits there and
-is tried again.
+Matching events are queued by `definitions.trigger_queue` and debounced, so that importing thousands of
+targets starts one run per definition. A delayed command dequeues them and starts the run in one transaction.
+The command is retried while the workspace is at its open-run limit.
 """
 
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Any, Final, NamedTuple
 from uuid import UUID
+
+from sqlalchemy import delete, select
 
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import Refused
+from runlane.db import query
 from runlane.db.commands import CommandKind
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
+from runlane.db.tables import pending_triggers
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.automation import TriggerStopped
-from runlane.registry.definitions.service import read_definition
+from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.definitions.trigger_queue import HOPS_EXCEEDED, TRIGGER_EVENT_SQL
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 from runlane.registry.targets.selection import TargetSource, in_group_sql
 
 DEBOUNCE_S: Final = 30
-"""From the first event to the run: what comes meanwhile is in the same run."""
+"""The delay from the first event to the run. Events that arrive meanwhile join the same run."""
 
 HOP_LIMIT: Final = "hop_limit"
-"""Reason of a trigger that was stopped because its run would be too far from a person."""
+"""The reason for stopping a chain of runs that trigger each other."""
 
-_Which: TypeAlias = tuple[UUID, int, UUID | None]
-"""What was gathered: for which definition, how far from a person, for which project."""
 
-# One open command for each definition and distance: `request_id` is free again once it is done.
+class _TriggerKey(NamedTuple):
+    """The queued events that are combined into one run."""
+
+    definition_id: UUID
+    hops: int
+    project_id: UUID | None
+
+
+# `request_id` allows one open command per definition and hop count. It is released when the command is done.
 _CREATE_COMMANDS: Final = f"""
 INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_at)
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
@@ -54,7 +63,7 @@ _PROJECT_REQUEST_ID: Final = (
     f"'{names.TRIGGER_PREFIX}' || g.definition_id || '/' || g.hops || '/' || g.project_id"
 )
 
-# The same, for each project too: the run is one of that project.
+# Events of a project start a separate run, which belongs to that project.
 _CREATE_PROJECT_COMMANDS: Final = f"""
 INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_at)
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
@@ -69,24 +78,13 @@ WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = {_PROJECT_REQUEST_
 ON CONFLICT (request_id) DO NOTHING
 """
 
-_DEFINITION: Final = """
-SELECT id, workspace_id, name, body, version FROM workflow_definitions WHERE id = $1 AND deleted_at IS NULL
-"""
-
-_CAUSE: Final = """
-SELECT event FROM pending_triggers
-WHERE definition_id = $1 AND hops = $2 AND project_id IS NOT DISTINCT FROM $3::uuid ORDER BY id LIMIT 1
-"""
-
 _DEQUEUE: Final = """
 DELETE FROM pending_triggers
-WHERE definition_id = {definition} AND hops = {hops} AND project_id IS NOT DISTINCT FROM {project}
+WHERE definition_id = $3 AND hops = $4 AND project_id IS NOT DISTINCT FROM $5::uuid
 RETURNING target_id, event, rule, run_id, project_id, workspace_id
 """
 
-_DROP: Final = _DEQUEUE.format(definition="$1", hops="$2", project="$3::uuid")
-
-# By the entries of the definition as it is now: what was gathered for one that it had before does not fit.
+# Uses the definition's current triggers, so events queued for a trigger that was since removed do not match.
 _MATCHING_TARGETS: Final = f"""
 SELECT DISTINCT t.id AS target_id FROM taken
 JOIN targets t ON t.id = taken.target_id AND t.deleted_at IS NULL
@@ -105,7 +103,7 @@ WHERE {TRIGGER_EVENT_SQL} = taken.event
 
 
 async def create_trigger_commands(conn: Connection) -> None:
-    """Writes the commands that will take what was gathered. Harmless to repeat.
+    """Create the delayed commands that start runs for queued events. Idempotent.
 
     Indexes: `workflow_definitions_triggered`, `pending_triggers_by_definition`, `pending_triggers_project`.
     """
@@ -113,80 +111,71 @@ async def create_trigger_commands(conn: Connection) -> None:
     await conn.execute(_CREATE_PROJECT_COMMANDS)
 
 
-async def start_triggered_run(conn: Connection, gathered: Mapping[str, object]) -> UUID | None:
-    """Starts the run of what was gathered, in one transaction of the caller, and takes it.
-
-    None: nothing is left of it, or a run would be too far from a person: then an event says so.
+async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
+    """Dequeue a command's events and start their run. Return None if none remain or the hop limit is reached.
 
     Raises:
-        Conflict: `run.too_many_open`, there is no room now.
-        Refused: the run can never be started; `discard_triggers` is next.
+        Conflict: `run.too_many_open`. Retry later.
+        Refused: The run can never start. Call `discard_triggers`.
     """
-    which = _which(gathered)
-    definition = await conn.fetchrow(_DEFINITION, which[0])
-    event = await conn.fetchval(_CAUSE, *which)
-    if definition is None or event is None:
-        await conn.execute(_DROP, *which)
+    key = _parse_key(payload)
+    saved = await _find_definition(conn, key)
+    events = select(pending_triggers.c.event).filter_by(**key._asdict()).order_by(pending_triggers.c.id)
+    first_event = await query.fetch_value(conn, events.limit(1))
+    if saved is None or first_event is None or key.hops == HOPS_EXCEEDED:
+        await _discard(conn, key, HOP_LIMIT if key.hops == HOPS_EXCEEDED else None)
         return None
-    if which[1] == HOPS_EXCEEDED:
-        await _stop(conn, definition, which, HOP_LIMIT)
-        return None
-    graph = await read_definition(conn, definition["workspace_id"], definition["body"])
+    definition = await read_definition(conn, saved.workspace_id, saved.body)
     request = StartRun(
-        workspace_id=definition["workspace_id"],
-        definition=graph,
+        workspace_id=saved.workspace_id,
+        definition=definition,
         target_ids=(),
-        name=graph.name,
-        created_by=f"event {event}",
+        name=definition.name,
+        created_by=f"event {first_event}",
         trigger="event",
-        definition_id=definition["id"],
-        definition_version=definition["version"],
-        project_id=which[2],
-        hops=which[1],
-        source=TargetSource(
-            _MATCHING_TARGETS, which, cte=_DEQUEUE.format(definition="$3", hops="$4", project="$5::uuid")
-        ),
+        definition_id=saved.id,
+        definition_version=saved.version,
+        project_id=key.project_id,
+        hops=key.hops,
+        source=TargetSource(_MATCHING_TARGETS, key, cte=_DEQUEUE),
     )
     return (await start_run(conn, request)).run_id
 
 
-async def discard_triggers(conn: Connection, gathered: Mapping[str, object], error: Refused) -> None:
-    """Drops what was gathered for a run that was refused for good, and says so, unless no target was left."""
-    which = _which(gathered)
-    definition = await conn.fetchrow(_DEFINITION, which[0])
-    if definition is None or error.code == NO_TARGET:
-        await conn.execute(_DROP, *which)
-    else:
-        await _stop(conn, definition, which, error.code)
+async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
+    """Discard the events of a permanently rejected run. This is reported unless no target matched."""
+    await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
 
 
-def _which(gathered: Mapping[str, object]) -> _Which:
-    project = gathered.get("project")
-    return (
-        UUID(str(gathered["definition"])),
-        int(str(gathered["hops"])),
-        UUID(str(project)) if project else None,
-    )
+def _parse_key(payload: Mapping[str, Any]) -> _TriggerKey:
+    project = payload.get("project")
+    return _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
 
 
-async def _stop(conn: Connection, definition: Record, which: _Which, reason: str) -> None:
-    rows = await conn.fetch(_DROP, *which)
-    if not rows:
+async def _find_definition(conn: Connection, key: _TriggerKey) -> DefinitionRow | None:
+    return await query.fetch_optional(conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), DefinitionRow)
+
+
+async def _discard(conn: Connection, key: _TriggerKey, reason: str | None) -> None:
+    """Delete queued events. With a `reason`, emit `workflow.trigger.stopped` if the definition exists."""
+    statement = delete(pending_triggers).filter_by(**key._asdict()).returning(pending_triggers)
+    rows = await query.fetch_records(conn, statement)
+    definition = await _find_definition(conn, key)
+    if not rows or reason is None or definition is None:
         return
     payload = TriggerStopped(
-        definition_id=definition["id"],
-        name=definition["name"],
+        definition_id=definition.id,
+        name=definition.name,
         cause=rows[0]["event"],
         reason=reason,
         targets=len({row["target_id"] for row in rows}),
         run_id=rows[0]["run_id"],
     )
-    moment = await conn.fetchval("SELECT clock_timestamp()")
     stopped = envelope(
         EVENT_CATALOG.workflow.trigger.stopped,
         payload,
-        workspace_id=definition["workspace_id"],
-        subject=names.definition_subject(definition["id"]),
-        ordinal=moment.isoformat(),
+        workspace_id=definition.workspace_id,
+        subject=names.definition_subject(definition.id),
+        ordinal=str(rows[0]["id"]),
     )
     await outbox.insert(conn, [stopped])

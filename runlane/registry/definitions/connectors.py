@@ -1,224 +1,189 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Connectors as rows: who added which image as a tool, and what of it a workspace may name.
+"""Registration of connectors: container images that a workspace or the platform adds as tools.
 
-Each is a row of `tools`, so that jobs of it are admitted, dispatched and claimed like those of any other
-tool, and a row of `connectors` with its manifest. One that is switched off begins nothing new; what runs is
-finished.
+A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are admitted, dispatched
+and claimed like any others. A workspace's connector shadows a later platform connector with the same slug.
 """
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import and_, bindparam, literal, or_, select, update
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, NotFound
-from runlane.db import commands, locks
-from runlane.db.connection import Connection, Record
+from runlane.core.errors import Conflict
+from runlane.db import commands, query
+from runlane.db.connection import Connection
+from runlane.db.crud import Quota, require_found
+from runlane.db.tables import connectors, job_histories, run_steps, tools
 from runlane.tools.connectors import Connector, Manifest, read_manifest
 
-MAX_CONNECTORS: Final = 200
-"""Of a workspace, and of the platform."""
+QUOTA: Final = Quota("connector", connectors, 200)
 
 
 @dataclass(frozen=True, slots=True)
 class NewConnector:
-    """What is added. `workspace_id` None: for every workspace."""
+    """A request to register a connector. Platform-wide if `workspace_id` is None."""
 
     workspace_id: UUID | None
     manifest: Manifest
 
     @property
     def tool_id(self) -> str:
-        """Id of its tool: two workspaces may have connectors of the same name."""
+        """The globally unique tool id. Different workspaces may use the same slug."""
         slug = self.manifest.slug
         return slug if self.workspace_id is None else f"{slug}_{self.workspace_id.hex[-12:]}"
 
 
-_COLUMNS: Final = """c.id, c.workspace_id, c.slug, c.tool_id, t.version, t.category, t.fans_out, t.enabled,
-       c.image, c.digest, c.manifest, c.created_by, c.created_at, c.updated_at"""
+@dataclass(frozen=True, slots=True)
+class ConnectorRow:
+    """A registered connector. `is_changed` is true if the call that returned it modified it."""
 
-_COUNT: Final = "SELECT count(*) FROM connectors WHERE workspace_id IS NOT DISTINCT FROM $1"
-
-_OF_PLATFORM: Final = "SELECT EXISTS (SELECT FROM connectors WHERE workspace_id IS NULL AND slug = $1)"
-
-_FIND: Final = f"""
-SELECT {_COLUMNS} FROM connectors c JOIN tools t ON t.id = c.tool_id
-WHERE c.workspace_id IS NOT DISTINCT FROM $1 AND c.slug = $2
-FOR NO KEY UPDATE OF c, t
-"""
-
-_TOOL: Final = """
-INSERT INTO tools (id, workspace_id, category, fans_out, toolset, shape, version, timeout_s, parallelism,
-                   max_batch, large_max_batch)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $10)
-ON CONFLICT (id) DO UPDATE SET
-  version = excluded.version, timeout_s = excluded.timeout_s, parallelism = excluded.parallelism,
-  max_batch = excluded.max_batch, large_max_batch = excluded.large_max_batch
-WHERE tools.workspace_id IS NOT DISTINCT FROM excluded.workspace_id AND tools.toolset = excluded.toolset
-RETURNING id
-"""
-
-_CONNECTOR: Final = """
-INSERT INTO connectors (workspace_id, slug, tool_id, image, digest, manifest, created_by)
-VALUES ($1, $2, $3, $4, $5, $6, $7)
-ON CONFLICT (tool_id) DO UPDATE SET
-  image = excluded.image, digest = excluded.digest, manifest = excluded.manifest,
-  updated_at = clock_timestamp()
-"""
-
-_VISIBLE: Final = f"""
-SELECT {_COLUMNS} FROM connectors c JOIN tools t ON t.id = c.tool_id
-WHERE c.workspace_id = $1 OR c.workspace_id IS NULL
-ORDER BY c.slug, c.workspace_id NULLS LAST
-"""
-
-# A workspace's own one is found before one of the platform that came later under the same name.
-_SHOW: Final = f"""
-SELECT {_COLUMNS} FROM connectors c JOIN tools t ON t.id = c.tool_id
-WHERE (c.workspace_id = $1 OR c.workspace_id IS NULL) AND c.slug = $2
-ORDER BY c.workspace_id NULLS LAST LIMIT 1
-"""
-
-_NAMED: Final = """
-SELECT DISTINCT ON (slug) slug, tool_id, manifest FROM connectors
-WHERE (workspace_id = $1 OR workspace_id IS NULL) AND slug = ANY($2::text[])
-ORDER BY slug, workspace_id NULLS LAST
-"""
-
-_MANIFEST: Final = "SELECT manifest FROM connectors WHERE tool_id = $1"
-
-_SWITCH: Final = "UPDATE tools SET enabled = $2 WHERE id = $1 AND enabled <> $2 RETURNING id"
-
-_CONCERNED: Final = """
-SELECT h.id FROM job_histories h
-WHERE h.closed_at IS NULL AND ($2::uuid IS NULL OR h.workspace_id = $2)
-  AND EXISTS (SELECT FROM run_steps s WHERE s.run_id = h.id AND s.closed_at IS NULL AND s.tool_id = $1)
-ORDER BY h.id
-"""
+    id: UUID
+    workspace_id: UUID | None
+    slug: str
+    tool_id: str
+    version: str
+    category: str
+    fans_out: str
+    enabled: bool
+    image: str
+    digest: str
+    manifest: dict[str, object]
+    created_by: str | None
+    created_at: datetime
+    updated_at: datetime
+    is_changed: bool
 
 
-async def save_connector(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Mapping[str, object]:
-    """Adds a connector, or puts a new manifest in place of its old one; the same once more changes nothing.
+_TOOL_COLUMNS: Final = tools.c["version", "category", "fans_out", "enabled"]
+_SELECT: Final = (
+    select(connectors, *_TOOL_COLUMNS, literal(False).label("is_changed"))
+    .join_from(connectors, tools, tools.c.id == connectors.c.tool_id)
+    .order_by(connectors.c.slug, connectors.c.workspace_id.nulls_last())
+)
+_SELECT_MANIFEST: Final = select(connectors.c.manifest).filter_by(tool_id=bindparam("tool_id"))
+_HINT: Final = "See `runlane connector list`."
 
-    Jobs that are claimed later are given the new manifest. One that is switched off stays so.
+
+async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:
+    """Register a connector or replace its manifest for later claims. Idempotent; never re-enables it.
 
     Raises:
-        Conflict: `connector.taken`, the platform has one of that name; `connector.changed_kind`, the new
-            manifest finds something else or from something else; `connector.too_many`.
+        Conflict: `connector.taken`, `connector.changed_kind`, `connector.too_many`.
     """
-    manifest, workspace_id = wanted.manifest, wanted.workspace_id
-    await locks.lock(conn, f"connectors/{workspace_id}")
-    found = await conn.fetchrow(_FIND, workspace_id, manifest.slug)
-    if found is not None and found["manifest"] == manifest.as_json():
-        return {**found, "is_changed": False}
-    if found is None:
-        await _require_room(conn, wanted)
-    elif (found["category"], found["fans_out"]) != (manifest.category, manifest.fans_out):
-        detail = "steps are built on what a tool finds and from what: take another slug"
+    manifest, workspace_id, slug = request.manifest, request.workspace_id, request.manifest.slug
+    await QUOTA.lock(conn, workspace_id)
+    existing = await _lock_connector(conn, workspace_id, slug)
+    if existing is None:
+        if await query.exists(conn, connectors, _is_visible(None), connectors.c.slug == slug):
+            detail = f"The platform already has a connector '{slug}'. Choose another slug."
+            raise Conflict(detail, code="connector.taken")
+        await QUOTA.reserve(conn, workspace_id)
+    elif existing.manifest == manifest.as_json():
+        return existing
+    elif (existing.category, existing.fans_out) != (manifest.category, manifest.fans_out):
+        detail = f"The category and input type of connector '{slug}' cannot change. Use a new slug."
         raise Conflict(detail, code="connector.changed_kind")
-    row = await _write(conn, wanted, audit)
-    await _say(conn, row, audit, AuditAction.CONNECTOR)
-    return {**row, "is_changed": True}
+    await _upsert_tool(conn, request)
+    source = {"image": manifest.image, "digest": manifest.digest, "manifest": manifest.as_json()}
+    changes = {**source, "updated_at": query.clock_timestamp()}
+    await query.execute(
+        conn,
+        insert(connectors)
+        .values(workspace_id=workspace_id, slug=slug, tool_id=request.tool_id, created_by=audit.name)
+        .values(source)
+        .on_conflict_do_update(index_elements=["tool_id"], set_=changes),
+    )
+    row = await get_connector(conn, workspace_id, slug)
+    await _audit(conn, row, audit, AuditAction.CONNECTOR)
+    return replace(row, is_changed=True)
 
 
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
-) -> Mapping[str, object]:
-    """Switches a connector off or on; one that is so already stays so. Runs that have jobs of it are told.
+) -> ConnectorRow:
+    """Enable or disable a connector and nudge the runs that use it. Idempotent. Running jobs finish.
 
     Raises:
-        NotFound: `connector.not_found`; one of the platform is not one of a workspace.
+        NotFound: `connector.not_found`, also if a workspace names a platform connector.
     """
-    found = await _find(conn, workspace_id, slug)
-    if not await conn.fetchval(_SWITCH, found["tool_id"], enabled):
-        return {**found, "is_changed": False}
-    row = await _find(conn, workspace_id, slug)
-    runs = [run["id"] for run in await conn.fetch(_CONCERNED, row["tool_id"], workspace_id)]
-    if runs:
-        await commands.nudge_runs(conn, runs)
-    await _say(conn, row, audit, AuditAction.CONNECTOR_ENABLE if enabled else AuditAction.CONNECTOR_DISABLE)
-    return {**row, "is_changed": True}
+    row = require_found(await _lock_connector(conn, workspace_id, slug), "connector", slug, _HINT)
+    if row.enabled == enabled:
+        return row
+    await query.execute(conn, update(tools).filter_by(id=row.tool_id).values(enabled=enabled))
+    runs = job_histories.c
+    steps = select(run_steps).filter_by(run_id=runs.id, tool_id=row.tool_id, closed_at=None)
+    affected = select(runs.id).where(runs.closed_at.is_(None), steps.exists()).order_by(runs.id)
+    if workspace_id is not None:
+        affected = affected.where(runs.workspace_id == workspace_id)
+    if run_ids := await query.fetch_values(conn, affected):
+        await commands.nudge_runs(conn, run_ids)
+    await _audit(conn, row, audit, AuditAction.CONNECTOR_ENABLE if enabled else AuditAction.CONNECTOR_DISABLE)
+    return replace(row, enabled=enabled, is_changed=True)
 
 
-async def list_connectors(conn: Connection, workspace_id: UUID | None) -> Sequence[Mapping[str, object]]:
-    """Connectors that a workspace may name, its own before others; None: those of the platform."""
-    return [dict(row) for row in await conn.fetch(_VISIBLE, workspace_id)]
+async def list_connectors(conn: Connection, workspace_id: UUID | None) -> list[ConnectorRow]:
+    """Return the workspace's and the platform's connectors, sorted by slug."""
+    return await query.fetch_all(conn, _SELECT.where(_is_visible(workspace_id)), ConnectorRow)
 
 
-async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> Mapping[str, object]:
-    """The connector that a step of the workspace means by this name.
-
-    Raises:
-        NotFound: `connector.not_found`.
-    """
-    row = await conn.fetchrow(_SHOW, workspace_id, slug)
-    if row is None:
-        raise NotFound("no such connector", code="connector.not_found")
-    return dict(row)
+async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> ConnectorRow:
+    """Return the connector that a slug refers to in a workspace, or raise `connector.not_found`."""
+    statement = _SELECT.where(_is_visible(workspace_id), connectors.c.slug == slug).limit(1)
+    return require_found(await query.fetch_optional(conn, statement, ConnectorRow), "connector", slug, _HINT)
 
 
 async def resolve_connectors(
     conn: Connection, workspace_id: UUID, slugs: Collection[str]
 ) -> dict[str, Connector]:
-    """What steps of the workspace mean by these names; no statement if there are none."""
+    """Return the connectors that the slugs refer to in a workspace. Unknown slugs are omitted."""
     if not slugs:
         return {}
-    rows = await conn.fetch(_NAMED, workspace_id, sorted(slugs))
-    return {row["slug"]: Connector(row["tool_id"], read_manifest(row["manifest"])) for row in rows}
+    statement = _SELECT.where(_is_visible(workspace_id), query.any_of(connectors.c.slug, slugs))
+    rows = reversed(await query.fetch_all(conn, statement, ConnectorRow))  # The workspace's own row wins.
+    return {row.slug: Connector(row.tool_id, read_manifest(row.manifest)) for row in rows}
 
 
 async def get_manifest(conn: Connection, tool_id: str) -> Mapping[str, object] | None:
-    """The manifest of a tool that is a connector."""
-    manifest: Mapping[str, object] | None = await conn.fetchval(_MANIFEST, tool_id)
+    """Return a connector's manifest, or None for a built-in tool."""
+    manifest: Mapping[str, object] | None = await query.fetch_value(conn, _SELECT_MANIFEST, tool_id=tool_id)
     return manifest
 
 
-async def _find(conn: Connection, workspace_id: UUID | None, slug: str) -> Record:
-    row = await conn.fetchrow(_FIND, workspace_id, slug)
-    if row is None:
-        raise NotFound("no such connector", code="connector.not_found")
-    return row
+def _is_visible(workspace_id: UUID | None) -> query.Condition:
+    return or_(connectors.c.workspace_id == workspace_id, connectors.c.workspace_id.is_(None))
 
 
-async def _require_room(conn: Connection, wanted: NewConnector) -> None:
-    if wanted.workspace_id is not None and await conn.fetchval(_OF_PLATFORM, wanted.manifest.slug):
-        raise Conflict("the platform has a connector of that name", code="connector.taken")
-    if await conn.fetchval(_COUNT, wanted.workspace_id) >= MAX_CONNECTORS:
-        raise Conflict(f"there are {MAX_CONNECTORS} connectors already", code="connector.too_many")
+async def _lock_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> ConnectorRow | None:
+    statement = _SELECT.where(connectors.c.workspace_id == workspace_id, connectors.c.slug == slug)
+    return await query.fetch_optional(conn, statement.with_for_update(key_share=True), ConnectorRow)
 
 
-async def _write(conn: Connection, wanted: NewConnector, audit: AuditContext) -> Record:
-    manifest, tool_id = wanted.manifest, wanted.tool_id
-    tool = manifest.tool()
-    written = await conn.fetchval(
-        _TOOL,
-        tool_id,
-        wanted.workspace_id,
-        tool.category,
-        tool.fans_out,
-        tool.toolset,
-        tool.process_mode,
-        tool.version,
-        tool.timeout_s,
-        tool.parallelism,
-        tool.max_batch,
+async def _upsert_tool(conn: Connection, request: NewConnector) -> None:
+    tool = request.manifest.tool()
+    settings = {
+        "version": tool.version,
+        "timeout_s": tool.timeout_s,
+        "parallelism": tool.parallelism,
+        "max_batch": tool.max_batch,
+        "large_max_batch": tool.max_batch,
+    }
+    is_same_tool = and_(tools.c.workspace_id == request.workspace_id, tools.c.toolset == tool.toolset)
+    statement = (
+        insert(tools)
+        .values(id=request.tool_id, workspace_id=request.workspace_id, **settings)
+        .values(category=tool.category, fans_out=tool.fans_out, toolset=tool.toolset, shape=tool.process_mode)
+        .on_conflict_do_update(index_elements=["id"], set_=settings, where=is_same_tool)
     )
-    if written is None:
-        raise Conflict("another tool has that id", code="connector.taken")
-    source = (manifest.image, manifest.digest, manifest.as_json())
-    await conn.execute(_CONNECTOR, wanted.workspace_id, manifest.slug, tool_id, *source, audit.name)
-    return await _find(conn, wanted.workspace_id, manifest.slug)
+    if not await query.execute(conn, statement):
+        raise Conflict(f"Tool id '{request.tool_id}' is in use. Choose another slug.", code="connector.taken")
 
 
-async def _say(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> None:
-    """Says who did it in each workspace that it concerns."""
-    value = f"{row['slug']} {row['version']} {row['digest']}"
-    await record_audit(
-        conn,
-        audit,
-        AuditEntry(
-            action, row["workspace_id"], names.connector_subject(row["id"]), ordinal=None, value=value
-        ),
-    )
+async def _audit(conn: Connection, row: ConnectorRow, audit: AuditContext, action: AuditAction) -> None:
+    subject, value = names.connector_subject(row.id), f"{row.slug} {row.version} {row.digest}"
+    await record_audit(conn, audit, AuditEntry(action, row.workspace_id, subject, ordinal=None, value=value))

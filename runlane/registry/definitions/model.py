@@ -1,12 +1,8 @@
-"""Workflow definitions: the step graph that a run is started from.
+"""Parsing and validation of workflow definitions: the step graph of a run and the events that trigger it.
 
-Form: `{name, on?, jobs: {id: {name?, run, needs?, config?, config_profile?, tolerance?}}}` as JSON or YAML.
-Validation reports all errors at once, each with its path.
-
-Event triggers: the `on` section of a workflow definition.
-
-An entry is an event name, or an object with `event` and filters. An event matches an entry if it belongs to
-the same workspace and matches at least one value of every filter.
+Format: `{name, on?, jobs: {id: {name?, run, needs?, config?, config_profile?, tolerance?}}}` as JSON or YAML.
+An entry of `on` is an event name, or an object with `event` and filters; an event must match at least one
+value of every filter. Validation reports all errors at once, each with its path.
 """
 
 import re

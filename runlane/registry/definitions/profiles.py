@@ -21,7 +21,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import config_profiles
+from runlane.db.tables import config_profiles, secrets
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.model import INLINE_CREDENTIAL_ERROR, Definition, validate_options
 from runlane.tools import TOOLS
@@ -144,6 +144,23 @@ async def with_profiles(conn: Connection, workspace_id: UUID, definition: Defini
     return definition.with_profiles(options)
 
 
+async def require_secrets(conn: Connection, workspace_id: UUID, definition: Definition) -> None:
+    """Raise `secret.unknown`, listing the affected steps, if any option refers to a missing secret."""
+    by_step = {step.step_id: find_secret_names(step.config) for step in definition.steps}
+    if not (referenced := frozenset().union(*by_step.values())):
+        return
+    statement = select(secrets.c.name).filter_by(workspace_id=workspace_id)
+    existing = set(await query.fetch_values(conn, statement.where(query.any_of(secrets.c.name, referenced))))
+    errors = {
+        f"jobs.{step_id}.config": f"Unknown secrets: {', '.join(sorted(missing))}"[:300]
+        for step_id, used in by_step.items()
+        if (missing := used - existing)
+    }
+    if errors:
+        detail = "The options refer to unknown secrets. Create them with `runlane secret set`."
+        raise Invalid(detail, code="secret.unknown", fields=errors)
+
+
 async def _find_connector(conn: Connection, request: NewProfile) -> Connector | None:
     """Return the profile's connector, or None for a built-in tool."""
     if request.tool_id in TOOLS:
@@ -167,36 +184,6 @@ def _validate_options(request: NewProfile, connector: Connector | None) -> None:
         raise Invalid(detail, code="config_profile.too_large", fields={"options": detail})
 
 
-async def _audit(
-    conn: Connection, profile: ConfigProfileRow, audit: AuditContext, action: AuditAction
-) -> None:
-    subject = names.config_profile_subject(profile.id)
-    await record_audit(
-        conn,
-        audit,
-        AuditEntry(
-            action, profile.workspace_id, subject, ordinal=None, value=f"{profile.tool_id}: {profile.name}"
-        ),
-    )
-
-
-_NAMES: Final = "SELECT name FROM secrets WHERE workspace_id = $1 AND name = ANY($2::text[])"
-
-
-async def require_secrets(conn: Connection, workspace_id: UUID, definition: Definition) -> None:
-    """Passes if all secrets are there that the options of a definition refer to.
-
-    Raises:
-        Invalid: `secret.unknown`, with every step that refers to one that is not.
-    """
-    wanted = {step.step_id: find_secret_names(step.config) for step in definition.steps}
-    if not (every := frozenset().union(*wanted.values())):
-        return
-    known = {row["name"] for row in await conn.fetch(_NAMES, workspace_id, sorted(every))}
-    faults = {
-        f"jobs.{step_id}.config": f"no such secret: {', '.join(sorted(found - known))}"[:300]
-        for step_id, found in wanted.items()
-        if found - known
-    }
-    if faults:
-        raise Invalid("the options refer to unknown secrets", code="secret.unknown", fields=faults)
+async def _audit(conn: Connection, row: ConfigProfileRow, audit: AuditContext, action: AuditAction) -> None:
+    subject, value = names.config_profile_subject(row.id), f"{row.tool_id}: {row.name}"
+    await record_audit(conn, audit, AuditEntry(action, row.workspace_id, subject, ordinal=None, value=value))

@@ -1,21 +1,23 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Saved definitions of a workspace: a name, its versions, and the events that start a run of the newest."""
+"""Storage, versioning and lookup of a workspace's workflow definitions."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select
+from sqlalchemy import delete, select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import validate_resource_name
-from runlane.db import locks
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import definition_versions, workflow_definitions
+from runlane.db.tables import definition_versions, pending_triggers, workflow_definitions
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.model import (
     BUILTIN,
@@ -26,11 +28,11 @@ from runlane.registry.definitions.model import (
 )
 from runlane.registry.definitions.profiles import with_profiles
 
-MAX_DEFINITIONS: Final = 100
-"""Saved definitions of one workspace: an event may start a run of each."""
+QUOTA: Final = Quota("definition", workflow_definitions, 100)
+"""Also bounds the number of runs that one event can trigger."""
 
 MAX_VERSIONS: Final = 100
-"""Versions that are kept of each; a run has the body of its own."""
+"""Versions retained per definition. Runs store their own copy."""
 
 ORDERS: Final[Orders] = {
     "created_at": (workflow_definitions.c.id,),
@@ -38,166 +40,142 @@ ORDERS: Final[Orders] = {
 }
 VERSION_ORDERS: Final[Orders] = {"version": (definition_versions.c.version,)}
 
+_IS_LIVE: Final = workflow_definitions.c.deleted_at.is_(None)
+LIVE_DEFINITIONS: Final = select(workflow_definitions).where(_IS_LIVE)
+_HINT: Final = "See `runlane definition list`."
+
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """A definition, and which version of which saved one it is; None: built in, or sent with the request."""
+class ResolvedDefinition:
+    """A parsed definition. The id and version are None for a built-in or inline one."""
 
     definition: Definition
     definition_id: UUID | None = None
     version: int | None = None
 
 
-_COUNT: Final = """
-SELECT count(*)::int FROM workflow_definitions WHERE workspace_id = $1 AND deleted_at IS NULL AND name <> $2
-"""
+@dataclass(frozen=True, slots=True)
+class DefinitionRow:
+    """The latest version of a saved definition."""
 
-_SAVE: Final = """
-INSERT INTO workflow_definitions (workspace_id, name, body) VALUES ($1, $2, $3)
-ON CONFLICT (workspace_id, name) WHERE deleted_at IS NULL
-DO UPDATE SET body = excluded.body, version = workflow_definitions.version + 1
-RETURNING *
-"""
+    id: UUID
+    workspace_id: UUID
+    name: str
+    version: int
+    body: dict[str, object]
+    created_at: datetime
 
-_KEEP: Final = f"""
-WITH gone AS (
-  DELETE FROM definition_versions
-  WHERE workspace_id = $1 AND definition_id = $2 AND version <= $3 - {MAX_VERSIONS}
-)
-INSERT INTO definition_versions (workspace_id, definition_id, version, body, saved_by)
-VALUES ($1, $2, $3, $4, $5)
-"""
 
-_FORGET: Final = "DELETE FROM pending_triggers WHERE workspace_id = $1 AND definition_id = $2"
-
-_FIND: Final = "SELECT * FROM workflow_definitions WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL"
-
-_BY_NAME: Final = """
-SELECT id, version, body FROM workflow_definitions
-WHERE workspace_id = $1 AND name = $2 AND deleted_at IS NULL
-"""
-
-_DELETE: Final = """
-UPDATE workflow_definitions SET deleted_at = clock_timestamp()
-WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL
-RETURNING *
-"""
+@dataclass(frozen=True, slots=True)
+class DefinitionVersionRow:
+    version: int
+    body: dict[str, object]
+    saved_by: str | None
+    saved_at: datetime
 
 
 async def read_definition(
     conn: Connection, workspace_id: UUID, source: bytes | str | Mapping[str, object]
 ) -> Definition:
-    """Reads a definition whose steps may name connectors of the workspace; a statement only if some do.
+    """Parse a definition, resolving any connectors that its steps use.
 
     Raises:
         Invalid: `definition.invalid`, `definition.inline_secret`.
     """
     document = load_definition(source)
-    return parse_definition(
-        document, await connectors.resolve_connectors(conn, workspace_id, connector_slugs(document))
-    )
+    available = await connectors.resolve_connectors(conn, workspace_id, connector_slugs(document))
+    return parse_definition(document, available)
 
 
-async def find_definition(conn: Connection, workspace_id: UUID, source: str | Mapping[str, object]) -> Found:
-    """Finds a definition by name, built in or the newest version of a saved one, or reads one that was sent.
+async def find_definition(
+    conn: Connection, workspace_id: UUID, source: str | Mapping[str, object]
+) -> ResolvedDefinition:
+    """Resolve the name of a built-in or saved definition, or parse an inline document.
 
     Raises:
         Invalid: `definition.unknown`, `definition.invalid`.
     """
     if not isinstance(source, str):
-        return Found(await read_definition(conn, workspace_id, source))
+        return ResolvedDefinition(await read_definition(conn, workspace_id, source))
     if source in BUILTIN:
-        return Found(BUILTIN[source])
-    row = await conn.fetchrow(_BY_NAME, workspace_id, source)
+        return ResolvedDefinition(BUILTIN[source])
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=source)
+    row = await query.fetch_optional(conn, statement, DefinitionRow)
     if row is None:
-        detail = f"no definition of that name is saved or built in ({', '.join(sorted(BUILTIN))})"
+        detail = f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}."
         raise Invalid(detail, code="definition.unknown", fields={"definition": detail})
-    definition = await read_definition(conn, workspace_id, row["body"])
-    return Found(definition, row["id"], row["version"])
+    return ResolvedDefinition(await read_definition(conn, workspace_id, row.body), row.id, row.version)
 
 
 async def save_definition(
     conn: Connection, workspace_id: UUID, definition: Definition, audit: AuditContext
-) -> dict[str, object]:
-    """Saves a definition under its name, as a new version if there is one; runs keep what they began with.
-
-    What was gathered for its next run is dropped if no event starts one any more.
-
-    A repeated call makes one version more, which says the same.
+) -> DefinitionRow:
+    """Save a new version of a definition, even if it is unchanged. Existing runs are not affected.
 
     Raises:
         Invalid: `name.ambiguous`, `config_profile.unknown`.
-        Conflict: `definition.builtin`, the name is one of ours; `definition.too_many`.
+        Conflict: `definition.builtin`, `definition.too_many`.
     """
-    validate_resource_name(definition.name)
+    name, body = definition.name, definition.as_json()
+    validate_resource_name(name)
     await with_profiles(conn, workspace_id, definition)
-    if definition.name in BUILTIN:
-        raise Conflict("a built-in definition has this name", code="definition.builtin")
-    await locks.lock(conn, f"definitions/{workspace_id}")
-    if await conn.fetchval(_COUNT, workspace_id, definition.name) >= MAX_DEFINITIONS:
-        detail = f"a workspace has at most {MAX_DEFINITIONS} definitions"
-        raise Conflict(detail, code="definition.too_many")
-    row = await conn.fetchrow(_SAVE, workspace_id, definition.name, definition.as_json())
-    if row is None:
-        raise NotFound("no such workspace", code="workspace.not_found")
-    await conn.execute(_KEEP, workspace_id, row["id"], row["version"], row["body"], audit.name)
+    if name in BUILTIN:
+        raise Conflict(f"'{name}' is a built-in definition. Choose another name.", code="definition.builtin")
+    await QUOTA.reserve(conn, workspace_id, _IS_LIVE, workflow_definitions.c.name != name)
+    changes = {"body": body, "version": workflow_definitions.c.version + 1}
+    upsert = (
+        insert(workflow_definitions)
+        .values(workspace_id=workspace_id, name=name, body=body)
+        .on_conflict_do_update(index_elements=["workspace_id", "name"], index_where=_IS_LIVE, set_=changes)
+    )
+    row = await query.fetch_one(conn, upsert.returning(workflow_definitions), DefinitionRow)
+    key = {"workspace_id": workspace_id, "definition_id": row.id}
+    version = insert(definition_versions).values(**key, version=row.version, body=body, saved_by=audit.name)
+    await query.execute(conn, version)
+    is_expired = definition_versions.c.version <= row.version - MAX_VERSIONS
+    await query.execute(conn, delete(definition_versions).filter_by(**key).where(is_expired))
     if not definition.on:
-        await conn.execute(_FORGET, workspace_id, row["id"])
-    action = AuditAction.DEFINITION_CREATE if row["version"] == 1 else AuditAction.DEFINITION
-    deed = _deed(action, workspace_id, row["id"], f"{row['name']} {row['version']}")
-    await record_audit(conn, audit, deed)
-    return dict(row)
+        await query.execute(conn, delete(pending_triggers).filter_by(**key))
+    action = AuditAction.DEFINITION_CREATE if row.version == 1 else AuditAction.DEFINITION
+    await record_audit(conn, audit, _audit_entry(action, row, f"{name} {row.version}"))
+    return row
 
 
 async def delete_definition(
     conn: Connection, workspace_id: UUID, definition_id: UUID, audit: AuditContext
-) -> dict[str, object]:
-    """Deletes a saved definition: no event starts a run of it any more; its runs go on.
-
-    Raises:
-        NotFound: `definition.not_found`, also when it was deleted before.
-    """
-    row = await conn.fetchrow(_DELETE, workspace_id, definition_id)
-    if row is None:
-        raise NotFound("no such definition", code="definition.not_found")
-    deed = _deed(AuditAction.DEFINITION_DELETE, workspace_id, definition_id, row["name"])
-    await record_audit(conn, audit, deed)
-    return dict(row)
-
-
-async def list_definitions(
-    conn: Connection, workspace_id: UUID, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Saved definitions of a workspace that are not deleted."""
-    statement = select(workflow_definitions).where(
-        workflow_definitions.c.workspace_id == workspace_id, workflow_definitions.c.deleted_at.is_(None)
+) -> DefinitionRow:
+    """Delete a definition, which stops its triggers but not its runs, or raise `definition.not_found`."""
+    statement = (
+        update(workflow_definitions)
+        .filter_by(workspace_id=workspace_id, id=definition_id, deleted_at=None)
+        .values(deleted_at=query.clock_timestamp())
     )
-    return await fetch_page(conn, statement, ORDERS, page)
+    row = await query.fetch_optional(conn, statement.returning(workflow_definitions), DefinitionRow)
+    deleted = require_found(row, "definition", definition_id, _HINT)
+    await record_audit(conn, audit, _audit_entry(AuditAction.DEFINITION_DELETE, deleted, deleted.name))
+    return deleted
 
 
-async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> dict[str, object]:
-    """A saved definition in its newest version.
+async def list_definitions(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[DefinitionRow]:
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id)
+    return await fetch_page(conn, statement, ORDERS, page, DefinitionRow)
 
-    Raises:
-        NotFound: `definition.not_found`.
-    """
-    row = await conn.fetchrow(_FIND, workspace_id, definition_id)
-    if row is None:
-        raise NotFound("no such definition", code="definition.not_found")
-    return dict(row)
+
+async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> DefinitionRow:
+    """Return a saved definition, or raise `definition.not_found`."""
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
+    row = await query.fetch_optional(conn, statement, DefinitionRow)
+    return require_found(row, "definition", definition_id, _HINT)
 
 
 async def list_versions(
     conn: Connection, workspace_id: UUID, definition_id: UUID, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Versions of a saved definition, the newest first. Index: the primary key of `definition_versions`."""
-    statement = select(definition_versions).where(
-        definition_versions.c.workspace_id == workspace_id,
-        definition_versions.c.definition_id == definition_id,
-    )
-    return await fetch_page(conn, statement, VERSION_ORDERS, page)
+) -> Page[DefinitionVersionRow]:
+    """Return one page of a definition's versions, newest first, or raise `definition.not_found`."""
+    await get_definition(conn, workspace_id, definition_id)
+    statement = select(definition_versions).filter_by(workspace_id=workspace_id, definition_id=definition_id)
+    return await fetch_page(conn, statement, VERSION_ORDERS, page, DefinitionVersionRow)
 
 
-def _deed(action: AuditAction, workspace_id: UUID, definition_id: UUID, value: str) -> AuditEntry:
-    subject = names.definition_subject(definition_id)
-    return AuditEntry(action, workspace_id, subject, ordinal=value, value=value)
+def _audit_entry(action: AuditAction, row: DefinitionRow, value: str) -> AuditEntry:
+    return AuditEntry(action, row.workspace_id, names.definition_subject(row.id), ordinal=value, value=value)

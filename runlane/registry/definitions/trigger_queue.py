@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Gathering: events that start runs of saved definitions are noted, in the transaction of the event.
+"""The queue of events that match a saved definition's triggers. `automation.triggers` consumes it.
 
-What is noted are rows: an event waits for nobody, and nobody for it. `runlane.registry.automation.triggers` takes them.
+Events are queued in the transaction that emits them, with plain inserts that never block each other.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,31 +14,34 @@ from runlane.events import Envelope
 from runlane.registry.definitions.model import EVENTS
 
 MAX_HOPS: Final = 3
-"""A run that events of a run started, and so on: not further than this. Source: the constraint of `hops`."""
+"""The maximum length of a chain of runs that trigger each other. A constraint on `hops` enforces it too."""
 
 HOPS_EXCEEDED: Final = MAX_HOPS + 1
-"""The distance of what is too far from a person: it starts nothing, and an event says so."""
+"""The hop count of events beyond the limit, which emit `workflow.trigger.stopped` instead of starting a
+run.
+"""
 
 TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
-"""SQL: the entries of a definition `d`, each with its number."""
+"""The numbered trigger entries `o` of a definition `d`."""
 TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
-"""SQL: the event of an entry `o.entry` of a definition's `on`."""
+"""The event name of a trigger entry `o`."""
 
 
 def filter_matches_sql(key: str, value: str) -> str:
-    """SQL: an entry has no such filter, or the filter has this value (an expression)."""
+    """Return the SQL condition that the filter `key` is absent or contains the SQL expression `value`."""
     return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
 
 
 _SUBSCRIBED_EVENTS: Final = f"""
-SELECT DISTINCT {TRIGGER_EVENT_SQL} AS event FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+SELECT DISTINCT {TRIGGER_EVENT_SQL} AS event
+FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
 _QUEUE_EVENTS: Final = f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id)
-SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $3::int) + 1, {HOPS_EXCEEDED}), e.event, o.rule, h.id,
-       t.id
+SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $3::int) + 1, {HOPS_EXCEEDED}), e.event,
+       o.rule, h.id, t.id
 FROM unnest($4::text[], $5::uuid[], $6::uuid[], $7::uuid[], $8::text[])
   AS e (event, target_id, asset_id, service_id, severity)
 LEFT JOIN asset_services s ON s.workspace_id = $1 AND s.id = e.service_id
@@ -47,7 +50,8 @@ JOIN targets t ON t.workspace_id = $1 AND t.id = coalesce(e.target_id, a.target_
 LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = $2
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")} AND {filter_matches_sql("severity", "e.severity")}
+WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")}
+  AND {filter_matches_sql("severity", "e.severity")}
   AND NOT o.entry ? 'projects'
 """
 
@@ -59,13 +63,14 @@ JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at 
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 JOIN run_targets r ON r.run_id = h.id
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
-WHERE h.id = $1 AND {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
+WHERE h.id = $1 AND {TRIGGER_EVENT_SQL} = $2
+  AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
 """
 
 
 @dataclass(frozen=True, slots=True)
 class DiscoverySource:
-    """The run, and the tool, whose results events come from."""
+    """The run and tool whose results caused a set of events."""
 
     workspace_id: UUID
     run_id: UUID
@@ -75,7 +80,7 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Notes that an event about targets is to start runs, in the transaction of the event."""
+    """Queue the triggers that match an event on each of the targets."""
     if target_ids:
         nulls = [None] * len(target_ids)
         columns = ([event] * len(target_ids), list(target_ids), nulls, nulls, nulls)
@@ -85,7 +90,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Notes that what a run has found is to start runs, in the transaction of these events."""
+    """Queue the triggers that match the events from a run's results."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return
@@ -98,12 +103,12 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Notes that the end of a run is to start runs on its targets, in the transaction of that end."""
+    """Queue the triggers that match the end of a run, once for each of its targets."""
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:
-    """What an event is about: its target, asset or service, and how grave it is."""
+    """Extract an event's target id, asset id, service id and severity."""
     ids = (data.get(name) for name in ("target_id", "asset_id", "service_id"))
     severity = data.get("severity")
     return (*(UUID(str(value)) if value else None for value in ids), str(severity) if severity else None)

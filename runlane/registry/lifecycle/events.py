@@ -1,9 +1,7 @@
-"""Events of jobs that several causes have in common.
+"""Job events that several packages emit."""
 
-The event of a job that was skipped.
-"""
-
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.core import names
@@ -11,12 +9,16 @@ from runlane.db.connection import Record
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobCreated, JobSkipped
 
+# Values of the `cause` attribute on per-job events that result from one action on many jobs.
+CAUSE_RUN: Final = "run"
+CAUSE_STEP: Final = "step"
+CAUSE_SCOPE: Final = "scope"  # a new exclusion
 
-def job_created_event(job_id: UUID, run_id: UUID, template: Record, cause: str | None = None) -> Envelope:
-    """A job was written, pending.
 
-    `template` has what it is made of: `workspace_id`, `step_id`, `tool_id`, `category`, `target_id`, `asset_id`.
-    """
+def job_created_event(
+    job_id: UUID, run_id: UUID, template: Record | Mapping[str, Any], cause: str | None = None
+) -> Envelope:
+    """Build `job.created` for a copy of the job whose columns are in `template`."""
     payload = JobCreated(
         job_id=job_id,
         run_id=run_id,
@@ -37,7 +39,7 @@ def job_created_event(job_id: UUID, run_id: UUID, template: Record, cause: str |
 
 
 def job_skipped_event(row: Record, run_id: UUID, reason: str) -> Envelope:
-    """The event of one skipped job, whose row names its id, workspace, step, tool and attempt."""
+    """Build `job.skipped` from a row of `jobs`."""
     return envelope(
         EVENT_CATALOG.job.skipped,
         JobSkipped(
@@ -51,13 +53,3 @@ def job_skipped_event(row: Record, run_id: UUID, reason: str) -> Envelope:
         workspace_id=row["workspace_id"],
         subject=names.job_subject(row["id"]),
     )
-
-
-CAUSE_RUN: Final = "run"
-"""Value of the `cause` attribute of events that a run action brought about, job by job."""
-
-CAUSE_STEP: Final = "step"
-"""The same of an action on a step."""
-
-CAUSE_SCOPE: Final = "scope"
-"""The same of a new exclusion."""

@@ -1,4 +1,4 @@
-"""SQL guards generated from the state machines: no statement spells out a list of states of its own."""
+"""SQL conditions generated from the state machines, so that no statement lists statuses by hand."""
 
 from typing import Any, Final
 
@@ -18,22 +18,17 @@ def status_allows(table: FromClause, verb: JobVerb | StepVerb | RunVerb) -> Cond
 
 
 def job_may(verb: JobVerb, alias: str = "jobs") -> str:
-    """`jobs.status IN (...)`: the states from which a job may take `verb`."""
+    """Return the SQL condition that a job's status allows `verb`."""
     return f"{alias}.status IN ({source_statuses_sql(JOBS, verb)})"
 
 
 def step_may(verb: StepVerb, alias: str = "run_steps") -> str:
-    """`run_steps.status IN (...)`: the states from which a step may take `verb`."""
+    """Return the SQL condition that a step's status allows `verb`."""
     return f"{alias}.status IN ({source_statuses_sql(STEPS, verb)})"
 
 
-def run_may(verb: RunVerb, alias: str = "job_histories") -> str:
-    """`job_histories.status IN (...)`: the states from which a run may take `verb`."""
-    return f"{alias}.status IN ({source_statuses_sql(RUNS, verb)})"
-
-
 def is_rerun(alias: str) -> str:
-    """Whether a later generation of the job stands for it in its step: then its own end does not count."""
+    """Return the SQL condition that a rerun has superseded the job, so that its own outcome is ignored."""
     return f"""EXISTS (
   SELECT FROM jobs later
   WHERE later.run_id = {alias}.run_id AND later.step_id = {alias}.step_id
@@ -45,11 +40,11 @@ PENDING: Final = f"'{JobStatus.PENDING}'"
 IN_PROGRESS: Final = f"'{JobStatus.IN_PROGRESS}'"
 COMPLETED: Final = f"'{JobStatus.COMPLETED}'"
 FAILED: Final = f"'{JobStatus.FAILED}'"
-"""States of a job as SQL literals, for statements that name one state and ask for no verb."""
+"""Job statuses as SQL literals."""
 
 LIVE_JOB: Final = "completed_at IS NULL"
-"""Pending or in progress, spelt as in the partial indexes of live rows; the constraint makes it the same.
+"""The predicate of the partial indexes on live jobs. A constraint ties it to pending and in progress.
 
-Statements that look for live rows say it, so that the planner finds those indexes. Statements that go by id
-say only their guard: see the migration of `jobs`.
+Statements that search for live jobs include it so that the planner uses those indexes. Lookups by id omit it
+and use only their status guard, which keeps them on the primary key.
 """

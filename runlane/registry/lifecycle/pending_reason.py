@@ -1,10 +1,10 @@
-"""Why a job is pending: the rule that names one reason, and the words for it. Pure and total.
+"""Pure rules that explain why a job is pending.
 
-Checks have a fixed order, from what holds back most to what holds back least; the first one that holds the
-job back is the reason. The last one always does: a job that nothing else holds back is in line.
+Checks run in a fixed order, from the broadest cause to the narrowest, and the first blocking check is the
+reason. There is always one, because a job that nothing else blocks is waiting in line.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -13,35 +13,35 @@ from typing import Final
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
 
 MAX_COUNTED_AHEAD: Final = 10_000
-"""Jobs ahead are counted up to this; beyond, it is said that there are more."""
+"""Jobs ahead in line are counted up to this number and then reported as "more than" it."""
 
 
 class PendingReason(StrEnum):
-    """What a job waits for, in the order in which it is looked at."""
+    """The cause of a job's wait, in the order of evaluation."""
 
-    CANCELLED = "cancelled"  # its run or step is, and it will be: a large cancel is done in portions
-    MAINTENANCE = "maintenance"  # a pause of the whole platform
+    CANCELLED = "cancelled"  # a large cancellation of its run or step has not reached it yet
+    MAINTENANCE = "maintenance"  # the whole platform is paused
     WORKSPACE_PAUSED = "workspace_paused"
     RUN_PAUSED = "run_paused"
     RUN_NOT_STARTED = "run_not_started"  # no workflow has adopted the run yet
-    UPSTREAM = "upstream"  # a step that its step needs has not completed
-    TARGET_DELETED = "target_gone"  # without a target no worker may take it
-    TOOL_DISABLED = "tool_off"
-    BLACKOUT = "blackout"  # a window in which nothing may begin
+    UPSTREAM = "upstream"  # a dependency of its step has not completed
+    TARGET_DELETED = "target_deleted"
+    TOOL_DISABLED = "tool_disabled"
+    BLACKOUT = "blackout"
     BACK_OFF = "back_off"
     TOOLSET_PAUSED = "toolset_paused"
     MINUTE_LIMIT = "minute_limit"
     CONCURRENCY_LIMIT = "concurrency_limit"
-    RATE = "rate"  # what may be sent a second to its target, its network or for the workspace is given out
+    RATE = "rate"  # the rate limit of its target, network or workspace is fully allocated
     NO_WORKER = "no_worker"
-    FAIR_SHARE = "shared_share"  # others wait for the shared workers, too
-    SUSPECT = "suspect"  # workers were lost with it: such jobs go one at a time
+    FAIR_SHARE = "fair_share"  # the workspace has used its share of the shared workers
+    SUSPECT = "suspect"  # it may have crashed workers, and such jobs run one at a time
     QUEUED = "queued"  # its batch waits for a free slot
     IN_LINE = "in_line"
 
 
 class PauseScope(StrEnum):
-    """What a pause holds back, as in `pauses.scope`."""
+    """The extent of a pause, as stored in `pauses.scope`."""
 
     PLATFORM = "platform"
     WORKSPACE = "workspace"
@@ -51,7 +51,7 @@ class PauseScope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ActivePause:
-    """A pause that is in force, and who set it why."""
+    """A pause that applies to the job."""
 
     scope: PauseScope
     since: datetime
@@ -61,38 +61,38 @@ class ActivePause:
 
 @dataclass(frozen=True, slots=True)
 class LimitUsage:
-    """A limit or rate that counts for the job, and how much of it is used up now."""
+    """Current usage of a job limit or rate limit."""
 
     scope: str
-    """What it limits, as a person says it: `the workspace`, `the tool set probe`."""
+    """The limited resource in words, such as `the workspace`."""
     used: int
     maximum: int
 
     @property
     def is_reached(self) -> bool:
-        """Whether nothing more may begin."""
+        """Whether the limit prevents more jobs from starting."""
         return self.used >= self.maximum
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """Workers that carry the tool set: what serves the job's class, and what nearly does."""
+    """Slots available to a job, and counts of the workers that have its toolset but cannot run it."""
 
     toolset: str
     network: str | None = None
-    """Name of the internal network that the job's target is in."""
+    """The name of the target's internal network."""
     slots: int = 0
-    """Of live workers that may take it."""
+    """Total slots of the eligible workers."""
     draining: int = 0
     offline: int = 0
     not_polling: int = 0
-    """Workers that take no work though some waits: told to renew their polls, or lost because of it."""
+    """Workers that stopped polling although jobs are waiting."""
     other_network: int = 0
-    """Live workers bound to another network, or to none where the job needs one."""
+    """Online workers in a different network from the target."""
     forbidden_shared: int = 0
-    """Live shared workers that the workspace does not allow."""
+    """Online shared workers, if the workspace has disabled their use."""
     barred_shared: int = 0
-    """Live shared workers, where the job is about an address that only own workers may contact."""
+    """Online shared workers, if only the workspace's own workers may contact the address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,19 +102,19 @@ class QueuedBatch:
     task_queue: str
     since: datetime
     ahead: int = 0
-    """Open batches that were put on the same queue before it."""
+    """Open batches ahead of it on the task queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingState:
-    """A pending job, or pending jobs that wait alike, with all that decides when they begin."""
+    """Everything that determines when a pending job, or a group of equivalent jobs, can start."""
 
     as_of: datetime
     fleet: WorkerAvailability
     due_at: datetime
     failures: int = 0
     blackout: str | None = None
-    """The window that put them off, in words."""
+    """A description of the blackout window that postponed the jobs."""
     pauses: Sequence[ActivePause] = ()
     is_run_started: bool = True
     step_status: StepStatus = StepStatus.RUNNING
@@ -122,203 +122,143 @@ class PendingState:
     has_target: bool = True
     is_tool_enabled: bool = True
     minute_limits: Sequence[LimitUsage] = ()
-    """Claims of the last minute against limits per minute."""
     concurrency_limits: Sequence[LimitUsage] = ()
-    """Jobs in progress against limits of how many."""
     rates: Sequence[LimitUsage] = ()
-    """Rates of what the jobs are about that leave nothing to give out."""
+    """Applicable rate limits that are fully allocated."""
     shared: LimitUsage | None = None
-    """Batches on shared workers against the workspace's share, where only shared workers serve the class."""
+    """Usage of the workspace's fair share, if only shared workers can run the jobs."""
     is_suspect: bool = False
-    """Workers were lost with these jobs, and another such job is out."""
+    """The jobs are suspected of crashing workers, and another suspect job is dispatched."""
     queued: QueuedBatch | None = None
     ahead: int = 0
-    """Due jobs of the step that come before it; counted up to one more than `MAX_COUNTED_AHEAD`."""
+    """Due jobs ahead in the same step, counted up to `MAX_COUNTED_AHEAD + 1`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingCheck:
-    """One thing that was looked at."""
+    """The result of checking one possible reason."""
 
     reason: PendingReason
-    is_holding: bool
+    is_blocking: bool
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class PendingExplanation:
-    """Why jobs wait: the one reason, and everything that was looked at on the way."""
+    """The first blocking check, and all checks in order."""
 
     reason: PendingReason
     text: str
     checks: Sequence[PendingCheck]
 
 
-def explain(waiting: PendingState) -> PendingExplanation:
-    """Names the one reason for which these jobs are pending, and shows every check in order."""
-    checks = (
-        _cancel(waiting),
-        *(_pause(waiting, scope) for scope in (PauseScope.PLATFORM, PauseScope.WORKSPACE, PauseScope.RUN)),
-        _run(waiting),
-        _needs(waiting),
-        _target(waiting),
-        _tool(waiting),
-        _blackout(waiting),
-        _back_off(waiting),
-        _pause(waiting, PauseScope.TOOLSET),
-        _limit(PendingReason.MINUTE_LIMIT, waiting.minute_limits, "claimed in the last minute"),
-        _limit(PendingReason.CONCURRENCY_LIMIT, waiting.concurrency_limits, "in progress"),
-        _limit(PendingReason.RATE, waiting.rates, "a second given out"),
-        _worker(waiting.fleet),
-        _shared(waiting.shared),
-        _suspect(waiting),
-        _queue(waiting),
-        _line(waiting),
-    )
-    first = next(check for check in checks if check.is_holding)
-    return PendingExplanation(first.reason, first.text, checks)
-
-
-def describe_no_worker(toolset: str, network: str | None = None, *, is_own_only: bool = False) -> str:
-    """The words for a class that no live worker serves; `is_own_only`: shared ones are there, but may not."""
-    whose = " of the workspace itself" if is_own_only else ""
-    where = f" in the network {network}" if network else ""
-    return f"no live worker{whose} for the tool set {toolset}{where}"
-
-
-def describe_disabled_tool(tool_id: str) -> str:
-    """The words for a tool of which nothing new is begun."""
-    return f"the tool {tool_id} is switched off"
-
-
 _PAUSES: Final = {
     PauseScope.PLATFORM: (PendingReason.MAINTENANCE, "the platform"),
     PauseScope.WORKSPACE: (PendingReason.WORKSPACE_PAUSED, "the workspace"),
     PauseScope.RUN: (PendingReason.RUN_PAUSED, "the run"),
-    PauseScope.TOOLSET: (PendingReason.TOOLSET_PAUSED, "the tool set"),
+    PauseScope.TOOLSET: (PendingReason.TOOLSET_PAUSED, "the toolset"),
 }
 
 
-def paused(pause: ActivePause) -> str:
-    """The words for a pause: what, by whom, since when and why."""
-    _, what = _PAUSES[pause.scope]
-    by = f" by {pause.by}" if pause.by else ""
-    why = f": {pause.reason}" if pause.reason else ""
-    return f"{what} is paused{by} since {_moment(pause.since)}{why}"
+def explain(state: PendingState) -> PendingExplanation:
+    """Run all checks and report the first one that blocks the jobs."""
+    checks = tuple(_run_checks(state))
+    first = next(check for check in checks if check.is_blocking)
+    return PendingExplanation(first.reason, first.text, checks)
 
 
-def _pause(waiting: PendingState, scope: PauseScope) -> PendingCheck:
-    reason, what = _PAUSES[scope]
-    found = [pause for pause in waiting.pauses if pause.scope is scope]
-    if not found:
-        return PendingCheck(reason, is_holding=False, text=f"{what} is not paused")
-    return PendingCheck(reason, is_holding=True, text=paused(min(found, key=lambda pause: pause.since)))
+def describe_no_worker(toolset: str, network: str | None = None, *, is_own_only: bool = False) -> str:
+    """Describe a lack of workers. With `is_own_only`, shared workers are online but not eligible."""
+    owner = " workspace-owned" if is_own_only else ""
+    location = f" in the network {network}" if network else ""
+    return f"no live{owner} worker for the toolset {toolset}{location}"
 
 
-def _cancel(waiting: PendingState) -> PendingCheck:
-    is_cancelled = waiting.step_status is StepStatus.CANCELLED
-    text = "its step is cancelled, and it will be soon" if is_cancelled else "its step is not cancelled"
-    return PendingCheck(PendingReason.CANCELLED, is_cancelled, text)
+def describe_disabled_tool(tool_id: str) -> str:
+    return f"the tool {tool_id} is disabled"
 
 
-def _run(waiting: PendingState) -> PendingCheck:
-    text = "the run goes on" if waiting.is_run_started else "no workflow has taken up the run yet"
-    return PendingCheck(PendingReason.RUN_NOT_STARTED, not waiting.is_run_started, text)
+def format_time(time: datetime) -> str:
+    return f"{time:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _needs(waiting: PendingState) -> PendingCheck:
-    if waiting.step_status is not StepStatus.WAITING:
-        return PendingCheck(
-            PendingReason.UPSTREAM, is_holding=False, text="every step that it needs has completed"
-        )
-    needs = ", ".join(waiting.open_needs) or "its step to be opened"
-    return PendingCheck(PendingReason.UPSTREAM, is_holding=True, text=f"waits for {needs}")
-
-
-def _target(waiting: PendingState) -> PendingCheck:
-    text = "has a target" if waiting.has_target else "its target was deleted, so no worker may take it"
-    return PendingCheck(PendingReason.TARGET_DELETED, not waiting.has_target, text)
-
-
-def _tool(waiting: PendingState) -> PendingCheck:
-    text = "the tool is switched on" if waiting.is_tool_enabled else "the tool is switched off"
-    return PendingCheck(PendingReason.TOOL_DISABLED, not waiting.is_tool_enabled, text)
-
-
-def _blackout(waiting: PendingState) -> PendingCheck:
-    text = waiting.blackout or "no blackout window is open for it"
-    return PendingCheck(PendingReason.BLACKOUT, waiting.blackout is not None, text)
-
-
-def _back_off(waiting: PendingState) -> PendingCheck:
-    if waiting.due_at <= waiting.as_of:
-        return PendingCheck(PendingReason.BACK_OFF, is_holding=False, text="due now")
-    after = f" after failure {waiting.failures} of {MAX_FAILURES}" if waiting.failures else ""
-    return PendingCheck(
-        PendingReason.BACK_OFF, is_holding=True, text=f"backs off until {_moment(waiting.due_at)}{after}"
+def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
+    is_cancelled = state.step_status is StepStatus.CANCELLED
+    yield _check(PendingReason.CANCELLED, is_cancelled, "its step is being cancelled", "not cancelled")
+    for scope in (PauseScope.PLATFORM, PauseScope.WORKSPACE, PauseScope.RUN):
+        yield _check_pause(state, scope)
+    yield _check(
+        PendingReason.RUN_NOT_STARTED,
+        not state.is_run_started,
+        "the run has not started",
+        "the run has started",
     )
+    is_waiting = state.step_status is StepStatus.WAITING
+    needs = ", ".join(state.open_needs) or "its step to start"
+    yield _check(PendingReason.UPSTREAM, is_waiting, f"waiting for {needs}", "all dependencies completed")
+    yield _check(PendingReason.TARGET_DELETED, not state.has_target, "its target was deleted", "has a target")
+    is_disabled = not state.is_tool_enabled
+    yield _check(PendingReason.TOOL_DISABLED, is_disabled, "the tool is disabled", "the tool is enabled")
+    yield PendingCheck(PendingReason.BLACKOUT, state.blackout is not None, state.blackout or "no blackout")
+
+    failure = f" after failure {state.failures} of {MAX_FAILURES}" if state.failures else ""
+    backoff = f"backing off until {format_time(state.due_at)}{failure}"
+    yield _check(PendingReason.BACK_OFF, state.due_at > state.as_of, backoff, "due now")
+    yield _check_pause(state, PauseScope.TOOLSET)
+    yield _check_limits(PendingReason.MINUTE_LIMIT, state.minute_limits, "claimed in the last minute")
+    yield _check_limits(PendingReason.CONCURRENCY_LIMIT, state.concurrency_limits, "in progress")
+    yield _check_limits(PendingReason.RATE, state.rates, "per second allocated")
+    yield _check_workers(state.fleet)
+    yield _check_limits(PendingReason.FAIR_SHARE, [state.shared] if state.shared else [], "slots in use")
+    suspect = "suspected of crashing workers; waiting for another suspect job to finish"
+    yield _check(PendingReason.SUSPECT, state.is_suspect, suspect, "not waiting for isolation")
+
+    yield _check_queue(state.queued)
+    ahead = f"more than {MAX_COUNTED_AHEAD}" if state.ahead > MAX_COUNTED_AHEAD else state.ahead
+    in_line = f"in line; jobs ahead in its step: {ahead}"
+    yield _check(PendingReason.IN_LINE, state.queued is None, in_line, "not in line")
 
 
-def _limit(reason: PendingReason, uses: Sequence[LimitUsage], what: str) -> PendingCheck:
-    reached = [use for use in uses if use.is_reached]
-    told = reached or uses
-    text = "; ".join(f"{use.used} of {use.maximum} {what} for {use.scope}" for use in told)
-    return PendingCheck(reason, bool(reached), text or "no such limit")
+def _check(reason: PendingReason, is_blocking: bool, if_blocking: str, otherwise: str) -> PendingCheck:
+    return PendingCheck(reason, is_blocking, if_blocking if is_blocking else otherwise)
 
 
-def _worker(fleet: WorkerAvailability) -> PendingCheck:
-    if fleet.slots:
-        return PendingCheck(
-            PendingReason.NO_WORKER, is_holding=False, text=f"{fleet.slots} slots of live workers"
-        )
-    misses = [
-        f"{count} {what}"
-        for count, what in (
-            (fleet.draining, "draining"),
-            (fleet.offline, "offline"),
-            (fleet.not_polling, "not polling"),
-            (fleet.other_network, "not in its network"),
-            (fleet.forbidden_shared, "shared, which the workspace does not allow"),
-            (fleet.barred_shared, "shared, which may not take it"),
-        )
-        if count
-    ]
-    told = f" ({', '.join(misses)})" if misses else ""
+def _check_pause(state: PendingState, scope: PauseScope) -> PendingCheck:
+    reason, subject = _PAUSES[scope]
+    pauses = [pause for pause in state.pauses if pause.scope is scope]
+    if not pauses:
+        return PendingCheck(reason, is_blocking=False, text=f"{subject} is not paused")
+    oldest = min(pauses, key=lambda pause: pause.since)
+    author = f" by {oldest.by}" if oldest.by else ""
+    comment = f": {oldest.reason}" if oldest.reason else ""
+    text = f"{subject} was paused{author} at {format_time(oldest.since)}{comment}"
+    return PendingCheck(reason, is_blocking=True, text=text)
+
+
+def _check_limits(reason: PendingReason, limits: Sequence[LimitUsage], unit: str) -> PendingCheck:
+    reached = [limit for limit in limits if limit.is_reached]
+    usage = (f"{limit.used} of {limit.maximum} {unit} for {limit.scope}" for limit in reached or limits)
+    return PendingCheck(reason, bool(reached), "; ".join(usage) or "no limit applies")
+
+
+def _check_workers(fleet: WorkerAvailability) -> PendingCheck:
+    ineligible = {
+        "draining": fleet.draining,
+        "offline": fleet.offline,
+        "not polling": fleet.not_polling,
+        "not in its network": fleet.other_network,
+        "shared, which the workspace does not allow": fleet.forbidden_shared,
+        "shared, which may not scan this address": fleet.barred_shared,
+    }
     text = describe_no_worker(fleet.toolset, fleet.network, is_own_only=fleet.barred_shared > 0)
-    return PendingCheck(PendingReason.NO_WORKER, is_holding=True, text=text + told)
+    if counts := ", ".join(f"{count} {label}" for label, count in ineligible.items() if count):
+        text += f" ({counts})"
+    return _check(PendingReason.NO_WORKER, not fleet.slots, text, f"{fleet.slots} slots on live workers")
 
 
-def _shared(use: LimitUsage | None) -> PendingCheck:
-    if use is None:
-        return PendingCheck(
-            PendingReason.FAIR_SHARE, is_holding=False, text="no share of shared workers is used up"
-        )
-    text = f"{use.used} of {use.maximum} slots of {use.scope} in use while others wait"
-    return PendingCheck(PendingReason.FAIR_SHARE, use.is_reached, text)
-
-
-def _suspect(waiting: PendingState) -> PendingCheck:
-    if not waiting.is_suspect:
-        return PendingCheck(PendingReason.SUSPECT, is_holding=False, text="need not go alone")
-    text = "workers were lost with it, and another such job is out: they go one at a time"
-    return PendingCheck(PendingReason.SUSPECT, is_holding=True, text=text)
-
-
-def _queue(waiting: PendingState) -> PendingCheck:
-    queued = waiting.queued
-    if queued is None:
-        return PendingCheck(PendingReason.QUEUED, is_holding=False, text="not dispatched")
-    ahead = f"; open batches before it: {queued.ahead}" if queued.ahead else ""
-    text = f"dispatched; waits on {queued.task_queue} since {_moment(queued.since)}{ahead}"
-    return PendingCheck(PendingReason.QUEUED, is_holding=True, text=text)
-
-
-def _line(waiting: PendingState) -> PendingCheck:
-    ahead = f"more than {MAX_COUNTED_AHEAD}" if waiting.ahead > MAX_COUNTED_AHEAD else str(waiting.ahead)
-    is_in_line = waiting.queued is None
-    text = f"in line; jobs of its step that come before it: {ahead}" if is_in_line else "not in line"
-    return PendingCheck(PendingReason.IN_LINE, is_in_line, text)
-
-
-def _moment(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+def _check_queue(batch: QueuedBatch | None) -> PendingCheck:
+    if batch is None:
+        return PendingCheck(PendingReason.QUEUED, is_blocking=False, text="not dispatched")
+    ahead = f"; batches ahead: {batch.ahead}" if batch.ahead else ""
+    text = f"dispatched; waiting on {batch.task_queue} since {format_time(batch.since)}{ahead}"
+    return PendingCheck(PendingReason.QUEUED, is_blocking=True, text=text)

@@ -1,11 +1,12 @@
+"""Back-off delays before a job is dispatched again."""
+
 from datetime import timedelta
 from typing import Final
 
 from runlane.core.backoff import exponential_delay
 
 UNCLAIMED_DELAY: Final = timedelta(seconds=5)
-"""How long a job waits of which nobody took anything: its batch ended without a claim, or the claim was given
-nothing. A host that only answers, or a tool that was switched off, must not spin through the queue."""
+"""The delay for jobs that were dispatched but not claimed, which would otherwise cycle through the queue."""
 
 _RETRY_BASE: Final = timedelta(seconds=10)
 _RETRY_CAP: Final = timedelta(seconds=120)
@@ -14,15 +15,12 @@ _JITTER: Final = 0.2
 
 
 def retry_delay(failures: int, jitter: float) -> timedelta:
-    """Back-off after the n-th charged failure: 10 s doubled each time, at most 120 s, ± 20 %.
-
-    `jitter` is drawn by the caller from [-1, 1].
-    """
+    """Return the delay after the n-th failure: 10 s, doubling up to 120 s, ±20% for `jitter` in [-1, 1]."""
     return exponential_delay(failures, _RETRY_BASE, _RETRY_CAP) * (1 + _JITTER * jitter)
 
 
 def release_delay(free_attempts: int) -> timedelta:
-    """Back-off after the n-th free outcome: none, then 1, 2, 4 … 60 s (a broken host must not spin)."""
+    """Return the delay after the n-th uncharged attempt: none, then 1 s, doubling up to 60 s."""
     if free_attempts <= 1:
         return timedelta(0)
     return timedelta(seconds=min(2.0 ** (free_attempts - 2), _RELEASE_CAP_S))

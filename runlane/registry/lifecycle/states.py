@@ -1,7 +1,6 @@
-"""The state machines of jobs, steps and runs. Pure: SQL guards, docs and tests read these tables.
+"""The state machines of jobs, steps and runs, from which SQL guards and documentation are generated.
 
-Jobs: waiting `pending` · running `in_progress` · final `completed`, `failed`, `cancelled`, `skipped`.
-Source: Job registry, The states.
+Source: job registry specification, "The states".
 """
 
 from dataclasses import dataclass
@@ -15,18 +14,18 @@ from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 
 
 class JobStatus(StrEnum):
-    """State of a job, as in the `jobs` table."""
+    """The status of a job."""
 
-    PENDING = "pending"  # written by admit, release and retry; consumes no compute
-    IN_PROGRESS = "in_progress"  # set by the claim; worker_id and picked_at are set
-    COMPLETED = "completed"  # set by the merge, in the transaction that merged the result
-    FAILED = "failed"  # set when the budget is spent or no retry can help
-    CANCELLED = "cancelled"  # set by a person or by the end of the run; the result is discarded
-    SKIPPED = "skipped"  # never ran: an upstream step failed, or what it is about is excluded
+    PENDING = "pending"  # waiting for a worker; consumes no compute
+    IN_PROGRESS = "in_progress"  # claimed; worker_id and picked_at are set
+    COMPLETED = "completed"  # set in the transaction that merges the result
+    FAILED = "failed"  # the retry budget is spent, or a retry cannot help
+    CANCELLED = "cancelled"  # any result is discarded
+    SKIPPED = "skipped"  # an upstream step failed, or the host is out of scope
 
 
 class JobVerb(StrEnum):
-    """What may happen to a job."""
+    """A transition of a job."""
 
     CLAIM = "claim"
     COMPLETE = "complete"
@@ -34,8 +33,8 @@ class JobVerb(StrEnum):
     CANCEL = "cancel"
     SKIP = "skip"
     REFUSE = "refuse"  # the worker found that the host is excluded or not allowed
-    RELEASE = "release"  # the worker was lost or gave it back: nobody's fault
-    RETRY = "retry"  # the tool failed and budget is left
+    RELEASE = "release"  # the worker was lost or returned the job; not charged
+    RETRY = "retry"  # the tool failed and retries remain
 
 
 JOBS: Final = StateMachine(
@@ -57,18 +56,18 @@ JOBS: Final = StateMachine(
 
 
 class StepStatus(StrEnum):
-    """State of a step of a run."""
+    """The status of a step."""
 
-    WAITING = "waiting"  # a step it needs has not closed
-    RUNNING = "running"  # opened by the run; its jobs are being admitted or worked on
-    COMPLETED = "completed"  # every job ended and failures stayed inside the tolerance
+    WAITING = "waiting"  # a dependency has not ended
+    RUNNING = "running"  # its jobs are being admitted or executed
+    COMPLETED = "completed"  # all jobs ended, with failures within the tolerance
     FAILED = "failed"  # too many of its jobs failed
-    SKIPPED = "skipped"  # a step it needs failed or was skipped
-    CANCELLED = "cancelled"  # the run was cancelled first
+    SKIPPED = "skipped"  # a dependency did not complete
+    CANCELLED = "cancelled"  # the step, its run or all of its jobs were cancelled
 
 
 class StepVerb(StrEnum):
-    """What may happen to a step."""
+    """A transition of a step."""
 
     OPEN = "open"
     COMPLETE = "complete"
@@ -95,17 +94,17 @@ STEPS: Final = StateMachine(
 
 
 class RunStatus(StrEnum):
-    """State of a run, as in the `job_histories` table."""
+    """The status of a run."""
 
-    ACCEPTED = "accepted"  # rows are written; no workflow has read them yet
-    RUNNING = "running"  # set by the workflow's first read
+    ACCEPTED = "accepted"  # stored, but its workflow has not started
+    RUNNING = "running"  # a workflow has adopted it
     COMPLETED = "completed"  # every step completed
-    FAILED = "failed"  # a step failed; independent branches ran to their end
-    CANCELLED = "cancelled"  # set by the cancel itself, before any process has died
+    FAILED = "failed"  # a step did not complete; independent branches still ran
+    CANCELLED = "cancelled"  # set immediately, before the tool processes have stopped
 
 
 class RunVerb(StrEnum):
-    """What may happen to a run."""
+    """A transition of a run."""
 
     START = "start"
     COMPLETE = "complete"
@@ -128,7 +127,7 @@ RUNS: Final = StateMachine(
 
 
 class Outcome(StrEnum):
-    """How one attempt ended, as in `job_attempts.outcome`."""
+    """The outcome of one attempt."""
 
     COMPLETED = "completed"
     TOOL_FAILED = "tool_failed"
@@ -144,32 +143,32 @@ class Outcome(StrEnum):
 
 
 MAX_FAILURES: Final = 4
-"""Retry budget: charged attempts until a job fails. Source: Job registry, When something goes wrong."""
+"""Charged attempts before a job fails. Source: job registry specification, "When something goes wrong"."""
 
 MAX_LOSSES: Final = 3
-"""Lives of workers that a job may have seen the end of, outside of any outage, until it is quarantined."""
+"""Workers lost while running a job, outside of outages, before the job is quarantined."""
 
 MAX_FREE_ATTEMPTS: Final = 20
-"""Attempts that nobody is to blame for (lost, released, rejected) until a job fails as infrastructure."""
+"""Uncharged attempts before a job fails with the reason `infrastructure`."""
 
 MAX_CLAIM_SIZE: Final = 100
-"""Jobs that one claim may take, whatever the worker advertises. Source: Job registry, Claiming."""
+"""Jobs per claim, regardless of the worker's capacity. Source: job registry specification, "Claiming"."""
 
 QUARANTINED: Final = "quarantined"
-"""Reason of a job that failed because it seems to end the workers that have it."""
+"""The failure reason of a job that appears to crash its workers."""
 
 OUT_OF_SCOPE: Final = "out_of_scope"
-"""Reason of a job that was skipped because its host or port is excluded or not allowed."""
+"""The skip reason of a job whose host or port is excluded or not allowed."""
 
 CHARGED_OUTCOMES: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
-"""Outcomes that spend the budget."""
+"""Outcomes that count against the retry budget."""
 
 FREE_OUTCOMES: Final = frozenset({Outcome.LOST, Outcome.RELEASED, Outcome.REJECTED})
-"""Outcomes that spend nothing and are tried again."""
+"""Outcomes that are retried without counting against the budget."""
 
 
 class Priority(StrEnum):
-    """Names of the five priorities; `rank` is what is stored and sorted, lower first."""
+    """The priority of a run, step or job, most urgent first."""
 
     CRITICAL = "critical"
     HIGH = "high"
@@ -179,31 +178,30 @@ class Priority(StrEnum):
 
     @property
     def rank(self) -> int:
-        """0 (critical) … 4 (background)."""
+        """The stored value, from 0 (critical) to 4 (background)."""
         return list(Priority).index(self)
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptDecision:
-    """What an ended attempt means for its job."""
+    """The effect of a finished attempt on its job."""
 
     verb: JobVerb
     charged: bool
     delay: timedelta = timedelta(0)
-    """How long a job that goes back to pending waits (`due_at`)."""
+    """The back-off for a job that returns to pending."""
     reason: str = ""
     """Why a job failed (`fatal`, `budget`, `infrastructure`, `quarantined`, `merge`) or was skipped."""
     retryable: bool = False
-    """Whether the stuck sweep may re-run a failed job: only a failed merge."""
+    """Whether the recovery sweep may rerun the failed job. True only for failed merges."""
 
 
 def decide_transition(
     outcome: Outcome, *, failures: int, free_attempts: int, worker_losses: int = 0, jitter: float = 0.0
 ) -> AttemptDecision:
-    """Decides what happens to a job whose attempt ended.
+    """Decide whether a job completes, fails, is skipped or is retried after an attempt.
 
-    `failures` and `free_attempts` count the attempts before this one. `worker_losses` counts the lives of
-    workers that ended while they had the job, this one included, outside of any outage.
+    `failures` and `free_attempts` count earlier attempts. `worker_losses` includes this attempt.
     """
     if outcome is Outcome.COMPLETED:
         return AttemptDecision(JobVerb.COMPLETE, charged=False)
@@ -223,4 +221,4 @@ def decide_transition(
         if free_attempts + 1 >= MAX_FREE_ATTEMPTS:
             return AttemptDecision(JobVerb.FAIL, charged=False, reason="infrastructure")
         return AttemptDecision(JobVerb.RELEASE, charged=False, delay=release_delay(free_attempts + 1))
-    raise ImpossibleTransition(f"outcome {outcome} has no verdict of its own")
+    raise ImpossibleTransition(f"The outcome '{outcome}' has no job transition.")

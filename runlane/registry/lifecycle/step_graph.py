@@ -1,7 +1,6 @@
-"""The rules of a run: which step may start, how a step ends, how a run ends, how large a batch is.
+"""Pure rules for a run's step graph: which steps can start, how steps and runs end, and batch sizes.
 
-Pure and total: the workflow calls these with what it read from rows and orders the effects. Also here: the
-input and result of a batch activity, because the scan host knows no other module of the core.
+The batch activity's payloads are also defined here, so that scan workers need no database modules.
 """
 
 import math
@@ -13,17 +12,18 @@ from typing import Final
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
 
 LARGE_STEP: Final = 5_000
-"""A step with more jobs than this uses the tool's large batch: throughput outweighs the first result."""
+"""Steps with more jobs use the tool's large batch size, favoring throughput over time to first result."""
 
 BATCHES_PER_SLOT: Final = 4
-"""Due jobs are spread so that each live slot sees about four batches: the last ones even out the end."""
+"""The target number of batches per worker slot, so that slots finish at about the same time."""
 
 _TIMEOUT_MARGIN: Final = timedelta(minutes=10)
+_BLOCKING: Final = frozenset({StepStatus.FAILED, StepStatus.SKIPPED, StepStatus.CANCELLED})
 
 
 @dataclass(frozen=True, slots=True)
 class BatchInput:
-    """What a batch activity is given: ids only, never the work itself."""
+    """The input of a batch activity. It carries only ids; the worker claims the jobs separately."""
 
     dispatch_id: str
     run_id: str
@@ -34,7 +34,7 @@ class BatchInput:
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """What a batch activity says of itself. A hint where to look: rows decide."""
+    """A worker's report on a batch. It is only a hint, and the database is authoritative."""
 
     dispatch_id: str
     outcome: str = "ended"
@@ -44,7 +44,7 @@ class BatchResult:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A step as the rules see it."""
+    """A node of the step graph."""
 
     step_id: str
     tool_id: str
@@ -56,17 +56,17 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class StepCounts:
-    """Jobs of a step by how they ended; `live` are pending or in progress."""
+    """A step's job counts. `live` jobs are pending or in progress."""
 
     total: int = 0
     live: int = 0
     failed: int = 0
     cancelled: int = 0
-    """By a person; what an exclusion ended is not counted."""
+    """Does not include jobs that an exclusion cancelled."""
 
 
 def ready_steps(steps: Sequence[Step]) -> list[Step]:
-    """Waiting steps whose needs have all completed, in definition order."""
+    """Return the waiting steps whose dependencies have all completed, in definition order."""
     status = {step.step_id: step.status for step in steps}
     return [
         step
@@ -77,40 +77,16 @@ def ready_steps(steps: Sequence[Step]) -> list[Step]:
 
 
 def unreachable_steps(steps: Sequence[Step]) -> list[Step]:
-    """Waiting steps that can never start, directly or through another one, in definition order.
-
-    Source: Job registry, The states (`skipped`: an upstream step failed, so its dependents never ran).
-    """
-    blocking = {step.step_id for step in steps if step.status in _BLOCKING}
-    unreachable: list[Step] = []
-    for step in _in_dependency_order(steps):
-        if step.status is StepStatus.WAITING and any(need in blocking for need in step.needs):
-            blocking.add(step.step_id)
-            unreachable.append(step)
-    order = {step.step_id: position for position, step in enumerate(steps)}
-    return sorted(unreachable, key=lambda step: order[step.step_id])
-
-
-_BLOCKING: Final = frozenset({StepStatus.FAILED, StepStatus.SKIPPED, StepStatus.CANCELLED})
-
-
-def _in_dependency_order(steps: Sequence[Step]) -> list[Step]:
-    placed: dict[str, Step] = {}
-    rest = list(steps)
-    while rest:
-        now = [step for step in rest if all(need in placed for need in step.needs)]
-        if not now:  # a cycle; definitions with one are refused, so nothing sensible is lost
-            break
-        placed.update((step.step_id, step) for step in now)
-        rest = [step for step in rest if step.step_id not in placed]
-    return list(placed.values())
+    """Return the waiting steps that depend, even indirectly, on a step that ended without completing."""
+    waiting = [step for step in steps if step.status is StepStatus.WAITING]
+    blocked = {step.step_id for step in steps if step.status in _BLOCKING}
+    while dependents := {step.step_id for step in waiting if blocked.intersection(step.needs)} - blocked:
+        blocked |= dependents
+    return [step for step in waiting if step.step_id in blocked]
 
 
 def tolerated_failures(tolerance: str | None, total: int) -> int:
-    """How many jobs may fail before the step does: an integer, a percentage of all jobs, or none.
-
-    A percentage is rounded down: "10%" of 19 jobs tolerates one.
-    """
+    """Return how many of `total` jobs may fail. Percentages round down: "10%" of 19 jobs is one."""
     if not tolerance:
         return 0
     if tolerance.endswith("%"):
@@ -119,10 +95,10 @@ def tolerated_failures(tolerance: str | None, total: int) -> int:
 
 
 def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
-    """How a running step ends, or None while it still has work or admission to come.
+    """Return the transition that ends a running step, or None while jobs are live or still being admitted.
 
-    A step without any job completes: nothing was in scope. One whose jobs were all cancelled is cancelled: it
-    found nothing that the next could go on from, and whoever withdrew its jobs wants no more of it.
+    A step without jobs completes. A step whose jobs were all cancelled is cancelled, so that its dependents
+    do not start.
     """
     if step.status is not StepStatus.RUNNING or not step.is_admitted or counts.live:
         return None
@@ -134,7 +110,7 @@ def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
 
 
 def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
-    """How a run ends once all its steps have, or None while one is open."""
+    """Return the transition that ends a run, or None while any step is open."""
     if any(step.status not in STEPS.terminal for step in steps):
         return None
     failed = any(step.status is not StepStatus.COMPLETED for step in steps)
@@ -143,26 +119,26 @@ def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """Most members of one batch of a tool, in ordinary and in large steps."""
+    """A tool's maximum batch sizes for ordinary and large steps."""
 
     max_batch: int
     large_max_batch: int
 
     def max_size(self, step_jobs: int) -> int:
-        """Most members in a step of this many jobs."""
+        """Return the maximum batch size for a step with `step_jobs` jobs."""
         return self.large_max_batch if step_jobs > LARGE_STEP else self.max_batch
 
 
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
-    """Members per batch for `due` jobs on `live_slots` hands: at least `min_size`, never more than `max_size`."""
+    """Return a batch size that spreads `due` jobs over the slots. `max_size` overrides `min_size`."""
     even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
     return max(1, min(max(even, min_size), max_size))
 
 
 def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelta:
-    """Longest life of a batch: its members' wall limits, run `parallelism` at a time, and a margin.
+    """Return the activity timeout of a batch: its jobs' timeouts, `parallelism` at a time, plus a margin.
 
-    The margin lets the tool's own limit fire first: a tool error with partial output, not a lost batch.
+    The margin lets the tool's own timeout expire first, which gives partial output instead of a lost batch.
     """
     rounds = math.ceil(size / max(1, parallelism))
     return timedelta(seconds=rounds * timeout_s) + _TIMEOUT_MARGIN

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Calls fires of schedules that wait for the end of a run: in the transaction of that end, as commands."""
+"""Nudges for buffered schedule firings, written as commands in the caller's transaction."""
 
 from typing import Final
 from uuid import UUID
@@ -27,15 +27,14 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
-    """Calls what waits for the end of this run, which the caller has just closed.
+    """Wake the firings that were waiting for a run that the caller has just closed.
 
-    The caller holds the run's row, and so does a fire that is being decided while it is open: no wait is
-    written unseen.
+    No wake-up can be lost, because closing a run and buffering a firing both lock the run's row.
     Index: `schedule_firings_waiting`.
     """
     await conn.execute(_NUDGE_AFTER_RUN, run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Calls all fires of a schedule that wait, so that they look at its row."""
+    """Wake a schedule's buffered firings after the schedule has changed."""
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

@@ -528,5 +528,5 @@ async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[U
 
 def describe_exhausted(uses: Mapping[UUID, LimitUsage]) -> list[str]:
     """Describe up to five exhausted rate limits."""
-    texts = [f"{use.used} of {use.maximum} a second given out for {use.scope}" for use in uses.values()]
+    texts = [f"{use.used} of {use.maximum} per second allocated for {use.scope}" for use in uses.values()]
     return sorted(set(texts))[:5]

@@ -1,100 +1,133 @@
-"""What the attempts of a job ran and said: who, with which arguments, how it ended, what it left behind."""
+"""Queries for a job's attempts, error log and stored results."""
 
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import and_, func, select
+
 from runlane.core.errors import NotFound
-from runlane.db.connection import Connection, Record
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import job_attempts, job_error_logs, job_results, workers
+from runlane.registry.lifecycle.states import Outcome
+from runlane.registry.runs.lookups import read_job
 
-_EXISTS: Final = "SELECT true FROM jobs WHERE workspace_id = $1 AND id = $2"
 
-# A shared worker has no row that a workspace may see: its id is told and its name is not.
-_ATTEMPTS: Final = """
-SELECT a.attempt, a.worker_id, w.name AS worker, a.incarnation, a.dispatch_id, a.claimed_at, a.staged_at,
-       a.ended_at, a.outcome, a.charged, a.staged_outcome, a.staged_error, a.is_complete, a.coverage,
-       a.summary, a.argv, a.tool_version, r.size_bytes AS result_bytes
-FROM job_attempts a
-LEFT JOIN workers w ON w.id = a.worker_id AND w.workspace_id = a.workspace_id
-LEFT JOIN job_results r ON r.id = a.result_id AND r.workspace_id = a.workspace_id
-WHERE a.workspace_id = $1 AND a.job_id = $2
-ORDER BY a.attempt DESC
-"""
+@dataclass(frozen=True, slots=True)
+class AttemptRow:
+    """One claim of a job. `worker` is None for a shared worker, whose name is hidden from workspaces."""
 
-_ERRORS: Final = """
-SELECT attempt, outcome, message, partial, occurrences, created_at, last_occurred_at
-FROM job_error_logs
-WHERE workspace_id = $1 AND job_id = $2
-ORDER BY last_occurred_at DESC, id DESC
-"""
+    attempt: int
+    worker_id: UUID
+    worker: str | None
+    incarnation: UUID
+    dispatch_id: UUID
+    claimed_at: datetime
+    staged_at: datetime | None
+    ended_at: datetime | None
+    outcome: Outcome | None
+    charged: bool
+    staged_outcome: Outcome | None
+    staged_error: str | None
+    is_complete: bool | None
+    coverage: dict[str, object] | None
+    summary: dict[str, object] | None
+    argv: list[str] | None
+    tool_version: str | None
+    result_bytes: int | None
 
-_RESULT: Final = """
-SELECT a.attempt, coalesce(a.body_job_id, a.job_id) AS body_job_id,
-       coalesce(a.body_attempt, a.attempt) AS body_attempt, r.body, r.object_key, r.size_bytes, r.sha256
-FROM job_attempts a
-JOIN job_results r ON r.id = a.result_id AND r.workspace_id = a.workspace_id
-WHERE a.workspace_id = $1 AND a.job_id = $2 AND ($3::int IS NULL OR a.attempt = $3)
-ORDER BY a.attempt DESC
-LIMIT 1
-"""
+
+@dataclass(frozen=True, slots=True)
+class JobErrorRow:
+    """One distinct error of a job, with the tool's partial output."""
+
+    id: UUID
+    attempt: int
+    outcome: str
+    message: str
+    partial: str | None
+    occurrences: int
+    created_at: datetime
+    last_occurred_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
 class StoredResult:
-    """A staged result that is still there, and which lines of it are the job's own."""
+    """A staged NDJSON result, inline or in object storage. It may hold lines of several jobs."""
 
     attempt: int
-    line_prefix: bytes
-    """How the job's lines begin; others of the body are other jobs'."""
+    body_job_id: UUID
+    body_attempt: int
     body: bytes | None
     object_key: str | None
     size_bytes: int
     sha256: bytes
 
-
-async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
-    """Attempts of a job, the newest first.
-
-    Raises:
-        NotFound: `job.not_found`.
-    """
-    await _require(conn, workspace_id, job_id)
-    return await conn.fetch(_ATTEMPTS, workspace_id, job_id)
+    @property
+    def line_prefix(self) -> bytes:
+        """The prefix of the lines that belong to this attempt."""
+        return f'{{"job":"{self.body_job_id}","attempt":{self.body_attempt},'.encode()
 
 
-async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[Record]:
-    """Distinct errors of a job with what it had found until then, the last to occur first.
+_RESULT_JOIN: Final = and_(
+    job_results.c.id == job_attempts.c.result_id, job_results.c.workspace_id == job_attempts.c.workspace_id
+)
 
-    Raises:
-        NotFound: `job.not_found`.
-    """
-    await _require(conn, workspace_id, job_id)
-    return await conn.fetch(_ERRORS, workspace_id, job_id)
+
+async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[AttemptRow]:
+    """Return a job's attempts, newest first, or raise `job.not_found`."""
+    await read_job(conn, workspace_id, job_id)
+    columns = query.columns(
+        job_attempts, AttemptRow, worker=workers.c.name, result_bytes=job_results.c.size_bytes
+    )
+    own_worker = and_(workers.c.id == job_attempts.c.worker_id, workers.c.workspace_id == workspace_id)
+    statement = (
+        select(*columns)
+        .select_from(job_attempts.outerjoin(workers, own_worker).outerjoin(job_results, _RESULT_JOIN))
+        .where(job_attempts.c.workspace_id == workspace_id, job_attempts.c.job_id == job_id)
+        .order_by(job_attempts.c.attempt.desc())
+    )
+    return await query.fetch_all(conn, statement, AttemptRow)
+
+
+async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[JobErrorRow]:
+    """Return a job's distinct errors, most recent first, or raise `job.not_found`."""
+    await read_job(conn, workspace_id, job_id)
+    statement = (
+        select(job_error_logs)
+        .where(job_error_logs.c.workspace_id == workspace_id, job_error_logs.c.job_id == job_id)
+        .order_by(job_error_logs.c.last_occurred_at.desc(), job_error_logs.c.id.desc())
+    )
+    return await query.fetch_all(conn, statement, JobErrorRow)
 
 
 async def get_stored_result(
     conn: Connection, workspace_id: UUID, job_id: UUID, attempt: int | None = None
 ) -> StoredResult:
-    """Finds what an attempt staged, the last one's that left something if none is named.
+    """Return the result of an attempt, by default of the latest attempt that has one.
 
     Raises:
-        NotFound: `job.not_found`; `result.gone`, nothing was staged or it has been merged and removed.
+        NotFound: `job.not_found`; `result.gone` if nothing was staged or the result was merged and deleted.
     """
-    await _require(conn, workspace_id, job_id)
-    row = await conn.fetchrow(_RESULT, workspace_id, job_id, attempt)
-    if row is None:
-        raise result_gone()
-    begins = b'{"job":"%s","attempt":%d,' % (str(row["body_job_id"]).encode(), row["body_attempt"])
-    return StoredResult(
-        row["attempt"], begins, row["body"], row["object_key"], row["size_bytes"], row["sha256"]
+    await read_job(conn, workspace_id, job_id)
+    body_job_id = func.coalesce(job_attempts.c.body_job_id, job_attempts.c.job_id).label("body_job_id")
+    body_attempt = func.coalesce(job_attempts.c.body_attempt, job_attempts.c.attempt).label("body_attempt")
+    statement = (
+        select(job_results, job_attempts.c.attempt, body_job_id, body_attempt)
+        .join_from(job_attempts, job_results, _RESULT_JOIN)
+        .where(job_attempts.c.workspace_id == workspace_id, job_attempts.c.job_id == job_id)
+        .order_by(job_attempts.c.attempt.desc())
     )
+    if attempt is not None:
+        statement = statement.where(job_attempts.c.attempt == attempt)
+    if result := await query.fetch_optional(conn, statement.limit(1), StoredResult):
+        return result
+    raise result_gone(job_id)
 
 
-def result_gone() -> NotFound:
-    """What is answered when there is no result of a job to give."""
-    return NotFound("no result of the job is kept: it is removed once it is merged", code="result.gone")
-
-
-async def _require(conn: Connection, workspace_id: UUID, job_id: UUID) -> None:
-    if await conn.fetchval(_EXISTS, workspace_id, job_id) is None:
-        raise NotFound("no such job", code="job.not_found")
+def result_gone(job_id: UUID) -> NotFound:
+    """Build the error for a job that has no stored result."""
+    detail = f"Job '{job_id}' has no stored result. Results are deleted once merged; query the inventory."
+    return NotFound(detail, code="result.gone")

@@ -1,43 +1,42 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Operations: one act of a person on all jobs that fit a filter, as a row with its progress.
+# SQL interpolates only constants; values are bound parameters.
+"""Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
-What fits is frozen by `as_of`: a job written later is not touched. The work is done chunk by chunk, each in a
-transaction of its own. A job that was touched does not fit any more: no row is touched twice, nothing but the
-counts has to be remembered, and whoever dies in the middle leaves the rest to the next. Several may carry
-operations on: each takes one that nobody holds.
+Jobs created after the operation's `as_of` are ignored. A cancelled job no longer matches, so no cursor is
+needed and any process can continue after a crash. Concurrent processes each lock a different operation.
 """
 
 from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select
+from sqlalchemy import select, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
-from runlane.db import commands
+from runlane.core.errors import Conflict, Invalid
+from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
+from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
-from runlane.db.tables import operations
+from runlane.db.tables import job_histories, operations, targets
 from runlane.events import Actor
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.runs import cancel
-from runlane.registry.runs.cancel import cancel_jobs
+from runlane.registry.runs.cancel import OperationRow, cancel_jobs
 
 CAUSES: Final = {
     AuditAction.JOBS_CANCEL: "operation",
     AuditAction.RUN_CANCEL: CAUSE_RUN,
     AuditAction.STEP_CANCEL: CAUSE_STEP,
 }
-"""What an operation may do, and the `cause` attribute of events that it brings about, job by job."""
+"""The `cause` attribute of each action's per-job events."""
 
 ORDERS: Final[Orders] = {"created_at": (operations.c.id,)}
 
 
 @dataclass(frozen=True, slots=True)
 class CancelFilter:
-    """Which jobs that have not ended; an empty field is no condition, all empty is refused."""
+    """Conditions on live jobs. At least one field must be set."""
 
     run_id: UUID | None = None
     step_id: str | None = None
@@ -46,15 +45,11 @@ class CancelFilter:
     status: str | None = None
 
     def as_json(self) -> dict[str, str]:
-        """The form that is kept on the row."""
+        """Return the value of `operations.filter`."""
         return {name: str(value) for name, value in asdict(self).items() if value is not None}
 
 
-_NEXT: Final = """
-SELECT * FROM operations WHERE finished_at IS NULL ORDER BY progressed_at LIMIT 1 FOR UPDATE SKIP LOCKED
-"""
-
-# Live jobs are in open runs only. In no order: to sort what is left for every chunk costs more than all else.
+# Only open runs have live jobs. There is no ORDER BY, because sorting would dominate the cost of each chunk.
 _MATCHING_JOBS: Final = """
 SELECT j.id, h.id AS run_id
 FROM job_histories h
@@ -69,158 +64,129 @@ WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND ($2::uuid IS NULL OR h.id 
 LIMIT $8
 """
 
-# Of a run or step that is cancelled: it is closed, and gets no more jobs.
+# A cancelled run or step gets no new jobs, so `as_of` is not needed.
 _REMAINING_JOBS: Final = """
 SELECT id, run_id FROM jobs
 WHERE run_id = $1 AND ($2::text IS NULL OR step_id = $2) AND completed_at IS NULL
 LIMIT $3
 """
 
-_MOVE: Final = """
-UPDATE operations
-SET matched = matched + $2, changed = changed + $3, progressed_at = clock_timestamp(),
-  finished_at = CASE WHEN $4 THEN clock_timestamp() END
-WHERE id = $1
-RETURNING *
-"""
-
-_ABORT: Final = f"""
-UPDATE operations SET finished_at = clock_timestamp(), is_aborted = true
-WHERE workspace_id = $1 AND id = $2 AND finished_at IS NULL AND action = '{AuditAction.JOBS_CANCEL}'
-RETURNING *
-"""
-
-_FIND: Final = "SELECT * FROM operations WHERE workspace_id = $1 AND id = $2"
-
-_HAS_RUN: Final = "SELECT EXISTS (SELECT FROM job_histories WHERE workspace_id = $1 AND id = $2)"
-_HAS_TARGET: Final = "SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2)"
-
 
 async def begin_cancel(
-    conn: Connection, workspace_id: UUID, which: CancelFilter, audit: AuditContext
-) -> dict[str, object]:
-    """Writes the cancel of all jobs that fit, does its first chunk, and wakes who carries it on.
-
-    One transaction of the caller; answers the operation's row.
+    conn: Connection, workspace_id: UUID, filters: CancelFilter, audit: AuditContext
+) -> OperationRow:
+    """Create a bulk cancellation and process its first chunk. A background task processes the rest.
 
     Raises:
-        Invalid: `filter.empty`: nothing said must not mean everything.
+        Invalid: `filter.empty`.
         NotFound: `run.not_found`, `target.not_found`.
     """
-    if not which.as_json():
-        raise Invalid("say which jobs", code="filter.empty", fields={"filter": "empty"})
-    if which.run_id is not None and not await conn.fetchval(_HAS_RUN, workspace_id, which.run_id):
-        raise NotFound("no such run", code="run.not_found")
-    if which.target_id is not None and not await conn.fetchval(_HAS_TARGET, workspace_id, which.target_id):
-        raise NotFound("no such target", code="target.not_found")
-    row = await cancel.write(conn, workspace_id, AuditAction.JOBS_CANCEL, which.as_json(), audit)
-    await record_audit(conn, audit, _deed(row, AuditAction.JOBS_CANCEL))
-    moved = await _advance(conn, row)
-    if moved["finished_at"] is None:
-        await cancel.call(conn)
-    return dict(moved)
+    if not (conditions := filters.as_json()):
+        detail = "The filter is empty. Specify a run, step, tool, target or status."
+        raise Invalid(detail, code="filter.empty", fields={"filter": detail})
+    references = [("run", job_histories, filters.run_id), ("target", targets, filters.target_id)]
+    for resource, table, key in references:
+        if key and not await query.exists(
+            conn, table, table.c.workspace_id == workspace_id, table.c.id == key
+        ):
+            raise not_found(resource, key, f"See `runlane {resource} list`.")
+    operation = await cancel.create_operation(conn, workspace_id, AuditAction.JOBS_CANCEL, conditions, audit)
+    await record_audit(conn, audit, _audit_entry(operation, AuditAction.JOBS_CANCEL))
+    operation = await _process_chunk(conn, operation)
+    if operation.finished_at is None:
+        await cancel.notify_operations(conn)
+    return operation
 
 
 async def advance(conn: Connection) -> bool:
-    """Does one chunk of the operation that has waited longest, in one transaction of the caller.
-
-    False: there is none that nobody else holds. Harmless to repeat: what was touched does not fit any more.
-    """
-    row = await conn.fetchrow(_NEXT)
-    if row is None:
-        return False
-    await _advance(conn, row)
-    return True
+    """Process one chunk of the longest-waiting operation. Return False if all are finished or locked."""
+    oldest = select(operations).where(operations.c.finished_at.is_(None)).order_by(operations.c.progressed_at)
+    statement = oldest.limit(1).with_for_update(skip_locked=True)
+    if operation := await query.fetch_optional(conn, statement, OperationRow):
+        await _process_chunk(conn, operation)
+    return operation is not None
 
 
 async def abort(
     conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
-) -> dict[str, object]:
-    """Ends an operation before its time; what it has done stays done. A second call changes nothing.
+) -> OperationRow:
+    """Stop an operation early, without restoring the jobs that it has cancelled. Idempotent.
 
     Raises:
         NotFound: `operation.not_found`.
-        Conflict: `operation.finished`; `operation.final`, the run or step is cancelled, and so are its jobs.
+        Conflict: `operation.finished`; `operation.final` if it belongs to a cancelled run or step.
     """
-    row = await conn.fetchrow(_ABORT, workspace_id, operation_id)
-    if row is not None:
-        await record_audit(conn, audit, _deed(row, AuditAction.JOBS_CANCEL_ABORT))
-        return dict(row)
-    found = await conn.fetchrow(_FIND, workspace_id, operation_id)
-    if found is None:
-        raise NotFound("no such operation", code="operation.not_found")
-    if found["action"] != AuditAction.JOBS_CANCEL:
-        raise Conflict("the cancel of a run or step is final", code="operation.final")
-    if not found["is_aborted"]:
-        raise Conflict("the operation is finished", code="operation.finished")
-    return dict(found)
-
-
-async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> dict[str, object]:
-    """One operation with its progress.
-
-    Raises:
-        NotFound: `operation.not_found`.
-    """
-    row = await conn.fetchrow(_FIND, workspace_id, operation_id)
-    if row is None:
-        raise NotFound("no such operation", code="operation.not_found")
-    return dict(row)
-
-
-async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
-    """Operations of a workspace. Index: `operations (workspace_id, id)`."""
-    return await fetch_page(
-        conn, select(operations).where(operations.c.workspace_id == workspace_id), ORDERS, page
+    statement = (
+        update(operations)
+        .where(operations.c.workspace_id == workspace_id, operations.c.id == operation_id)
+        .where(operations.c.finished_at.is_(None), operations.c.action == AuditAction.JOBS_CANCEL)
+        .values(finished_at=query.clock_timestamp(), is_aborted=True)
     )
+    if aborted := await query.fetch_optional(conn, statement.returning(operations), OperationRow):
+        await record_audit(conn, audit, _audit_entry(aborted, AuditAction.JOBS_CANCEL_ABORT))
+        return aborted
+    operation = await get_operation(conn, workspace_id, operation_id)
+    if operation.action is not AuditAction.JOBS_CANCEL:
+        detail = f"Operation '{operation_id}' cancels a run or step, which is final. Rerun the run instead."
+        raise Conflict(detail, code="operation.final")
+    if not operation.is_aborted:
+        raise Conflict(f"Operation '{operation_id}' has already finished.", code="operation.finished")
+    return operation
 
 
-async def _advance(conn: Connection, row: Record) -> Record:
-    """One chunk: finds jobs unlocked, nudges their workflows, then locks and cancels what is still live.
-
-    The workflow of a run or step that is cancelled was told at once, and is again when all is done.
-    """
-    action, which = AuditAction(row["action"]), row["filter"]
-    found = await _find(conn, row)
-    is_done = len(found) < cancel.CHUNK_SIZE
-    concerned = {job["run_id"] for job in found}
-    if action is not AuditAction.JOBS_CANCEL:
-        concerned = {UUID(which["run_id"])} if is_done else set()
-    await commands.nudge_runs(conn, sorted(concerned))
-    actor = Actor(**row["actor"]) if row["actor"] else None
-    audit = AuditContext(actor, row["created_by"], row["reason"])
-    ids = [job["id"] for job in found]
-    changed = await cancel_jobs(conn, row["workspace_id"], ids, audit, cause=CAUSES[action])
-    moved = await conn.fetchrow(_MOVE, row["id"], len(found), changed, is_done)
-    return moved if moved is not None else row
+async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> OperationRow:
+    """Return an operation, or raise `operation.not_found`."""
+    statement = select(operations).filter_by(workspace_id=workspace_id, id=operation_id)
+    row = await query.fetch_optional(conn, statement, OperationRow)
+    return require_found(row, "operation", operation_id, "See `runlane operation list`.")
 
 
-async def _find(conn: Connection, row: Record) -> list[Record]:
-    """The next jobs of an operation that have not ended, unlocked. Index: `jobs_live`."""
-    which = row["filter"]
-    run_id, step_id = which.get("run_id"), which.get("step_id")
-    if row["action"] != AuditAction.JOBS_CANCEL:
-        return await conn.fetch(_REMAINING_JOBS, run_id, step_id, cancel.CHUNK_SIZE)
+async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[OperationRow]:
+    """Return one page of a workspace's operations. Index: `operations (workspace_id, id)`."""
+    statement = select(operations).where(operations.c.workspace_id == workspace_id)
+    return await fetch_page(conn, statement, ORDERS, page, OperationRow)
+
+
+async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
+    """Find jobs without locking them, nudge their runs, then lock and cancel those that are still live."""
+    rows = await _find_jobs(conn, operation)
+    is_done = len(rows) < cancel.CHUNK_SIZE
+    run_ids = {row["run_id"] for row in rows}
+    if operation.action is not AuditAction.JOBS_CANCEL:
+        # The run was nudged when it was cancelled, and needs another nudge only at the end.
+        run_ids = {UUID(operation.filter["run_id"])} if is_done else set()
+    await commands.nudge_runs(conn, sorted(run_ids))
+    actor = Actor(**operation.actor) if operation.actor else None
+    audit = AuditContext(actor, operation.created_by, operation.reason)
+    job_ids = [row["id"] for row in rows]
+    changed = await cancel_jobs(conn, operation.workspace_id, job_ids, audit, cause=CAUSES[operation.action])
+    now = query.clock_timestamp()
+    statement = (
+        update(operations)
+        .where(operations.c.id == operation.id)
+        .values(matched=operations.c.matched + len(rows), changed=operations.c.changed + changed)
+        .values(progressed_at=now, finished_at=now if is_done else None)
+    )
+    return await query.fetch_one(conn, statement.returning(operations), OperationRow)
+
+
+async def _find_jobs(conn: Connection, operation: OperationRow) -> list[Record]:
+    """Return the next chunk of matching live jobs. Index: `jobs_live`."""
+    filters = operation.filter
+    if operation.action is not AuditAction.JOBS_CANCEL:
+        return await conn.fetch(_REMAINING_JOBS, filters["run_id"], filters.get("step_id"), cancel.CHUNK_SIZE)
+    values = [filters.get(key) for key in ("run_id", "step_id", "tool_id", "target_id", "status")]
     return await conn.fetch(
-        _MATCHING_JOBS,
-        row["workspace_id"],
-        run_id,
-        step_id,
-        which.get("tool_id"),
-        which.get("target_id"),
-        which.get("status"),
-        row["as_of"],
-        cancel.CHUNK_SIZE,
+        _MATCHING_JOBS, operation.workspace_id, *values, operation.as_of, cancel.CHUNK_SIZE
     )
 
 
-def _deed(row: Record, action: AuditAction) -> AuditEntry:
-    which = row["filter"]
+def _audit_entry(operation: OperationRow, action: AuditAction) -> AuditEntry:
     return AuditEntry(
         action,
-        row["workspace_id"],
-        names.operation_subject(row["id"]),
-        run_id=UUID(which["run_id"]) if "run_id" in which else None,
-        step_id=which.get("step_id"),
-        value=" ".join(f"{name}={value}" for name, value in which.items()),
+        operation.workspace_id,
+        names.operation_subject(operation.id),
+        run_id=UUID(operation.filter["run_id"]) if "run_id" in operation.filter else None,
+        step_id=operation.filter.get("step_id"),
+        value=" ".join(f"{name}={value}" for name, value in operation.filter.items()),
     )

@@ -1,19 +1,22 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What is told of the runs of a project, beside what is told of every run.
+"""The `project.run.*` and `target.scan.*` events derived from a run.
 
-How the scan of each target of a run ended: told once the run is closed, a portion of targets at a time.
-
-A target of which any job failed, or was skipped since one before it failed, was not scanned as it should be;
-one with a cancelled job was stopped by a person, which other events say. What belongs to a run carries its
-cause, so that nobody is told target by target.
+Target events are emitted in chunks after the run ends. A target's scan fails if any of its jobs failed or was
+skipped after an upstream failure. A target with a job that a user cancelled gets no event. The events carry
+the cause `run`, so that users are not notified once per target.
 """
 
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import bindparam, delete, select, update
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.bus import outbox
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.tables import job_histories, pending_scan_events, projects
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.automation import ProjectRun
 from runlane.events.payloads.inventory import TargetScanPayload
@@ -21,46 +24,10 @@ from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb
 
-_PROJECT: Final = """
-SELECT p.id, p.name, h.workspace_id, h.hops
-FROM job_histories h JOIN projects p ON p.id = h.project_id
-WHERE h.id = $1
-"""
-
-
-async def emit_project_run_event(
-    conn: Connection, run_id: UUID, verb: RunVerb, reason: str | None = None
-) -> None:
-    """Tells that a run began or ended, in the transaction of that, if it is of a project.
-
-    One that a person has cancelled has failed, as far as its project is concerned.
-    """
-    row = await conn.fetchrow(_PROJECT, run_id)
-    if row is None:
-        return
-    leaves = EVENT_CATALOG.project.run
-    leaf = {RunVerb.START: leaves.started, RunVerb.COMPLETE: leaves.completed}.get(verb, leaves.failed)
-    told = envelope(
-        leaf,
-        ProjectRun(project_id=row["id"], name=row["name"], run_id=run_id, reason=reason),
-        workspace_id=row["workspace_id"],
-        subject=names.project_subject(row["id"]),
-        ordinal=str(run_id),
-        hops=row["hops"],
-    )
-    await outbox.insert(conn, [told])
-
-
 TARGETS_PER_CHUNK: Final = 2_000
-"""Targets of one portion: each reads the jobs of the run once."""
+"""Chunks are large because each one scans the run's finished jobs."""
 
-_NOTE: Final = """
-INSERT INTO pending_scan_events (workspace_id, run_id) SELECT workspace_id, id FROM job_histories
-  WHERE id = $1
-ON CONFLICT DO NOTHING
-"""
-
-_TAKE: Final = """
+_LOCK_NEXT_RUN: Final = """
 SELECT u.workspace_id, u.run_id, u.after_id, h.hops
 FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
@@ -86,50 +53,65 @@ GROUP BY r.target_id
 ORDER BY r.target_id
 """
 
-_GO_ON: Final = "UPDATE pending_scan_events SET after_id = $2, due_at = clock_timestamp() WHERE run_id = $1"
+_RUN_PROJECT: Final = (
+    select(projects.c.id, projects.c.name, job_histories.c.workspace_id, job_histories.c.hops)
+    .join_from(job_histories, projects, projects.c.id == job_histories.c.project_id)
+    .where(job_histories.c.id == bindparam("run_id"))
+)
 
-_END: Final = "DELETE FROM pending_scan_events WHERE run_id = $1"
+
+async def emit_project_run_event(
+    conn: Connection, run_id: UUID, verb: RunVerb, reason: str | None = None
+) -> None:
+    """Emit the start or end of a run if it belongs to a project. A cancelled run is reported as failed."""
+    leaves = EVENT_CATALOG.project.run
+    for project_id, name, workspace_id, hops in await query.fetch_records(conn, _RUN_PROJECT, run_id=run_id):
+        event = envelope(
+            {RunVerb.START: leaves.started, RunVerb.COMPLETE: leaves.completed}.get(verb, leaves.failed),
+            ProjectRun(project_id=project_id, name=name, run_id=run_id, reason=reason),
+            workspace_id=workspace_id,
+            subject=names.project_subject(project_id),
+            ordinal=str(run_id),
+            hops=hops,
+        )
+        await outbox.insert(conn, [event])
 
 
-async def queue_scan_events(conn: Connection, run_id: UUID) -> None:
-    """Has the targets of a run told of, in the transaction in which it is closed. Harmless to repeat."""
-    await conn.execute(_NOTE, run_id)
+async def queue_scan_events(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
+    """Queue a run for `emit_scan_events`, in the transaction that closes it. Idempotent."""
+    statement = insert(pending_scan_events).values(workspace_id=workspace_id, run_id=run_id)
+    await query.execute(conn, statement.on_conflict_do_nothing())
 
 
 async def emit_scan_events(conn: Connection) -> bool:
-    """Tells of a portion of the targets of the run that waits for longest; False: none waits.
+    """Emit one chunk of target events for the longest-waiting run. Return False if no run is queued.
 
-    Repeated after a rollback it tells the same. Indexes: pending_scan_events_due,
-    jobs_ended and primary keys.
+    A retry after a rollback emits the same events. Indexes: `pending_scan_events_due`, `jobs_ended`.
     """
-    run = await conn.fetchrow(_TAKE)
+    run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False
     rows = await conn.fetch(_JOB_COUNTS_BY_TARGET, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
-    told = [_scanned(run, row) for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
-    await outbox.insert(conn, told)
+    scanned = [row for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
+    await outbox.insert(conn, [_scan_event(run, row) for row in scanned])
+    is_run = pending_scan_events.c.run_id == run["run_id"]
     if len(rows) < TARGETS_PER_CHUNK:
-        await conn.execute(_END, run["run_id"])
+        await query.execute(conn, delete(pending_scan_events).where(is_run))
     else:
-        await conn.execute(_GO_ON, run["run_id"], rows[-1]["target_id"])
+        cursor = {"after_id": rows[-1]["target_id"], "due_at": query.clock_timestamp()}
+        await query.execute(conn, update(pending_scan_events).where(is_run).values(cursor))
     return True
 
 
-def _scanned(run: Record, row: Record) -> Envelope:
-    leaves = EVENT_CATALOG.target.scan
-    why = _why(row)
+def _scan_event(run: Record, counts: Record) -> Envelope:
+    failures = [f"{counts[status]} {status}" for status in ("failed", "skipped") if counts[status]]
+    reason = f"{' and '.join(failures)} out of {counts['jobs']} jobs" if failures else None
     return envelope(
-        leaves.failed if why else leaves.completed,
-        TargetScanPayload(target_id=row["target_id"], run_id=run["run_id"], reason=why),
+        EVENT_CATALOG.target.scan.failed if reason else EVENT_CATALOG.target.scan.completed,
+        TargetScanPayload(target_id=counts["target_id"], run_id=run["run_id"], reason=reason),
         workspace_id=run["workspace_id"],
-        subject=names.target_subject(row["target_id"]),
+        subject=names.target_subject(counts["target_id"]),
         ordinal=str(run["run_id"]),
         cause=CAUSE_RUN,
         hops=run["hops"],
     )
-
-
-def _why(row: Record) -> str | None:
-    """Why the scan of a target is not what it should be; None: it is."""
-    said = [f"{row[how]} {how}" for how in ("failed", "skipped") if row[how]]
-    return f"of {row['jobs']} jobs {' and '.join(said)}" if said else None

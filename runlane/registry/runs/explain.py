@@ -1,23 +1,23 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Which pending job is the oldest, for each tool set and priority.
+"""Diagnosis of pending jobs: the backlog, and the state that `lifecycle.pending_reason` evaluates.
 
-Urgent jobs go before all others of their workspace; what they hold back, perhaps for ever, is seen here.
-
-Why jobs are pending: one statement gathers all that decides when they begin, `runlane.registry.lifecycle.pending_reason` decides.
-
-Jobs that wait alike are one group, so a run with 100,000 pending jobs gives a handful of rows. The statements
-run as the system role, because pauses of the platform and shared workers belong to no workspace: every one of
-them names the workspace, and of what belongs to others only numbers leave here.
+Jobs in the same situation are grouped, so a run with 100,000 pending jobs yields a few rows. Diagnoses use
+the system role, because platform pauses and shared workers belong to no workspace. Every statement therefore
+filters by workspace, and only counts are returned about other tenants.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, TypeAlias
+from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import NotFound
+from sqlalchemy import and_, select
+
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.db.tables import job_histories, jobs, workers
 from runlane.registry.jobs.dispatch import SUSPECT
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import (
@@ -30,12 +30,14 @@ from runlane.registry.lifecycle.pending_reason import (
     QueuedBatch,
     WorkerAvailability,
     explain,
+    format_time,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
 from runlane.registry.policies.concurrency import JobLimitUsage, get_limit_usage
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
+from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT
 
 _BACKLOG: Final = f"""
 WITH steps AS (
@@ -63,7 +65,7 @@ FROM heads ORDER BY toolset, priority, created_at, id
 
 @dataclass(frozen=True, slots=True)
 class BacklogEntry:
-    """The job of a tool set and a priority that has waited longest."""
+    """The oldest pending job of a toolset and priority."""
 
     toolset: str
     priority: Priority
@@ -71,21 +73,19 @@ class BacklogEntry:
     run_id: UUID
     step_id: str
     since: datetime
-    """When it was written; what held it back since, its own back-off included, `why` says."""
+    """The job's creation time, so `waited_s` includes its back-off."""
     waited_s: float
 
 
 async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
-    """What has waited longest, by tool set and priority; nothing where nothing waits.
+    """Return the oldest pending job per toolset and priority, which reveals starvation of low priorities.
 
-    A look for each priority of each open step, and at what is out, however many jobs wait. Indexes:
+    The cost depends on the number of open steps and batches, not on the number of pending jobs. Indexes:
     `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
     """
     rows = await conn.fetch(_BACKLOG, workspace_id)
     return [BacklogEntry(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
 
-
-_Row: TypeAlias = Mapping[str, object]
 
 _PENDING_GROUPS: Final = f"""
 SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target, j.dispatch_id IS NOT NULL AS is_queued,
@@ -139,15 +139,6 @@ ORDER BY s.position, g.is_queued, g.due_at
 _RUN_STATE: Final = _STATE_TEMPLATE.format(waiting=_PENDING_GROUPS, group=_GROUP)
 _JOB_STATE: Final = _STATE_TEMPLATE.format(waiting=f"{_PENDING_GROUPS} AND j.id = $4", group=_GROUP)
 
-_RUN: Final = "SELECT status FROM job_histories WHERE workspace_id = $1 AND id = $2"
-
-_JOB: Final = """
-SELECT j.id, j.run_id, j.step_id, j.status, j.attempt, j.reason, j.picked_at, j.completed_at, k.name AS worker
-FROM jobs j
-LEFT JOIN workers k ON k.id = j.worker_id AND k.workspace_id = j.workspace_id
-WHERE j.workspace_id = $1 AND j.id = $2
-"""
-
 _JOBS_AHEAD: Final = f"""
 SELECT count(*) FROM (
   SELECT 1 FROM jobs o, jobs j
@@ -170,7 +161,7 @@ WHERE o.task_queue = d.task_queue AND o.closed_at IS NULL
 
 @dataclass(frozen=True, slots=True)
 class JobDiagnosis:
-    """Why one job is where it is. A job that does not wait has no explanation but a text."""
+    """A job's status in words, with an explanation if it is pending."""
 
     job_id: UUID
     run_id: UUID
@@ -183,7 +174,7 @@ class JobDiagnosis:
 
 @dataclass(frozen=True, slots=True)
 class PendingGroup:
-    """Pending jobs of a step that wait for the same thing; none yet in a step that has not begun."""
+    """Jobs of a step that are pending for the same reason. `jobs` is 0 before the step starts."""
 
     jobs: int
     explanation: PendingExplanation
@@ -191,7 +182,7 @@ class PendingGroup:
 
 @dataclass(frozen=True, slots=True)
 class StepDiagnosis:
-    """Why jobs of one open step wait, the largest group first."""
+    """The pending jobs of an open step, largest group first."""
 
     step_id: str
     status: StepStatus
@@ -200,7 +191,7 @@ class StepDiagnosis:
 
 @dataclass(frozen=True, slots=True)
 class RunDiagnosis:
-    """Why jobs of the open steps of a run wait."""
+    """The pending jobs of each open step of a run."""
 
     run_id: UUID
     status: RunStatus
@@ -208,44 +199,40 @@ class RunDiagnosis:
 
 
 async def explain_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDiagnosis:
-    """Says why a job is pending; of another job, what has become of it. Uses the primary key of `jobs`.
-
-    Raises:
-        NotFound: `job.not_found`.
-    """
-    job = await conn.fetchrow(_JOB, workspace_id, job_id)
-    if job is None:
-        raise NotFound("no such job", code="job.not_found")
+    """Explain why a job is pending, or describe its status if it is not. May raise `job.not_found`."""
+    own_worker = and_(workers.c.id == jobs.c.worker_id, workers.c.workspace_id == workspace_id)
+    lookup = (
+        select(jobs, workers.c.name.label("worker"))
+        .outerjoin_from(jobs, workers, own_worker)
+        .where(jobs.c.workspace_id == workspace_id, jobs.c.id == job_id)
+    )
+    job = require_found(await conn.fetchrow(*query.to_sql(lookup)), "job", job_id, JOB_HINT)
+    identity = (job_id, job["run_id"], job["step_id"])
     exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
     rows = await conn.fetch(_JOB_STATE, workspace_id, job["run_id"], list(exhausted_rates), job_id)
     row = next((row for row in rows if row["jobs"]), None)
     if row is None:
-        return _why(job, None, _describe_status(job), None)
+        return JobDiagnosis(*identity, JobStatus(job["status"]), None, _describe_status(job), None)
     statement = _BATCHES_AHEAD if row["is_queued"] else _JOBS_AHEAD
     ahead = int(await conn.fetchval(statement, workspace_id, job_id))
     policies = await _load_policies(conn, workspace_id, [row], exhausted_rates)
     explanation = explain(_build_state(row, policies[row["toolset"]], ahead))
-    return _why(job, row["as_of"], explanation.text, explanation)
+    return JobDiagnosis(*identity, JobStatus.PENDING, row["as_of"], explanation.text, explanation)
 
 
 async def explain_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str | None = None
 ) -> RunDiagnosis:
-    """Says why jobs of a run, or of one step of it, are pending. Uses `jobs_live`.
-
-    Raises:
-        NotFound: `run.not_found`.
-    """
-    status = await conn.fetchval(_RUN, workspace_id, run_id)
-    if status is None:
-        raise NotFound("no such run", code="run.not_found")
+    """Explain the pending jobs of a run or one step. May raise `run.not_found`. Index: `jobs_live`."""
+    lookup = select(job_histories.c.status).filter_by(workspace_id=workspace_id, id=run_id)
+    status = require_found(await query.fetch_value(conn, lookup), "run", run_id, RUN_HINT)
     steps: dict[str, list[Record]] = {}
     exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
     for row in await conn.fetch(_RUN_STATE, workspace_id, run_id, list(exhausted_rates)):
         if step_id is None or row["step_id"] == step_id:
             steps.setdefault(row["step_id"], []).append(row)
-    every = [row for rows in steps.values() for row in rows]
-    policies = await _load_policies(conn, workspace_id, every, exhausted_rates)
+    groups = [row for rows in steps.values() for row in rows]
+    policies = await _load_policies(conn, workspace_id, groups, exhausted_rates)
     return RunDiagnosis(
         run_id, RunStatus(status), [_explain_step(name, rows, policies) for name, rows in steps.items()]
     )
@@ -253,22 +240,22 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """What counts for all jobs of a tool set: limits, and the share of shared workers."""
+    """The limits, fair share and blackout windows that apply to a toolset's jobs."""
 
     uses: JobLimitUsage
     shared: LimitUsage | None
     windows: Sequence[OpenWindow] = ()
     workspace_id: UUID | None = None
     rates: Mapping[UUID, LimitUsage] = field(default_factory=dict)
-    """Those that leave nothing, by what they are of."""
+    """Fully allocated rate limits, by the id of their target, network or workspace."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
-        """Rates without anything left that cover jobs which are not out yet."""
+        """Return the fully allocated rate limits that block a group of undispatched jobs."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
     def find_blackout(self, due_at: datetime | None) -> str | None:
-        """The open window that put jobs off until then."""
+        """Describe the blackout window that postponed jobs until `due_at`, if there is one."""
         return next((window.text for window in self.windows if window.until == due_at), None)
 
 
@@ -284,7 +271,7 @@ async def _load_policies(
             if row["allow_shared"]:
                 use = await get_shared_usage(conn, ShareKey(workspace_id, toolset))
             shared = (
-                LimitUsage("the shared workers", use.dispatched, use.max_slots)
+                LimitUsage("its share of the shared workers", use.dispatched, use.max_slots)
                 if use and use.others_wait
                 else None
             )
@@ -300,7 +287,7 @@ def _explain_step(
     groups: dict[str, PendingGroup] = {}
     for row in rows:
         if not row["jobs"] and status is not StepStatus.WAITING:
-            continue  # all of its jobs are in progress, or none is admitted yet
+            continue  # All of its jobs are in progress, or none has been admitted yet.
         explanation = explain(_build_state(row, policies[row["toolset"]], 0))
         known = groups.get(explanation.text)
         jobs = row["jobs"] + (known.jobs if known else 0)
@@ -309,16 +296,15 @@ def _explain_step(
 
 
 def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> PendingState:
-    fleet, queued = _fleet(row), None
-    if row["is_queued"]:
-        queued = QueuedBatch(row["task_queue"], row["queued_at"], ahead)
+    fleet, is_shared_only = _count_workers(row)
+    queued = QueuedBatch(row["task_queue"], row["queued_at"], ahead) if row["is_queued"] else None
     return PendingState(
         as_of=row["as_of"],
-        fleet=fleet.fleet,
+        fleet=fleet,
         due_at=row["due_at"] or row["as_of"],
         failures=row["failures"] or 0,
         blackout=policies.find_blackout(row["due_at"]),
-        pauses=[_pause(pause) for pause in row["pauses"] or ()],
+        pauses=[_parse_pause(pause) for pause in row["pauses"] or ()],
         is_run_started=row["run_status"] != RunStatus.ACCEPTED,
         step_status=StepStatus(row["step_status"]),
         open_needs=row["open_needs"],
@@ -327,30 +313,25 @@ def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> Pending
         minute_limits=policies.uses.per_minute,
         concurrency_limits=policies.uses.in_progress,
         rates=policies.exhausted_rates(row),
-        shared=policies.shared if queued is None and fleet.is_shared_only else None,
+        shared=policies.shared if queued is None and is_shared_only else None,
         is_suspect=bool(row["is_suspect"]),
         queued=queued,
         ahead=0 if queued else ahead,
     )
 
 
-def _pause(raw: _Row) -> ActivePause:
-    by, reason = raw["by"], raw["reason"]
+def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
+    since = datetime.fromisoformat(raw["since"])
     return ActivePause(
-        PauseScope(str(raw["scope"])),
-        datetime.fromisoformat(str(raw["since"])),
-        None if by is None else str(by),
-        None if reason is None else str(reason),
+        PauseScope(raw["scope"]),
+        since,
+        raw["by"],
+        raw["reason"],
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _Served:
-    fleet: WorkerAvailability
-    is_shared_only: bool
-
-
-def _fleet(row: Record) -> _Served:
+def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
+    """Classify the toolset's workers, and return whether only shared ones can run the jobs."""
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0
     for group in row["fleet"] or ():
@@ -374,26 +355,14 @@ def _fleet(row: Record) -> _Served:
         else:
             own += slots
     counts = (own + shared, draining, offline, not_polling, elsewhere, forbidden, barred)
-    fleet = WorkerAvailability(row["toolset"], row["network"], *counts)
-    return _Served(fleet, is_shared_only=not own and shared > 0)
-
-
-def _why(
-    job: Record, as_of: datetime | None, text: str, explanation: PendingExplanation | None
-) -> JobDiagnosis:
-    status = JobStatus.PENDING if explanation else JobStatus(job["status"])
-    return JobDiagnosis(job["id"], job["run_id"], job["step_id"], status, as_of, text, explanation)
+    return WorkerAvailability(row["toolset"], row["network"], *counts), not own and shared > 0
 
 
 def _describe_status(job: Record) -> str:
-    match JobStatus(job["status"]):
-        case JobStatus.IN_PROGRESS:
-            where = f" on {job['worker']}" if job["worker"] else ""
-            return (
-                f"in progress{where} since {job['picked_at']:%Y-%m-%d %H:%M:%S} UTC, attempt {job['attempt']}"
-            )
-        case JobStatus.PENDING:
-            return "is being taken just now"
-        case status:
-            why = f": {job['reason']}" if job["reason"] else ""
-            return f"{status} at {job['completed_at']:%Y-%m-%d %H:%M:%S} UTC{why}"
+    if job["status"] == JobStatus.PENDING:
+        return "being claimed right now"
+    if job["status"] == JobStatus.IN_PROGRESS:
+        worker = f" on {job['worker']}" if job["worker"] else ""
+        return f"in progress{worker} since {format_time(job['picked_at'])}, attempt {job['attempt']}"
+    reason = f": {job['reason']}" if job["reason"] else ""
+    return f"{job['status']} at {format_time(job['completed_at'])}{reason}"

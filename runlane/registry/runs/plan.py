@@ -1,8 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""A dry run: what a request would start, on which task queues, and who serves them.
+"""Dry runs, which report the jobs that a request would create and the workers that would run them.
 
-The run is really written, its steps are opened and jobs admitted, by the very functions that do it in
-earnest; then all is rolled back. So a plan is refused for the same reasons, and leaves out what a run would.
+The run is started by the normal code path and then rolled back, so validation and exclusions are identical.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,27 +17,26 @@ from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 
 MAX_ADMITTED: Final = 5_000
-"""Jobs of a step that are counted; of a step with more it is said that there are more."""
+"""Jobs counted per step. A larger step is reported as inexact."""
 
 MAX_CHUNKS: Final = 10
-"""Chunks of a step that are looked at: the first ones of a large selection only make assets."""
+"""Admission chunks per step. The first chunks of a large selection create only assets."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoutePlan:
-    """Jobs of a step that go to the same queue."""
+    """The jobs of a step that share a task queue."""
 
     task_queue: str
     network: str | None
-    """Internal network of the targets; None: none."""
     jobs: int
     slots: int
-    """Of live workers that serve the queue."""
+    """Total slots of the online workers that poll the queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """What a step would do, as far as that is known before the steps that it needs have run."""
+    """The forecast for one step, based on the current inventory."""
 
     step_id: str
     name: str
@@ -46,20 +44,20 @@ class StepPlan:
     toolset: str
     needs: Sequence[str]
     config: Mapping[str, object]
-    """Options that it would have, those of its profile included."""
+    """The effective options, including those of the config profile."""
     jobs: int
     is_exact: bool
-    """False if more may be found by the steps before it, or there are more than are counted."""
+    """False if upstream steps may discover more, or if counting stopped at `MAX_ADMITTED`."""
     skipped: dict[str, int] = field(default_factory=dict)
-    """Jobs that would be skipped at once, by reason."""
+    """Jobs that would be skipped immediately, by reason."""
     routes: Sequence[RoutePlan] = ()
     missing: Sequence[str] = ()
-    """What nobody serves, in words."""
+    """Descriptions of missing workers and disabled tools."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunPlan:
-    """What a request would start."""
+    """The result of a dry run."""
 
     name: str
     jobs: int
@@ -91,7 +89,7 @@ ORDER BY 1, 3
 
 @dataclass(frozen=True, slots=True)
 class RunDraft:
-    """What was written and rolled back: steps, and jobs by step, place and status."""
+    """The steps and grouped jobs of a rolled-back run, as opaque input for `build_plan`."""
 
     name: str
     allow_shared: bool
@@ -100,16 +98,11 @@ class RunDraft:
 
     @property
     def toolsets(self) -> list[str]:
-        """Tool sets that it needs."""
         return sorted({step["toolset"] for step in self.steps})
 
 
 async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
-    """Writes the run inside the caller's transaction, reads what came of it, and takes it all back.
-
-    Raises:
-        Refused: for the same reasons as a start.
-    """
+    """Start a run in a savepoint, read it and roll it back. Raises the same errors as `start_run`."""
     start = await resolve_request(conn, request)
     savepoint = conn.transaction()
     await savepoint.start()
@@ -135,7 +128,7 @@ async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
 
 
 def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
-    """Says where the jobs of a draft would go; `routes` has one for each of its tool sets."""
+    """Assign a draft's jobs to task queues. `routes` must have one entry per toolset of the draft."""
     by_toolset = {entry.toolset: entry for entry in routes}
     steps = [_step_plan(step, draft.jobs, by_toolset[step["toolset"]]) for step in draft.steps]
     missing = sorted({text for step in steps for text in step.missing})
@@ -174,7 +167,7 @@ def _step_plan(step: Record, jobs: Sequence[Record], routes: Routes) -> StepPlan
 
 
 def _route_plans(rows: Sequence[Record], routes: Routes) -> list[RoutePlan]:
-    """One for each queue: jobs of two places may go to the same."""
+    """Sum job groups by task queue, since several groups may share one."""
     plans: dict[str, RoutePlan] = {}
     for row in rows:
         queue, slots = routes.get_route(row["place"])

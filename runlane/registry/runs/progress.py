@@ -1,10 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Jobs of a run by step and status, for readers that ask again every second.
+"""Job counts and completion estimates for clients that poll a run every second.
 
-What has ended is remembered between polls and read anew only behind a moment that no open transaction can lie
-before any more: a poll of a run with 100,000 finished jobs reads the live ones and those of the last minute.
-
-How far a run is, and how long it takes yet: estimated from what ended lately, or unknown. Pure.
+Counts of jobs that ended more than `RECENT_S` ago are cached, on the assumption that no transaction stays
+open that long. A poll therefore reads only the live and recently finished jobs.
 """
 
 from collections import Counter, OrderedDict
@@ -19,15 +17,15 @@ from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, STEPS, JobStatus, StepStatus
 
 RECENT_S: Final = 60.0
-"""What counts as lately."""
+"""The window over which the current completion rate is measured."""
 
 MIN_SAMPLE_SIZE: Final = 5
-"""Jobs that must have ended for a rate to mean something."""
+"""Finished jobs needed for a meaningful rate."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepSnapshot:
-    """A step as an estimate needs it."""
+    """The inputs for estimating a step's remaining time."""
 
     step_id: str
     status: StepStatus
@@ -35,7 +33,7 @@ class StepSnapshot:
     opened_at: datetime | None
     jobs: Mapping[JobStatus, int] = field(default_factory=dict)
     recent: int = 0
-    """Jobs of it that ended in the last `RECENT_S`."""
+    """Jobs that ended in the last `RECENT_S` seconds."""
 
     @property
     def total(self) -> int:
@@ -50,22 +48,22 @@ class StepSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TimeEstimate:
-    """Seconds that are left, or why nobody can tell. Exactly one of `left_s` and `unknown` is there."""
+    """Either the remaining seconds (`left_s`) or the reason why they are `unknown`."""
 
     left_s: float | None = None
     per_minute: float | None = None
-    """Jobs that end in a minute."""
+    """Jobs finished per minute."""
     unknown: str | None = None
 
 
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
-    """Estimates when an open step ends: from the last minute, or all its time if that says too little."""
+    """Estimate a step's remaining time from its recent rate, or from its average if samples are few."""
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)
     if step.status is StepStatus.WAITING or step.opened_at is None:
-        return TimeEstimate(unknown="it has not begun")
+        return TimeEstimate(unknown="the step has not started")
     if not step.is_admitted:
-        return TimeEstimate(unknown="its jobs are still being written")
+        return TimeEstimate(unknown="jobs are still being created")
     left = step.total - step.ended
     if left == 0:
         return TimeEstimate(left_s=0.0)
@@ -75,15 +73,15 @@ def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = 
     if blocked_by is not None:
         return TimeEstimate(unknown=blocked_by)
     if step.ended < MIN_SAMPLE_SIZE:
-        return TimeEstimate(unknown="too few of its jobs have ended")
+        return TimeEstimate(unknown="too few jobs have finished")
     return _extrapolate(step.ended / open_s, left)
 
 
 def estimate_run(steps: Sequence[tuple[StepSnapshot, TimeEstimate]]) -> TimeEstimate:
-    """Estimates when a run ends: known only once each of its steps has begun and is known."""
+    """Estimate a run's remaining time, which is known only if every step has an estimate."""
     waiting = sum(step.status is StepStatus.WAITING for step, _ in steps)
     if waiting:
-        return TimeEstimate(unknown=f"steps that have not begun: {waiting}")
+        return TimeEstimate(unknown=f"steps not yet started: {waiting}")
     for step, estimate in steps:
         if estimate.unknown is not None:
             return TimeEstimate(unknown=f"{step.step_id}: {estimate.unknown}")
@@ -95,13 +93,11 @@ def _extrapolate(per_second: float, left: int) -> TimeEstimate:
 
 
 _StepAndStatus: TypeAlias = tuple[str, JobStatus]
-"""Step and status."""
 
 _MAX_CACHED_RUNS: Final = 200
-"""Runs that one process remembers."""
 
 _RECOUNT_AFTER: Final = timedelta(minutes=10)
-"""All is counted anew after this, should a transaction have lasted longer than `RECENT_S`."""
+"""The lifetime of a cache entry, which corrects counts if a transaction outlasted `RECENT_S`."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -121,17 +117,17 @@ GROUP BY step_id, status
 
 @dataclass(frozen=True, slots=True)
 class JobCounts:
-    """Jobs of a run by step and status; `recent` are those that ended lately, by step."""
+    """A run's job counts by step and status, and its recently finished jobs by step."""
 
     jobs: Mapping[_StepAndStatus, int]
     recent: Mapping[str, int]
 
     def for_step(self, step_id: str) -> dict[JobStatus, int]:
-        """Jobs of one step by status."""
+        """Return one step's job counts by status."""
         return {status: count for (step, status), count in sorted(self.jobs.items()) if step == step_id}
 
     def by_status(self) -> dict[JobStatus, int]:
-        """Jobs of the whole run by status."""
+        """Return the whole run's job counts by status."""
         total: Counter[JobStatus] = Counter()
         for (_, status), count in sorted(self.jobs.items()):
             total[status] += count
@@ -140,7 +136,7 @@ class JobCounts:
 
 @dataclass(slots=True)
 class _CacheEntry:
-    """What had ended at `until`."""
+    """Counts of the jobs that had ended by `until`."""
 
     until: datetime = _EPOCH
     created_at: datetime | None = None
@@ -153,13 +149,13 @@ class _CacheEntry:
 
 
 class JobCountCache:
-    """Tallies of the runs that were asked for last."""
+    """A per-process LRU cache of the counts of finished jobs."""
 
     def __init__(self) -> None:
         self._entries: OrderedDict[tuple[UUID, UUID], _CacheEntry] = OrderedDict()
 
     async def count_jobs(self, conn: Connection, workspace_id: UUID, run_id: UUID) -> JobCounts:
-        """Counts the jobs of a run that is there. Uses `jobs_live` and `jobs_ended`."""
+        """Count the jobs of an existing run. Indexes: `jobs_live`, `jobs_ended`."""
         run = (workspace_id, run_id)
         entry = self._entries.get(run) or _CacheEntry()
         since = entry.until
@@ -172,7 +168,7 @@ class JobCountCache:
             jobs[key] += row["jobs"]
             stable[key] += row["settled"]
             recent[row["step_id"]] += row["recent"]
-        if rows and entry.until == since:  # else another poll has counted the same meanwhile
+        if rows and entry.until == since:  # Otherwise a concurrent poll has already cached these jobs.
             entry.advance(stable, rows[0]["as_of"])
             self._store(run, entry, rows[0]["as_of"])
         return JobCounts(jobs, recent)

@@ -1,27 +1,21 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What a person reads of runs, jobs and workers. Each query names its workspace, on top of row security.
-
-Runs as operators list and open them. Each query names its workspace, on top of row security.
-"""
+"""Read-only queries for runs, jobs and workers. Each filters by workspace in addition to row security."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, func, select
+from sqlalchemy import func, select
 
-from runlane.core.errors import NotFound
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import (
-    job_attempts,
-    job_error_logs,
     job_histories,
     jobs,
-    run_needs,
     run_steps,
     run_targets,
     targets,
@@ -29,6 +23,8 @@ from runlane.db.tables import (
 )
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, RunStatus, StepStatus
+from runlane.registry.runs.attempts import AttemptRow, JobErrorRow, list_attempts, list_errors
+from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT, STEP_NEEDS
 from runlane.registry.runs.progress import (
     JobCountCache,
     JobCounts,
@@ -38,91 +34,27 @@ from runlane.registry.runs.progress import (
     estimate_step,
 )
 
-# Ids are drawn by the database in order of time, so a list by id is a list by creation.
+MAX_LISTED_TARGETS: Final = 1_000
+MAX_LISTED_TARGET_VALUES: Final = 10
+
+# Ids are time-ordered, so sorting by id sorts by creation time.
 JOB_ORDERS: Final[Orders] = {
     "created_at": (jobs.c.id,),
     "due_at": (jobs.c.due_at, jobs.c.id),
     "priority": (jobs.c.priority, jobs.c.id),
 }
 WORKER_ORDERS: Final[Orders] = {"joined_at": (workers.c.id,), "name": (workers.c.name, workers.c.id)}
-
-_JOB_COLUMNS: Final = (
-    jobs.c.id,
-    jobs.c.run_id,
-    jobs.c.step_id,
-    jobs.c.tool_id,
-    jobs.c.category,
-    jobs.c.status,
-    jobs.c.priority,
-    jobs.c.target_id,
-    jobs.c.asset_id,
-    jobs.c.service_id,
-    jobs.c.spec["host"].as_string().label("host"),
-    jobs.c.spec["port"].as_integer().label("port"),
-    jobs.c.attempt,
-    jobs.c.failures,
-    jobs.c.free_attempts,
-    jobs.c.reason,
-    jobs.c.retry_of,
-    jobs.c.worker_id,
-    jobs.c.created_at,
-    jobs.c.due_at,
-    jobs.c.picked_at,
-    jobs.c.completed_at,
-)
-_ATTEMPT_COLUMNS: Final = (
-    job_attempts.c.attempt,
-    job_attempts.c.worker_id,
-    job_attempts.c.claimed_at,
-    job_attempts.c.staged_at,
-    job_attempts.c.ended_at,
-    job_attempts.c.outcome,
-    job_attempts.c.charged,
-    job_attempts.c.summary,
-    job_attempts.c.argv,
-    job_attempts.c.tool_version,
-)
-_ERROR_COLUMNS: Final = (
-    job_error_logs.c.attempt,
-    job_error_logs.c.outcome,
-    job_error_logs.c.message,
-    job_error_logs.c.partial,
-    job_error_logs.c.occurrences,
-    job_error_logs.c.created_at,
-    job_error_logs.c.last_occurred_at,
-)
-_WORKER_COLUMNS: Final = (
-    workers.c.id,
-    workers.c.name,
-    workers.c.status,
-    workers.c.network_id,
-    workers.c.drained_at,
-    workers.c.toolsets,
-    workers.c.slots,
-    workers.c.tools,
-    workers.c.version,
-    workers.c.protocol,
-    workers.c.token_issued_at,
-    workers.c.rotation_requested_at,
-    workers.c.heartbeat_at,
-    workers.c.stream_seen_at,
-    workers.c.joined_at,
-    workers.c.left_at,
-    workers.c.not_polling,
-    workers.c.not_polling_since,
-)
-
-
-_COUNT_WORKER_JOBS: Final = f"""
-SELECT count(*)::int FROM jobs
-WHERE workspace_id = $1 AND worker_id = $2 AND completed_at IS NULL AND dispatch_id IS NOT NULL
-  AND status = {IN_PROGRESS}
-"""
+RUN_ORDERS: Final[Orders] = {
+    "created_at": (job_histories.c.created_at, job_histories.c.id),
+    "name": (job_histories.c.name, job_histories.c.id),
+    "status": (job_histories.c.status, job_histories.c.created_at, job_histories.c.id),
+    "started_by": (func.coalesce(job_histories.c.created_by, ""), *job_histories.c["created_at", "id"]),
+}
 
 
 @dataclass(frozen=True, slots=True)
 class JobFilter:
-    """Which jobs a reader asks for; an empty field is no condition."""
+    """Conditions for listing jobs. Unset fields match everything."""
 
     run_id: UUID | None = None
     step_id: str | None = None
@@ -131,152 +63,203 @@ class JobFilter:
     retried: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class JobSummary:
+    id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    category: str
+    status: JobStatus
+    priority: int
+    target_id: UUID | None
+    asset_id: UUID | None
+    service_id: UUID | None
+    host: str | None
+    port: int | None
+    attempt: int
+    failures: int
+    free_attempts: int
+    reason: str | None
+    retry_of: UUID | None
+    worker_id: UUID | None
+    created_at: datetime
+    due_at: datetime
+    picked_at: datetime | None
+    completed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class JobDetails(JobSummary):
+    spec: dict[str, object]
+    attempts: list[AttemptRow]
+    errors: list[JobErrorRow]
+
+
+_JOB_COLUMNS: Final = query.columns(
+    jobs, JobSummary, host=jobs.c.spec["host"].as_string(), port=jobs.c.spec["port"].as_integer()
+)
+
+
 async def list_jobs(
     conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Jobs of a workspace. Index: `jobs (workspace_id, id)`, or `jobs (run_id, step_id, …)` for one run."""
-    return await fetch_page(conn, _job_statement(workspace_id, filters), JOB_ORDERS, page)
-
-
-def _job_statement(workspace_id: UUID, filters: JobFilter) -> Statement:
-    conditions: list[ColumnElement[bool]] = [jobs.c.workspace_id == workspace_id]
-    for column, value in (
-        (jobs.c.run_id, filters.run_id),
-        (jobs.c.step_id, filters.step_id),
-        (jobs.c.tool_id, filters.tool_id),
-    ):
-        if value is not None:
-            conditions.append(column == value)
+) -> Page[JobSummary]:
+    """Return one page of jobs. Index: `jobs (workspace_id, id)`, or `(run_id, step_id, …)` for one run."""
+    ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
+    conditions = [jobs.c[name] == value for name, value in ids.items() if value is not None]
     if filters.status:
         conditions.append(jobs.c.status.in_(filters.status))
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
-    return select(*_JOB_COLUMNS).where(*conditions)
+    statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
+    return await fetch_page(conn, statement, JOB_ORDERS, page, JobSummary)
 
 
-async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> dict[str, object]:
-    """One job with its input `spec`, `attempts` (first to last) and `errors` (one row per distinct error).
-
-    Raises:
-        NotFound: `job.not_found`.
-    """
-    of_job = (jobs.c.workspace_id == workspace_id, jobs.c.id == job_id)
-    row = await conn.fetchrow(*query.to_sql(select(*_JOB_COLUMNS, jobs.c.spec).where(*of_job)))
-    if row is None:
-        raise NotFound("no such job", code="job.not_found")
-    attempts = await query.fetch_records(
-        conn,
-        select(*_ATTEMPT_COLUMNS)
-        .where(job_attempts.c.workspace_id == workspace_id, job_attempts.c.job_id == job_id)
-        .order_by(job_attempts.c.attempt),
-    )
-    errors = await query.fetch_records(
-        conn,
-        select(*_ERROR_COLUMNS)
-        .where(job_error_logs.c.workspace_id == workspace_id, job_error_logs.c.job_id == job_id)
-        .order_by(job_error_logs.c.id),
-    )
-    return dict(row) | {
-        "attempts": [dict(each) for each in attempts],
-        "errors": [dict(each) for each in errors],
-    }
+async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDetails:
+    """Return a job with its attempts and errors, oldest first, or raise `job.not_found`."""
+    statement = select(*_JOB_COLUMNS, jobs.c.spec).filter_by(workspace_id=workspace_id, id=job_id)
+    record = require_found(await conn.fetchrow(*query.to_sql(statement)), "job", job_id, JOB_HINT)
+    job = query.to_row(record, JobSummary)
+    attempts = await list_attempts(conn, workspace_id, job_id)
+    errors = sorted(await list_errors(conn, workspace_id, job_id), key=lambda error: error.id)
+    return JobDetails(**asdict(job), spec=record["spec"], attempts=attempts[::-1], errors=errors)
 
 
-async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> dict[str, object]:
-    """One scan worker with the number of its jobs in progress; a deleted one too: attempts refer to it.
-
-    Uses `jobs_dispatched`.
-
-    Raises:
-        NotFound: `worker.not_found`.
-    """
-    statement = select(*_WORKER_COLUMNS, workers.c.deleted_at).where(
-        workers.c.workspace_id == workspace_id, workers.c.id == worker_id
-    )
-    row = await conn.fetchrow(*query.to_sql(statement))
-    if row is None:
-        raise NotFound("no such worker", code="worker.not_found")
-    return dict(row) | {"jobs": await conn.fetchval(_COUNT_WORKER_JOBS, workspace_id, worker_id)}
-
-
-async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
-    """Scan workers of a workspace, those that left included; never a token."""
-    statement = select(*_WORKER_COLUMNS).where(
-        workers.c.workspace_id == workspace_id, workers.c.deleted_at.is_(None)
-    )
-    return await fetch_page(conn, statement, WORKER_ORDERS, page)
+@dataclass(frozen=True, slots=True)
+class WorkerSummary:
+    id: UUID
+    name: str
+    status: str
+    network_id: UUID | None
+    drained_at: datetime | None
+    toolsets: list[str]
+    slots: dict[str, int]
+    tools: dict[str, str]
+    version: str | None
+    protocol: int | None
+    token_issued_at: datetime
+    rotation_requested_at: datetime | None
+    heartbeat_at: datetime | None
+    stream_seen_at: datetime | None
+    joined_at: datetime
+    left_at: datetime | None
+    not_polling: list[str]
+    not_polling_since: datetime | None
+    deleted_at: datetime | None
 
 
-SHOWN_TARGETS: Final = 1_000
-"""Targets that the page of a run names."""
+@dataclass(frozen=True, slots=True)
+class WorkerDetails(WorkerSummary):
+    jobs: int
 
-SHOWN_TARGET_VALUES: Final = 10
 
-RUN_ORDERS: Final[Orders] = {
-    "created_at": (job_histories.c.created_at, job_histories.c.id),
-    "name": (job_histories.c.name, job_histories.c.id),
-    "status": (job_histories.c.status, job_histories.c.created_at, job_histories.c.id),
-    "started_by": (
-        func.coalesce(job_histories.c.created_by, ""),
-        job_histories.c.created_at,
-        job_histories.c.id,
-    ),
-}
+_WORKERS: Final = select(*query.columns(workers, WorkerSummary))
 
-_RUN_COLUMNS: Final = (
-    job_histories.c.id,
-    job_histories.c.name,
-    job_histories.c.kind,
-    job_histories.c.status,
-    job_histories.c.trigger,
-    job_histories.c.priority,
-    job_histories.c.rerun_of,
-    job_histories.c.definition_id,
-    job_histories.c.definition_version,
-    job_histories.c.project_id,
-    job_histories.c.created_by,
-    job_histories.c.blocked_reason,
-    job_histories.c.created_at,
-    job_histories.c.started_at,
-    job_histories.c.closed_at,
-)
-_STEP_COLUMNS: Final = (
-    run_steps.c.step_id,
-    run_steps.c.name,
-    run_steps.c.tool_id,
-    run_steps.c.status,
-    run_steps.c.opened_at,
-    run_steps.c.closed_at,
-)
+# The seemingly redundant conditions select the partial index `jobs_dispatched`.
+_COUNT_WORKER_JOBS: Final = f"""
+SELECT count(*)::int FROM jobs
+WHERE workspace_id = $1 AND worker_id = $2 AND completed_at IS NULL AND dispatch_id IS NOT NULL
+  AND status = {IN_PROGRESS}
+"""
+
+
+async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> WorkerDetails:
+    """Return a scan worker, even if deleted, with its in-progress job count, or raise `worker.not_found`."""
+    statement = _WORKERS.filter_by(workspace_id=workspace_id, id=worker_id)
+    row = await query.fetch_optional(conn, statement, WorkerSummary)
+    worker = require_found(row, "worker", worker_id, "See `runlane worker list`.")
+    in_progress = await conn.fetchval(_COUNT_WORKER_JOBS, workspace_id, worker_id)
+    return WorkerDetails(**asdict(worker), jobs=in_progress)
+
+
+async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[WorkerSummary]:
+    """Return one page of a workspace's scan workers, including offline ones."""
+    statement = _WORKERS.filter_by(workspace_id=workspace_id, deleted_at=None)
+    return await fetch_page(conn, statement, WORKER_ORDERS, page, WorkerSummary)
 
 
 @dataclass(frozen=True, slots=True)
 class RunFilter:
-    """Which runs a reader asks for; an empty field is no condition."""
+    """Conditions for listing runs. Unset fields match everything; `name` is a case-insensitive substring."""
 
     status: Sequence[RunStatus] = ()
     kind: str | None = None
     name: str | None = None
-    """A part of it, in any case."""
     started_by: str | None = None
     since: datetime | None = None
     until: datetime | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class RunSummary:
+    id: UUID
+    name: str
+    kind: str
+    status: RunStatus
+    trigger: str
+    priority: int
+    rerun_of: UUID | None
+    definition_id: UUID | None
+    definition_version: int | None
+    project_id: UUID | None
+    created_by: str | None
+    blocked_reason: str | None
+    created_at: datetime
+    started_at: datetime | None
+    closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class StepDetails:
+    step_id: str
+    name: str
+    tool_id: str
+    status: str
+    opened_at: datetime | None
+    closed_at: datetime | None
+    needs: list[str]
+    jobs: dict[JobStatus, int]
+
+
+@dataclass(frozen=True, slots=True)
+class RunDetails(RunSummary):
+    jobs: dict[JobStatus, int]
+    steps: list[StepDetails]
+    targets: list[UUID]
+    target_values: list[str]
+    targets_total: int
+
+
+@dataclass(frozen=True, slots=True)
+class StepProgress(StepSnapshot):
+    estimate: TimeEstimate = field(kw_only=True)
+
+
+@dataclass(frozen=True, slots=True)
+class RunProgress:
+    run_id: UUID
+    status: RunStatus
+    as_of: datetime
+    total: int
+    ended: int
+    steps: Sequence[StepProgress]
+    estimate: TimeEstimate
+
+
+_RUNS: Final = select(*query.columns(job_histories, RunSummary))
+
+
 async def list_runs(
     conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Runs of a workspace but those whose jobs are all pruned. Index: `job_histories_list`."""
-    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page)
+) -> Page[RunSummary]:
+    """Return one page of runs, omitting those whose jobs were pruned. Index: `job_histories_list`."""
+    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
-    """The query of a list of runs, without its order."""
+    """Build the unordered query for `list_runs`."""
     runs = job_histories.c
-    conditions: list[ColumnElement[bool]] = [
-        runs.workspace_id == workspace_id,
-        runs.jobs_pruned_at.is_(None),
-    ]
+    conditions = [runs.workspace_id == workspace_id, runs.jobs_pruned_at.is_(None)]
     if filters.status:
         conditions.append(runs.status.in_(filters.status))
     if filters.kind is not None:
@@ -289,60 +272,27 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
         conditions.append(runs.created_at >= filters.since)
     if filters.until is not None:
         conditions.append(runs.created_at < filters.until)
-    return select(*_RUN_COLUMNS).where(*conditions)
+    return _RUNS.where(*conditions)
 
 
-async def get_run(
-    conn: Connection, workspace_id: UUID, run_id: UUID, tallies: JobCountCache
-) -> dict[str, object]:
-    """One run with its first `targets`, `jobs` by status and `steps` in order, each with `needs` and `jobs`.
-
-    Raises:
-        NotFound: `run.not_found`.
-    """
-    row = await _run(conn, workspace_id, run_id)
-    tally = await tallies.count_jobs(conn, workspace_id, run_id)
-    steps = await _steps(conn, workspace_id, run_id, tally)
-    total, target_ids = await _targets(conn, workspace_id, run_id)
-    values = await query.fetch_values(
-        conn,
-        select(targets.c.value)
-        .where(targets.c.workspace_id == workspace_id, targets.c.id.in_(target_ids[:SHOWN_TARGET_VALUES]))
-        .order_by(targets.c.id),
+async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: JobCountCache) -> RunDetails:
+    """Return a run with its steps, job counts and first targets, or raise `run.not_found`."""
+    row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), RunSummary)
+    run = require_found(row, "run", run_id, RUN_HINT)
+    counts = await cache.count_jobs(conn, workspace_id, run_id)
+    in_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)
+    ids = select(run_targets.c.target_id).where(*in_run).order_by(run_targets.c.target_id)
+    target_ids = await query.fetch_values(conn, ids.limit(MAX_LISTED_TARGETS))
+    is_listed = targets.c.id.in_(target_ids[:MAX_LISTED_TARGET_VALUES])
+    values = select(targets.c.value).where(targets.c.workspace_id == workspace_id, is_listed)
+    return RunDetails(
+        **asdict(run),
+        jobs=counts.by_status(),
+        steps=await _list_steps(conn, workspace_id, run_id, counts),
+        targets=target_ids,
+        target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
+        targets_total=await query.count(conn, run_targets, *in_run),
     )
-    return row | {
-        "jobs": tally.by_status(),
-        "steps": steps,
-        "targets": target_ids,
-        "target_values": values,
-        "targets_total": total,
-    }
-
-
-@dataclass(frozen=True, slots=True)
-class StepProgress:
-    """How far a step is."""
-
-    step_id: str
-    status: StepStatus
-    is_admitted: bool
-    total: int
-    ended: int
-    jobs: dict[JobStatus, int]
-    estimate: TimeEstimate
-
-
-@dataclass(frozen=True, slots=True)
-class RunProgress:
-    """How far a run is."""
-
-    run_id: UUID
-    status: RunStatus
-    as_of: datetime
-    total: int
-    ended: int
-    steps: Sequence[StepProgress]
-    estimate: TimeEstimate
 
 
 _PROGRESS: Final = """
@@ -355,82 +305,35 @@ ORDER BY s.position
 
 
 async def get_progress(
-    conn: Connection, workspace_id: UUID, run_id: UUID, tallies: JobCountCache
+    conn: Connection, workspace_id: UUID, run_id: UUID, cache: JobCountCache
 ) -> RunProgress:
-    """Counts the jobs of a run and estimates when it ends.
-
-    Raises:
-        NotFound: `run.not_found`.
-    """
+    """Count a run's jobs and estimate its remaining time, or raise `run.not_found`."""
     rows = await conn.fetch(_PROGRESS, workspace_id, run_id)
     if not rows:
-        raise NotFound("no such run", code="run.not_found")
-    tally = await tallies.count_jobs(conn, workspace_id, run_id)
-    as_of, blocked_by = rows[0]["as_of"], rows[0]["blocked_reason"]
-    steps: list[tuple[StepSnapshot, TimeEstimate]] = []
-    for row in rows:
-        jobs, recent = tally.for_step(row["step_id"]), tally.recent.get(row["step_id"], 0)
-        status = StepStatus(row["status"])
-        facts = StepSnapshot(row["step_id"], status, row["is_admitted"], row["opened_at"], jobs, recent)
-        steps.append((facts, estimate_step(facts, as_of, blocked_by)))
+        raise not_found("run", run_id, RUN_HINT)
+    counts = await cache.count_jobs(conn, workspace_id, run_id)
+    steps = []
+    for step_id, status, is_admitted, opened_at, _, blocked_reason, as_of in rows:
+        by_status, recent = counts.for_step(step_id), counts.recent.get(step_id, 0)
+        step = StepSnapshot(step_id, StepStatus(status), is_admitted, opened_at, by_status, recent)
+        steps.append(StepProgress(**asdict(step), estimate=estimate_step(step, as_of, blocked_reason)))
     return RunProgress(
         run_id=run_id,
         status=RunStatus(rows[0]["run_status"]),
-        as_of=as_of,
-        total=sum(facts.total for facts, _ in steps),
-        ended=sum(facts.ended for facts, _ in steps),
-        steps=[_step_progress(facts, estimate) for facts, estimate in steps],
-        estimate=estimate_run(steps),
+        as_of=rows[0]["as_of"],
+        total=sum(step.total for step in steps),
+        ended=sum(step.ended for step in steps),
+        steps=steps,
+        estimate=estimate_run([(step, step.estimate) for step in steps]),
     )
 
 
-def _step_progress(facts: StepSnapshot, estimate: TimeEstimate) -> StepProgress:
-    return StepProgress(
-        step_id=facts.step_id,
-        status=facts.status,
-        is_admitted=facts.is_admitted,
-        total=facts.total,
-        ended=facts.ended,
-        jobs=dict(facts.jobs),
-        estimate=estimate,
+async def _list_steps(
+    conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts
+) -> list[StepDetails]:
+    columns = run_steps.c["step_id", "name", "tool_id", "status", "opened_at", "closed_at"]
+    statement = select(*columns, STEP_NEEDS.label("needs")).where(
+        run_steps.c.workspace_id == workspace_id, run_steps.c.run_id == run_id
     )
-
-
-async def _run(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, object]:
-    of_run = (job_histories.c.workspace_id == workspace_id, job_histories.c.id == run_id)
-    row = await conn.fetchrow(*query.to_sql(select(*_RUN_COLUMNS).where(*of_run)))
-    if row is None:
-        raise NotFound("no such run", code="run.not_found")
-    return dict(row)
-
-
-async def _targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> tuple[int, list[UUID]]:
-    """How many targets a run has, and the first of them. Index: the primary key of `run_targets`."""
-    of_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)
-    total = await query.count(conn, run_targets, *of_run)
-    first = select(run_targets.c.target_id).where(*of_run).order_by(run_targets.c.target_id)
-    return total, await query.fetch_values(conn, first.limit(SHOWN_TARGETS))
-
-
-async def _steps(
-    conn: Connection, workspace_id: UUID, run_id: UUID, tally: JobCounts
-) -> list[dict[str, object]]:
-    edges = await query.fetch_records(
-        conn,
-        select(run_needs.c.step_id, run_needs.c.needs)
-        .where(run_needs.c.workspace_id == workspace_id, run_needs.c.run_id == run_id)
-        .order_by(run_needs.c.step_id, run_needs.c.needs),
-    )
-    needs: dict[str, list[str]] = {}
-    for step_id, need in edges:
-        needs.setdefault(step_id, []).append(need)
-    rows = await query.fetch_records(
-        conn,
-        select(*_STEP_COLUMNS)
-        .where(run_steps.c.workspace_id == workspace_id, run_steps.c.run_id == run_id)
-        .order_by(run_steps.c.position),
-    )
-    return [
-        dict(row) | {"needs": needs.get(row["step_id"], []), "jobs": tally.for_step(row["step_id"])}
-        for row in rows
-    ]
+    rows = await query.fetch_records(conn, statement.order_by(run_steps.c.position))
+    return [StepDetails(**row, jobs=counts.for_step(row["step_id"])) for row in rows]

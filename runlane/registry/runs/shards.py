@@ -1,51 +1,48 @@
-"""Rows of shards: child workflows that take over when a run's own budget of dispatches is used up."""
+"""Bookkeeping for shards: child workflows that take over a step once the run's batch budget is spent."""
 
+from typing import Final
 from uuid import UUID
 
+from sqlalchemy import select, update
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import job_histories, run_shards
 
-_LOCK = "SELECT workspace_id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR SHARE"
-
-_NUMBERS = """
-SELECT number, closed_at IS NULL AS is_open FROM run_shards WHERE run_id = $1 AND step_id = $2 ORDER BY number
-"""
-
-_OPEN = """
-INSERT INTO run_shards (workspace_id, run_id, step_id, number, workflow_id) VALUES ($1, $2, $3, $4, $5)
-"""
-
-_CLOSE = """
-UPDATE run_shards SET closed_at = clock_timestamp() WHERE workflow_id = $1 AND closed_at IS NULL
-"""
-
-_CLOSE_ALL = "UPDATE run_shards SET closed_at = clock_timestamp() WHERE run_id = $1 AND closed_at IS NULL"
+_CLOSE: Final = (
+    update(run_shards).where(run_shards.c.closed_at.is_(None)).values(closed_at=query.clock_timestamp())
+)
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Numbers of the step's open shards after topping them up to `count`; none for a closed run.
+    """Top up a step's open shards to `count` and return their numbers, or nothing if the run has ended.
 
-    Idempotent: open shards are answered again, so the caller starts those that it does not run yet.
+    Idempotent: shards that are already open are returned again, and the caller starts the missing ones.
     """
-    workspace_id = await conn.fetchval(_LOCK, run_id)
+    runs, shards = job_histories.c, run_shards.c
+    open_run = select(runs.workspace_id).where(runs.id == run_id, runs.closed_at.is_(None))
+    workspace_id = await query.fetch_value(conn, open_run.with_for_update(read=True))
     if workspace_id is None:
         return []
-    rows = await conn.fetch(_NUMBERS, run_id, step_id)
-    open_numbers = [row["number"] for row in rows if row["is_open"]]
-    following = rows[-1]["number"] + 1 if rows else 0
-    while len(open_numbers) < count:
-        workflow_id = names.shard_workflow_id(run_id, step_id, following)
-        await conn.execute(_OPEN, workspace_id, run_id, step_id, following, workflow_id)
-        open_numbers.append(following)
-        following += 1
-    return open_numbers
+    existing = select(shards.number, shards.closed_at).filter_by(run_id=run_id, step_id=step_id)
+    rows = await query.fetch_records(conn, existing.order_by(shards.number))
+    numbers = [number for number, closed_at in rows if closed_at is None]
+    first_new = rows[-1]["number"] + 1 if rows else 0
+    new_shard = insert(run_shards).values(workspace_id=workspace_id, run_id=run_id, step_id=step_id)
+    for number in range(first_new, first_new + count - len(numbers)):
+        workflow_id = names.shard_workflow_id(run_id, step_id, number)
+        await query.execute(conn, new_shard.values(number=number, workflow_id=workflow_id))
+        numbers.append(number)
+    return numbers
 
 
 async def close_shard(conn: Connection, workflow_id: str) -> None:
-    """Marks a shard as ended; a second call changes nothing."""
-    await conn.execute(_CLOSE, workflow_id)
+    """Mark a shard as ended. Idempotent."""
+    await query.execute(conn, _CLOSE.where(run_shards.c.workflow_id == workflow_id))
 
 
 async def close_shards(conn: Connection, run_id: UUID) -> None:
-    """Marks all shards of a run as ended: its end or a new workflow of it leaves them nothing to do."""
-    await conn.execute(_CLOSE_ALL, run_id)
+    """Mark all shards as ended when their run is cancelled or adopted by a new workflow."""
+    await query.execute(conn, _CLOSE.where(run_shards.c.run_id == run_id))

@@ -54,7 +54,7 @@ async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
     expected_at = await schedule_harness.api.pool.fetchval(
         "SELECT expected_at FROM schedules WHERE id = $1", UUID(schedule)
     )
-    assert expected_at.isoformat().replace("+00:00", "Z") == shown["next_fires"][0]
+    assert expected_at.isoformat().replace("+00:00", "Z") == shown["next_firings"][0]
 
 
 async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
@@ -126,7 +126,7 @@ async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
             await cancel_run(cancelling, workspace_id, run_id)
         fired = await fire
 
-    assert fired["outcome"] == "ran"
+    assert fired.outcome is FiringOutcome.RAN
 
 
 async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fires(

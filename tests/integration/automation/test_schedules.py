@@ -40,7 +40,7 @@ async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness
 
     assert made.policy.catchup_window == timedelta(hours=2)
     assert (made.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
-    assert (shown["next_fires"], shown["paused_at"] is not None) == ([], True)
+    assert (shown["next_firings"], shown["paused_at"] is not None) == ([], True)
     with pytest.raises(RPCError):
         await schedule_harness.describe(schedule)
     assert await schedule_harness.events("scan.schedule.%") == [

@@ -38,14 +38,14 @@ async def test_operator_watches_a_run_from_plan_to_raw_result(
         listed = await terminal.run("run", "list", "--name", "TEST", "--since", "1h", "--json")
 
     assert (plan.code, why.code) == (ExitCode.CHECK_FAILED, 0)
-    assert "no live worker for the tool set probe" in plan.out
-    assert "Reason: no live worker for the tool set probe" in why.out
+    assert "no live worker for the toolset probe" in plan.out
+    assert "Reason: no live worker for the toolset probe" in why.out
     assert '"groups":[]' in run_why.out  # its one job is in progress
     assert "test host" in attempts.out
     assert errors.json == {"items": []}
     assert (raw.code, again.code) == (0, ExitCode.USAGE)
     written = (tmp_path / "result.ndjson").read_text()
     assert written == f'{{"job":"{job.job_id}","attempt":1,"records":[{{"n":1}}]}}'
-    assert "Time remaining: unknown: only: no live worker for the tool set probe" in progress.out
+    assert "Time remaining: unknown: only: no live worker for the toolset probe" in progress.out
     assert tail.out.splitlines()[-1] == '{"event":"end","status":"cancelled"}'
     assert listed.out.count('"id":') == 1

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from uuid import UUID
 
@@ -13,6 +14,7 @@ from runlane.bus.audit import AuditContext
 from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Connection, Pool
+from runlane.registry.definitions import connectors
 from runlane.registry.definitions.connectors import (
     NewConnector,
     resolve_connectors,
@@ -47,7 +49,7 @@ async def add(pool: Pool, workspace_id: UUID | None, **changes: object) -> str:
         row = await save_connector(
             conn, NewConnector(workspace_id, manifest(**changes)), AuditContext(name="me")
         )
-    return str(row["tool_id"])
+    return row.tool_id
 
 
 async def switch(pool: Pool, workspace_id: UUID | None, *, enabled: bool) -> bool:
@@ -55,7 +57,7 @@ async def switch(pool: Pool, workspace_id: UUID | None, *, enabled: bool) -> boo
         row = await set_connector_enabled(
             conn, workspace_id, "echo", AuditContext(name="me", reason="broken"), enabled=enabled
         )
-    return bool(row["is_changed"])
+    return row.is_changed
 
 
 async def acts(pool: Pool) -> list[str]:
@@ -158,8 +160,8 @@ async def test_shared_worker_is_never_given_a_workspace_s_own_image(pool: Pool, 
     ]
     assert run.dispatches == []
     why = await _why(pool, workspace_id, run)
-    assert "no live worker of the workspace itself for the tool set container" in why
-    assert "1 shared, which may not take it" in why
+    assert "no live workspace-owned worker for the toolset container" in why
+    assert "1 shared, which may not scan this address" in why
     assert len((await shared.claim(common.dispatches[0], "key", 1)).jobs) == 1
 
 
@@ -199,7 +201,7 @@ async def test_adding_is_repeatable_and_keeps_what_steps_are_built_on(pool: Pool
 async def test_connectors_are_bounded(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runlane.registry.definitions.connectors.MAX_CONNECTORS", 1)
+    monkeypatch.setattr(connectors, "QUOTA", replace(connectors.QUOTA, maximum=1))
     await add(pool, workspace_id)
     await add(pool, workspace_id, version="3")
 
@@ -307,7 +309,7 @@ async def test_connectors_over_http_and_on_the_command_line(
     assert [each["digest"] for each in get_field(listed.json, "items", list[Json])] == [digest]
     assert digest in shown.out
     assert (off.json["enabled"], on.code) == (False, 0)
-    assert f"the tool {added.json['tool_id']} is switched off" in plan.json()["missing"]
+    assert f"the tool {added.json['tool_id']} is disabled" in plan.json()["missing"]
     assert_problem(foreign, 404, "connector.not_found")
     assert hidden.json()["items"] == []
     assert_problem(platform, 403, "key.scope")

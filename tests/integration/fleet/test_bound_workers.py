@@ -90,7 +90,7 @@ async def test_network_targets_are_scanned_only_by_bound_workers(deployment: Wor
         workers = (await http.get("/v1/workers")).json()["items"]
         services = (await http.get("/v1/services")).json()["items"]
 
-    assert blocked.startswith("no live worker for the tool set probe in the network site")
+    assert blocked.startswith("no live worker for the toolset probe in the network site")
     assert {item["name"]: item["network_id"] for item in workers} == {"open": None, "bound": str(site)}
     assert [(item["host"], item["port"]) for item in services] == [(address, service.port)]
     assert await deployment.pool.fetchval(
@@ -131,7 +131,9 @@ async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> No
     assert await deployment.pool.fetch(CONNECTED) == []
 
 
-async def test_claims_across_networks_are_forbidden(deployment: WorkerHarness) -> None:
+async def test_claims_across_networks_are_forbidden(
+    deployment: WorkerHarness,
+) -> None:
     here, there = await create_network(deployment, "here"), await create_network(deployment, "there")
     run_id = await deployment.start_run(1)
     hosts = [await key_of(deployment, here), await key_of(deployment, there), deployment.enrollment_key]

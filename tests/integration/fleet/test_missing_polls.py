@@ -237,7 +237,7 @@ async def test_offline_worker_returns_only_when_it_polls_again(
 
     assert not is_back_too_soon
     assert [group.explanation.text for step in explanation.steps for group in step.groups] == [
-        "no live worker for the tool set probe (1 not polling)"
+        "no live worker for the toolset probe (1 not polling)"
     ]
     assert await loss_reasons(deployment) == ["not_polling"]
     assert await fetch_columns(deployment, host.host, "not_polling") == ([],)

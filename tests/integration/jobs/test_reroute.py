@@ -102,7 +102,7 @@ async def test_batch_is_not_moved_to_shared_workers_without_opt_in(
     assert result.dispatches == []
     assert await pool.fetchval("SELECT bool_and(dispatch_id IS NOT NULL) FROM jobs")
     assert await pool.fetchval("SELECT blocked_reason FROM job_histories") == (
-        "no live worker for the tool set probe"
+        "no live worker for the toolset probe"
     )
 
 
@@ -148,7 +148,7 @@ async def test_jobs_of_unserved_network_do_not_block_others(
         "SELECT count(*) = 2 FROM jobs WHERE network_id IS NULL AND dispatch_id IS NOT NULL"
     )
     assert await pool.fetchval("SELECT blocked_reason FROM job_histories") == (
-        "no live worker for the tool set probe in the network lab"
+        "no live worker for the toolset probe in the network lab"
     )
 
 

@@ -62,7 +62,7 @@ async def test_run_waits_until_its_connector_is_enabled(run_harness: RunHarness)
         await run_harness.until(
             "SELECT blocked_reason = $2 FROM job_histories WHERE id = $1",
             run_id,
-            f"the tool {off['tool_id']} is switched off",
+            f"the tool {off.tool_id} is disabled",
         )
         dispatched = await run_harness.value("SELECT count(*) FROM dispatches")
         async with pool.acquire() as conn, conn.transaction():

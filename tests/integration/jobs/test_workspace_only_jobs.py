@@ -26,7 +26,7 @@ pytestmark = pytest.mark.integration
 OWNER = RunOwner("workflow", datetime(2026, 12, 1, 10, 0, tzinfo=UTC))
 INSIDE, OUTSIDE = "10.1.2.3", "93.184.216.34"
 PORTS = parse_definition({"name": "test", "jobs": {"ports": {"run": "portprobe"}}})
-NO_OWN = "no live worker of the workspace itself for the tool set probe"
+NO_OWN = "no live workspace-owned worker for the toolset probe"
 NAME = """
 INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
 SELECT workspace_id, id, $2, ARRAY[$3::inet], now(), now() FROM targets WHERE id = $1
@@ -105,7 +105,7 @@ async def test_private_target_waits_for_workspace_worker(
     job_id = await harness.pool.fetchval("SELECT id FROM jobs WHERE workspace_workers_only")
     async with harness.pool.acquire() as conn:
         explanation = await explain_job(conn, harness.workspace_id, job_id)
-    assert explanation.text == f"{NO_OWN} (1 shared, which may not take it)"
+    assert explanation.text == f"{NO_OWN} (1 shared, which may not scan this address)"
     assert await harness.queues(run_id) == []
 
     await enroll(harness.pool, harness.workspace_id)
@@ -118,7 +118,7 @@ async def test_shared_worker_is_never_granted_a_private_job(harness: RoutingHarn
     run_id = await harness.begin(("ip", INSIDE))
     (dispatched,) = (await harness.request_batches(run_id)).dispatches
     assert dispatched.task_queue == harness.own_queue
-    assert await harness.blocked_reason() == "no live worker for the tool set probe"
+    assert await harness.blocked_reason() == "no live worker for the toolset probe"
     shared = await enroll(harness.pool, harness.workspace_id, is_shared=True)
 
     response = await shared.claim(dispatched.dispatch_id, "key", 1)

@@ -29,7 +29,7 @@ async def exclude(pool: Pool, request: NewExclusion) -> int:
     """Create an exclusion and return how many jobs it ended."""
     async with pool.acquire() as conn, conn.transaction():
         row = await create_exclusion(conn, request, AuditContext(name="me", reason="production"))
-    return int(str(row["jobs"]))
+    return row.jobs
 
 
 async def states(pool: Pool) -> list[tuple[str, str, str | None]]:

@@ -185,7 +185,7 @@ async def test_pending_reason_names_exhausted_rate_limit(pool: Pool, workspace_i
 
     (group,) = step.groups
     assert group.explanation.reason is PendingReason.RATE
-    assert "5 of 5 a second given out for the workspace" in group.explanation.text
+    assert "5 of 5 per second allocated for the workspace" in group.explanation.text
 
 
 async def test_unthrottled_tool_is_skipped_only_for_limited_targets(pool: Pool, workspace_id: UUID) -> None:
@@ -297,7 +297,7 @@ async def test_dispatch_stops_until_shares_are_freed(pool: Pool, workspace_id: U
     assert [step.next_due_s for item in (unclaimed, claimed) for step in item.steps] == [
         rate_limits.RECHECK_S
     ] * 2
-    assert "110 of 110 a second given out for the workspace" in blocked[1]
+    assert "110 of 110 per second allocated for the workspace" in blocked[1]
     assert sum(dispatch.size for dispatch in after.dispatches) == 3
 
 

@@ -38,18 +38,18 @@ async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: C
     queue = names.scan_queue(workspace_id, "probe")
 
     reason, text = await _why(caller, job_id)
-    assert (reason, text) == ("no_worker", "no live worker for the tool set probe")
+    assert (reason, text) == ("no_worker", "no live worker for the toolset probe")
 
     await pool.execute(WORKER, workspace_id, b"d" * 32, "draining")
-    assert (await _why(caller, job_id))[1] == "no live worker for the tool set probe (1 draining)"
+    assert (await _why(caller, job_id))[1] == "no live worker for the toolset probe (1 draining)"
 
     await pool.execute("UPDATE workers SET status = 'online'")
     reason, text = await _why(caller, job_id)
     assert reason == "queued"
-    assert text.startswith(f"dispatched; waits on {queue} since ")
+    assert text.startswith(f"dispatched; waiting on {queue} since ")
 
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
-    assert await _why(caller, last_id) == ("in_line", "in line; jobs of its step that come before it: 1")
+    assert await _why(caller, last_id) == ("in_line", "in line; jobs ahead in its step: 1")
 
     await pool.execute("UPDATE jobs SET due_at = clock_timestamp() + interval '1 hour', failures = 2")
     reason, text = await _why(caller, job_id)
@@ -57,7 +57,7 @@ async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: C
     assert text.endswith("after failure 2 of 4")
 
     await pool.execute("UPDATE jobs SET target_id = NULL")
-    assert (await _why(caller, job_id))[0] == "target_gone"
+    assert (await _why(caller, job_id))[0] == "target_deleted"
 
     for scope, of_workspace, of_run, expected in (
         ("run", workspace_id, run.run_id, "run_paused"),
@@ -133,7 +133,7 @@ async def test_run_groups_its_jobs_by_what_they_wait_for(api: ApiWorld, caller: 
         "subdomains": [(1, "no_worker")],
         **{step: [(0, "upstream")] for step in ("ports", "http", "urls", "findings")},
     }
-    assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waits for subdomains"]
+    assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waiting for subdomains"]
 
 
 async def test_job_and_run_of_others_are_404(api: ApiWorld, caller: Caller) -> None:

@@ -35,7 +35,7 @@ async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothin
     served = (await caller.http.post("/v1/runs?plan=true", json=body)).json()
 
     assert missing.status_code == 200, missing.text
-    assert missing.json()["missing"] == ["no live worker for the tool set probe"]
+    assert missing.json()["missing"] == ["no live worker for the toolset probe"]
     assert after == before
     assert served["missing"] == []
     first, second = served["steps"][:2]

@@ -43,12 +43,12 @@ async def test_progress_counts_estimates_and_is_honest(api: ApiWorld, caller: Ca
     later = (await caller.http.get(f"/v1/runs/{run_id}/progress")).json()
 
     assert (first["total"], first["ended"]) == (1, 0)
-    assert first["steps"][0]["estimate"]["unknown"] == "too few of its jobs have ended"
-    assert first["steps"][1]["estimate"]["unknown"] == "it has not begun"
+    assert first["steps"][0]["estimate"]["unknown"] == "too few jobs have finished"
+    assert first["steps"][1]["estimate"]["unknown"] == "the step has not started"
     assert (later["total"], later["ended"]) == (61, 60)
     assert later["steps"][0]["jobs"] == {"completed": 60, "pending": 1}
     assert later["steps"][0]["estimate"] == {"left_s": 1.0, "per_minute": 60.0, "unknown": None}
-    assert later["estimate"]["unknown"] == "steps that have not begun: 4"
+    assert later["estimate"]["unknown"] == "steps not yet started: 4"
     run = (await caller.http.get(f"/v1/runs/{run_id}")).json()
     assert run["jobs"] == {"completed": 60, "pending": 1}
     async with api.caller("theirs") as other:

@@ -65,7 +65,7 @@ async def as_owner(database: Database, sql: str) -> None:
     await conn.close()
 
 
-async def begin(pool: Pool, workspace_id: UUID, which: CancelFilter) -> dict[str, object]:
+async def begin(pool: Pool, workspace_id: UUID, which: CancelFilter) -> cancel.OperationRow:
     """Begins a cancel, as a request does."""
     audit = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
     async with pool.acquire() as conn, conn.transaction():
@@ -81,7 +81,7 @@ async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches
     await as_owner(database, _COUNT_TOUCHES)
 
     begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
-    assert (begun["changed"], begun["finished_at"]) == (cancel.CHUNK_SIZE, None)
+    assert (begun.changed, begun.finished_at) == (cancel.CHUNK_SIZE, None)
     await add_jobs(pool, workspace_id, run_id, 3)
 
     async with pool.acquire() as conn:  # whoever carries it on dies before the commit
@@ -116,7 +116,7 @@ async def test_operation_goes_on_in_the_lanes_as_soon_as_it_is_written(
 
     begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
 
-    assert begun["finished_at"] is None
+    assert begun.finished_at is None
     await until(lambda: pool.fetchval("SELECT finished_at IS NOT NULL FROM operations"))
     assert await pool.fetchval("SELECT changed FROM operations") == 7
     stop.set()
@@ -156,8 +156,8 @@ async def test_filter_is_frozen_names_only_what_fits_and_ends_at_once_when_littl
 
     done = await begin(pool, workspace_id, CancelFilter(run_id=mine, tool_id="noop", status="pending"))
 
-    assert done["finished_at"] is not None
-    assert (done["matched"], done["changed"]) == (5, 5)
+    assert done.finished_at is not None
+    assert (done.matched, done.changed) == (5, 5)
     left = await pool.fetch("SELECT DISTINCT run_id FROM jobs WHERE status = 'pending'")
     assert [row["run_id"] for row in left] == [other]
     assert await pool.fetchval("SELECT data ->> 'reason' FROM outbox WHERE type = 'operator.acted'") == (
@@ -184,7 +184,7 @@ async def test_aborted_operation_leaves_the_rest(
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     run_id = await run_of(pool, workspace_id, 5)
     begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
-    operation_id = UUID(str(begun["id"]))
+    operation_id = begun.id
 
     async with pool.acquire() as conn, conn.transaction():
         first = await abort(conn, workspace_id, operation_id, AuditContext())
@@ -199,7 +199,7 @@ async def test_aborted_operation_leaves_the_rest(
     await advance_operations(pool, asyncio.Event())
     with pytest.raises(Conflict) as late:
         async with pool.acquire() as conn:
-            await abort(conn, workspace_id, UUID(str(done["id"])), AuditContext())
+            await abort(conn, workspace_id, done.id, AuditContext())
     assert late.value.code == "operation.finished"
 
 

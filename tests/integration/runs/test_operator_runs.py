@@ -40,7 +40,7 @@ async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without
 
     async with run_harness.pool.acquire() as conn, conn.transaction():
         which = CancelFilter(run_id=run_id, step_id="a")
-        assert (await begin_cancel(conn, run_harness.workspace_id, which, ACT))["changed"] == 1
+        assert (await begin_cancel(conn, run_harness.workspace_id, which, ACT)).changed == 1
         job_id = await conn.fetchval("SELECT id FROM jobs WHERE step_id = 'side'")
         assert await cancel_job(conn, run_harness.workspace_id, job_id, ACT)
     await run_harness.relay()

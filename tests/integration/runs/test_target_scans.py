@@ -82,7 +82,7 @@ async def test_each_target_of_a_closed_run_is_told_once_by_how_its_own_jobs_ende
     told = {row["subject"]: (row["type"].rpartition(".")[2], row["reason"]) for row in await pool.fetch(TOLD)}
     assert told == {
         f"target/{targets['well.test']}": ("completed", None),
-        f"target/{targets['failed.test']}": ("failed", "of 3 jobs 1 failed and 1 skipped"),
+        f"target/{targets['failed.test']}": ("failed", "1 failed and 1 skipped out of 3 jobs"),
         f"target/{targets['excluded.test']}": ("completed", None),
     }
     assert {row["cause"] for row in await pool.fetch(TOLD)} == {"run"}

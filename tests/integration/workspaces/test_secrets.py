@@ -131,7 +131,7 @@ async def test_start_that_refers_to_an_unknown_secret_is_refused(
                 await start_run(conn, start)
 
     assert refusal.value.code == "secret.unknown"
-    assert refusal.value.fields == {"jobs.only.config": "no such secret: site"}
+    assert refusal.value.fields == {"jobs.only.config": "Unknown secrets: site"}
 
 
 async def dispatched(pool: Pool, workspace_id: UUID) -> UUID:

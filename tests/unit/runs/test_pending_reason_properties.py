@@ -59,10 +59,10 @@ def test_exactly_one_reason_is_given_for_every_pending_job(waiting: PendingState
     explanation = explain(waiting)
 
     assert [check.reason for check in explanation.checks] == list(PendingReason)
-    holding = [check for check in explanation.checks if check.is_holding]
+    holding = [check for check in explanation.checks if check.is_blocking]
     assert (holding[0].reason, holding[0].text) == (explanation.reason, explanation.text)
     assert all(check.text for check in explanation.checks)
-    last_two = [check.is_holding for check in explanation.checks[-2:]]
+    last_two = [check.is_blocking for check in explanation.checks[-2:]]
     assert sorted(last_two) == [False, True]  # dispatched or in line, never both and never neither
 
 
@@ -123,7 +123,7 @@ def test_pause_says_who_when_and_why() -> None:
 
     explanation = explain(replace(FREE, pauses=[pause]))
 
-    assert explanation.text == "the run is paused by ana since 2026-12-01 10:00:00 UTC: customer asked"
+    assert explanation.text == "the run was paused by ana at 2026-12-01 10:00:00 UTC: customer asked"
 
 
 def test_missing_worker_is_told_with_those_that_nearly_fit() -> None:

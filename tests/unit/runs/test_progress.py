@@ -29,8 +29,8 @@ def facts(
         ),  # open for half a minute
         (facts(120, 60), TimeEstimate(left_s=1200.0, per_minute=6.0)),  # slow: from all its time
         (facts(0, 60), TimeEstimate(left_s=0.0)),
-        (facts(3, 4), TimeEstimate(unknown="too few of its jobs have ended")),
-        (facts(0, 0, status=StepStatus.WAITING), TimeEstimate(unknown="it has not begun")),
+        (facts(3, 4), TimeEstimate(unknown="too few jobs have finished")),
+        (facts(0, 0, status=StepStatus.WAITING), TimeEstimate(unknown="the step has not started")),
         (facts(0, 0, status=StepStatus.FAILED), TimeEstimate(left_s=0.0)),
     ],
 )
@@ -41,7 +41,7 @@ def test_step_is_estimated_from_what_ended_lately_or_unknown(
 
 
 def test_step_that_waits_for_somebody_is_not_estimated_from_better_times() -> None:
-    blocked = "no live worker for the tool set probe"
+    blocked = "no live worker for the toolset probe"
 
     assert estimate_step(facts(120, 600), NOW, blocked) == TimeEstimate(unknown=blocked)
     assert estimate_step(facts(120, 600, 60), NOW, blocked).left_s == 120.0
@@ -55,6 +55,6 @@ def test_run_is_known_only_when_all_of_it_is() -> None:
         return estimate_run([(step, estimate_step(step, NOW)) for step in steps])
 
     assert of(known, slow) == TimeEstimate(left_s=1200.0)
-    assert of(known, begun) == TimeEstimate(unknown="a: too few of its jobs have ended")
-    assert of(known, waiting) == TimeEstimate(unknown="steps that have not begun: 1")
+    assert of(known, begun) == TimeEstimate(unknown="a: too few jobs have finished")
+    assert of(known, waiting) == TimeEstimate(unknown="steps not yet started: 1")
     assert of() == TimeEstimate(left_s=0.0)

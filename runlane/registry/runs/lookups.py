@@ -1,0 +1,123 @@
+"""Tenant-scoped lookups and status checks shared by cancellation, priority changes and reruns.
+
+Rows are always locked in this order: the run, the step, then jobs by id.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import and_, func, select
+
+from runlane.core.errors import Conflict
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.tables import job_histories, jobs, run_needs, run_steps
+from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, RunStatus, StepStatus
+
+RUN_HINT: Final = "See `runlane run list`."
+JOB_HINT: Final = "See `runlane job list`."
+
+STEP_NEEDS: Final = func.array(
+    select(run_needs.c.needs)
+    .where(run_needs.c.run_id == run_steps.c.run_id, run_needs.c.step_id == run_steps.c.step_id)
+    .order_by(run_needs.c.needs)
+    .scalar_subquery()
+)
+"""The sorted dependencies of the current `run_steps` row."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockedRun:
+    """A run whose row is locked until the transaction ends."""
+
+    id: UUID
+    workspace_id: UUID
+    name: str
+    kind: str
+    status: RunStatus
+    priority: int
+    definition: dict[str, object]
+    project_id: UUID | None
+
+    def require_open(self) -> None:
+        """Raise `run.closed` if the run has ended."""
+        if self.status in RUNS.terminal:
+            detail = f"Run '{self.id}' has already ended ({self.status}). Repeat it with `runlane run rerun`."
+            raise Conflict(detail, code="run.closed")
+
+
+@dataclass(frozen=True, slots=True)
+class LockedStep:
+    """A step whose row is locked. `priority` is None if the step inherits the run's priority."""
+
+    step_id: str
+    tool_id: str
+    status: StepStatus
+    priority: int | None
+
+    def require_open(self) -> None:
+        """Raise `step.closed` if the step has ended."""
+        if self.status in STEPS.terminal:
+            detail = f"Step '{self.step_id}' has already ended ({self.status}). See `runlane run rerun`."
+            raise Conflict(detail, code="step.closed")
+
+
+@dataclass(frozen=True, slots=True)
+class JobSnapshot:
+    """A job, read without a lock."""
+
+    id: UUID
+    workspace_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    category: str
+    target_id: UUID | None
+    asset_id: UUID | None
+    subject_id: UUID
+    ordinal: int
+    status: JobStatus
+    attempt: int
+    failures: int
+
+    def require_live(self) -> None:
+        """Raise `job.final` if the job has ended."""
+        if self.status in JOBS.terminal:
+            detail = f"Job '{self.id}' has already ended ({self.status}). Repeat it with `runlane job rerun`."
+            raise Conflict(detail, code="job.final")
+
+
+async def lock_run(conn: Connection, workspace_id: UUID, run_id: UUID) -> LockedRun:
+    """Lock a run, or raise `run.not_found`.
+
+    The mode is FOR NO KEY UPDATE. FOR UPDATE would deadlock with a finalization that holds job locks and
+    then references the run.
+    """
+    statement = (
+        select(*query.columns(job_histories, LockedRun))
+        .where(job_histories.c.workspace_id == workspace_id, job_histories.c.id == run_id)
+        .with_for_update(key_share=True)
+    )
+    return require_found(await query.fetch_optional(conn, statement, LockedRun), "run", run_id, RUN_HINT)
+
+
+async def lock_step(conn: Connection, run: LockedRun, step_id: str) -> LockedStep:
+    """Lock a step, or raise `step.not_found`."""
+    statement = select(*query.columns(run_steps, LockedStep)).where(is_step(run.id, step_id))
+    step = await query.fetch_optional(conn, statement.with_for_update(key_share=True), LockedStep)
+    return require_found(step, "step", step_id, f"List the steps with `runlane run show {run.id}`.")
+
+
+async def read_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobSnapshot:
+    """Read a job, or raise `job.not_found`."""
+    statement = select(*query.columns(jobs, JobSnapshot)).where(
+        jobs.c.workspace_id == workspace_id, jobs.c.id == job_id
+    )
+    return require_found(await query.fetch_optional(conn, statement, JobSnapshot), "job", job_id, JOB_HINT)
+
+
+def is_step(run_id: UUID, step_id: str) -> query.Condition:
+    """Build the condition that selects one row of `run_steps`."""
+    return and_(run_steps.c.run_id == run_id, run_steps.c.step_id == step_id)
